@@ -216,7 +216,8 @@ fn deliver(group: &mut Group<'_>) {
     });
     let records = Records::parse(section(Sequence::new(0))).expect("just made");
     let events: Vec<_> = records.events().map(|event| event.expect("just made")).collect();
-    let deliveries = || -> Vec<Delivery> { (0..).zip(&events).map(delivery).collect() };
+    let deliveries =
+        || -> Vec<Delivery> { (0..).zip(&events).map(|(n, event)| delivery(n, event)).collect() };
     group.bench_function("7 worker session", |bencher| {
         let mut batches = WorkerBatches::new();
         let run = |deliveries: Vec<Delivery>| {
@@ -255,7 +256,7 @@ fn settle(group: &mut Group<'_>) {
     }
 }
 
-fn delivery((n, event): (u64, &tidings_types::layout::records::Event)) -> Delivery {
+fn delivery(n: u64, event: &tidings_types::layout::records::Event) -> Delivery {
     let offset = Offset::new(n);
     let epoch = GroupEpoch::new(1);
     Delivery {
@@ -410,7 +411,7 @@ impl Delivered {
     }
 
     fn hear(&mut self, message: ToLeader) {
-        self.dispatcher.member_message(self.now, (NODE, SESSION), message).expect("it is valid");
+        self.dispatcher.member_message(self.now, NODE, SESSION, message).expect("it is valid");
     }
 
     /// A batch is read, delivered, reported, acked and settled.

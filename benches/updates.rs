@@ -14,7 +14,7 @@ use tidings_log::{Identity, LogOptions, RealDisk};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId};
 use tidings_types::limits::{STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
@@ -34,7 +34,7 @@ impl Driver {
     fn apply(&mut self, writes: &[StoreWrite]) -> Result<()> {
         let began = Instant::now();
         self.index = self.index.next();
-        self.store.apply((self.index, Term::new(1)), writes);
+        self.store.apply(EntryId { index: self.index, term: Term::new(1) }, writes);
         self.slowest_apply = self.slowest_apply.max(began.elapsed());
         let is_full = self.store.buffer_bytes() >= STORE_BUFFER_BYTES_MAX;
         if is_full || self.flush.as_ref().is_some_and(JoinHandle::is_finished) {
@@ -56,7 +56,8 @@ impl Driver {
     /// Runs `step` with the first row of each entry, and prints the rate including the last flush.
     fn measure(
         &mut self,
-        (name, n_rows): (&str, u64),
+        name: &str,
+        n_rows: u64,
         mut step: impl FnMut(&mut Self, u64) -> Result<()>,
     ) -> Result<()> {
         let began = Instant::now();
@@ -96,19 +97,19 @@ fn main() -> Result<()> {
     let value: Bytes = (0..row_bytes).map(|_| rng.next_u64() as u8).collect();
     let put = |key| StoreWrite::Put { table: STATE, key, value: value.clone() };
 
-    driver.measure(("load", n_rows), |driver, first| {
+    driver.measure("load", n_rows, |driver, first| {
         driver.apply(&(first..first + ENTRY_ROWS).map(random_key).map(put).collect::<Vec<_>>())
     })?;
-    driver.measure(("random reads and updates", n_updates), |driver, _| {
+    driver.measure("random reads and updates", n_updates, |driver, _| {
         let keys: Vec<_> = (0..ENTRY_ROWS).map(|_| random_key(rng.below(n_rows))).collect();
         assert!(driver.store.get(STATE, &keys)?.value.iter().all(Option::is_some));
         driver.apply(&keys.into_iter().map(put).collect::<Vec<_>>())
     })?;
-    driver.measure(("timers set", n_updates), |driver, first| {
+    driver.measure("timers set", n_updates, |driver, first| {
         let put = |key| StoreWrite::Put { table: TIMERS, key, value: Bytes::new() };
         driver.apply(&(first..first + ENTRY_ROWS).map(timer_key).map(put).collect::<Vec<_>>())
     })?;
-    driver.measure(("timers scanned and deleted", n_updates), |driver, _| {
+    driver.measure("timers scanned and deleted", n_updates, |driver, _| {
         let due = driver.store.scan(TIMERS, &KeyRange::ALL, ENTRY_ROWS as usize, usize::MAX)?;
         let deletes =
             due.value.rows.into_iter().map(|(key, _)| StoreWrite::Delete { table: TIMERS, key });

@@ -394,6 +394,129 @@ fn banned_words_stay_out() {
     tell(&format!("banned words: {} looked for", BANNED.len() + BANNED_IN_LIBRARIES.len()), &wrong);
 }
 
+/// The code is the Rust that its readers know from other projects.
+#[test]
+fn rust_is_ordinary() {
+    let sources = sources();
+    let mut wrong = Vec::new();
+    // This file has examples of what is refused.
+    for source in sources.iter().filter(|source| source.path != "tests/tidy.rs") {
+        for (line, advice) in unusual_rust(&source.text) {
+            wrong.push(format!("{}:{line}: {advice}", source.path));
+        }
+    }
+    tell(&format!("ordinary Rust: {} files", sources.len()), &wrong);
+}
+
+/// The check must find each form, also across lines, and must pass the ordinary code that looks like it.
+#[test]
+fn unusual_rust_is_told_from_ordinary_rust() {
+    for (code, line) in [
+        ("fn f((a, b): (u8, u8)) {}", 1),
+        ("pub fn f(\n    &self,\n    pair: &(Vec<u8>, fn()),\n) {}", 3),
+        ("let (a, b) = (f(1, 2), 3);", 1),
+        ("f();\n(self.a, self.b) =\n    (1, 2);", 2),
+        ("if 0 < n {}", 1),
+        ("assert!(0.5 <= share && n < 3);", 1),
+        ("match is_up {\n    true => 1,\n    _ => 0,\n}", 2),
+    ] {
+        let lines: Vec<_> = unusual_rust(code).into_iter().map(|(line, _)| line).collect();
+        assert_eq!(lines, [line], "{code}");
+    }
+    for code in [
+        "fn f(error: &(dyn Error + 'static), all: &[(u8, u8)]) -> (u8, u8) {}",
+        "fn f() {\n    let add = |(a, b): (u8, u8)| a + b;\n}",
+        "fn f(Row { pair: (a, b) }: Row) {}",
+        "let (a, b) = (0..9).partition(f);",
+        "let (Some(a), Some(b)) = (a, b) else { return };",
+        "let pair: (u8, u8) = (1, 2);",
+        "if 0 < n && n <= 9 {}",
+        "if n + 1 < len || pair.0 < len || f().0 < len {}",
+        "match (is_up, leads) {\n    (true, _) => 1,\n    _ => 0,\n}",
+        "// 0 < n",
+    ] {
+        assert!(unusual_rust(code).is_empty(), "{code}");
+    }
+}
+
+/// The numbers of the lines that have a form which `CONTRIBUTING.md` refuses, each with what to write instead.
+fn unusual_rust(text: &str) -> Vec<(usize, &'static str)> {
+    let code = without_comments(text);
+    let mut found = Vec::new();
+    let mut is_signature = false;
+    let mut rest = code.as_str();
+    for (number, line) in (1..).zip(code.split_inclusive('\n')) {
+        // The code before and after each match in this line. What comes after it includes the later lines.
+        let around = |mark: &'static str| {
+            let split = move |(at, _): (usize, &str)| (&line[..at], &rest[at + mark.len()..]);
+            line.match_indices(mark).map(split)
+        };
+        is_signature |= has_word(line, "fn ");
+        // Between braces, a colon belongs to the pattern of a struct.
+        let mut types = around(": ").filter(|(before, _)| before.rfind('{') <= before.rfind('}'));
+        if is_signature && types.any(|(_, after)| is_tuple_type(after)) {
+            found.push((number, "a parameter is a tuple; pass a struct, or separate arguments"));
+        }
+        is_signature &= !line.trim_end().ends_with(['{', '}', ';']);
+        if is_packed_assignment(rest.trim_start_matches(' ')) {
+            found.push((number, "write one assignment in each statement"));
+        }
+        let mut comparisons = around(" < ").chain(around(" <= "));
+        if comparisons.any(|(left, right)| ends_with_lone_number(left) && !is_range_check(right)) {
+            found.push((number, "write the subject first, as in `n > 0`"));
+        }
+        let arms = ["true =>", "true if ", "false =>", "false if "];
+        if arms.iter().any(|arm| line.trim_start().starts_with(arm)) {
+            found.push((number, "write `if` instead of `match` on a boolean"));
+        }
+        rest = &rest[line.len()..];
+    }
+    found
+}
+
+fn is_tuple_type(code: &str) -> bool {
+    after_tuple(code.trim_start_matches("&mut ").trim_start_matches('&')).is_some()
+}
+
+fn is_packed_assignment(code: &str) -> bool {
+    after_tuple(code.trim_start_matches("let "))
+        .and_then(|rest| rest.strip_prefix(" ="))
+        .and_then(|values| after_tuple(values.trim_start()))
+        .is_some_and(|rest| rest.starts_with(';'))
+}
+
+/// The code after the tuple with which this code begins, if it begins with one.
+fn after_tuple(code: &str) -> Option<&str> {
+    let inside = code.strip_prefix('(')?;
+    let mut depth = 0;
+    let mut has_comma = false;
+    for (at, c) in inside.char_indices() {
+        match c {
+            ')' if depth == 0 => return has_comma.then_some(&inside[at + 1..]),
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            ',' if depth == 0 => has_comma = true,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Whether the code ends with a number that is no part of a longer expression, such as `n + 1`.
+fn ends_with_lone_number(code: &str) -> bool {
+    let before = code.trim_end_matches(|c: char| c.is_alphanumeric() || "_.".contains(c));
+    let operators = [" + ", " - ", " * ", " / ", " % ", " << ", " >> ", " & "];
+    code[before.len()..].starts_with(|c: char| c.is_ascii_digit())
+        && !operators.iter().any(|operator| before.ends_with(operator))
+}
+
+/// Whether the code after a lower bound goes on to an upper bound, as `n && n < 9` does.
+fn is_range_check(code: &str) -> bool {
+    code.split_once("&&").is_some_and(|(subject, next)| {
+        next.trim_start().starts_with(&format!("{} <", subject.trim_end()))
+    })
+}
+
 /// People paste the commands that problems, errors, hints and the dashboard print. So a destructive command is
 /// named only in a form that explains its effect and changes nothing.
 #[test]
@@ -600,9 +723,13 @@ impl Source {
 
     /// Without tests and comments, line by line as in the file.
     fn code(&self) -> String {
-        let strip = |line: &str| line.split("//").next().unwrap_or_default().to_owned() + "\n";
-        self.plain().lines().map(strip).collect()
+        without_comments(self.plain())
     }
+}
+
+fn without_comments(text: &str) -> String {
+    let strip = |line: &str| line.split("//").next().unwrap_or_default().to_owned() + "\n";
+    text.lines().map(strip).collect()
 }
 
 fn root() -> PathBuf {

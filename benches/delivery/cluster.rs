@@ -144,7 +144,7 @@ impl Cluster {
         prefix: &str,
         n_wanted: usize,
     ) -> Result<Vec<Success>> {
-        let is_complete = async || self.successes(prefix).is_ok_and(|all| n_wanted <= all.len());
+        let is_complete = async || self.successes(prefix).is_ok_and(|all| all.len() >= n_wanted);
         wait_for(&format!("the {prefix} keys"), is_complete).await?;
         self.successes(prefix)
     }

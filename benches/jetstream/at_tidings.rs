@@ -72,7 +72,10 @@ impl Counter {
 }
 
 /// Keeps three orders for each key, which make a row of about 1 KiB.
-struct Customers(Arc<Meter>, Arc<Orders>);
+struct Customers {
+    meter: Arc<Meter>,
+    orders: Arc<Orders>,
+}
 
 impl Service for Customers {
     const GROUP: &'static str = Sink::<0>::GROUP;
@@ -94,10 +97,10 @@ impl Stateful for Customers {
 
 impl Customers {
     async fn sent(&mut self, customer: &mut Customer, event: Sent, _: &mut Cx) -> Handled {
-        let earlier = |age: u32| self.1.get(2 * event.key + age).to_owned();
+        let earlier = |age: u32| self.orders.get(2 * event.key + age).to_owned();
         customer.orders = vec![earlier(1), earlier(0), event.order];
         customer.changed_us = event.sent_us;
-        self.0.received(event.sent_us);
+        self.meter.received(event.sent_us);
         Ok(())
     }
 }
@@ -181,7 +184,7 @@ pub(crate) async fn count(n_events: usize) -> Result<()> {
 pub(crate) async fn keep_orders(n_events: usize) -> Result<()> {
     let meter = Arc::new(Meter::new(n_events));
     let orders = Arc::new(Orders::generate());
-    let customers = move || Customers(Arc::clone(&meter), Arc::clone(&orders));
+    let customers = move || Customers { meter: Arc::clone(&meter), orders: Arc::clone(&orders) };
     serve(Node::from_env()?.service(customers)).await
 }
 

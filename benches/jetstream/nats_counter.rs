@@ -84,7 +84,7 @@ impl Counters {
                 Some(counter) => counter,
                 None => self.read(key).await?,
             };
-            let new = sequences.iter().filter(|sequence| old.last_sequence < **sequence);
+            let new = sequences.iter().filter(|sequence| **sequence > old.last_sequence);
             let Some(&last_sequence) = new.clone().next_back() else { return Ok(()) };
             let n_events = old.n_events + new.count() as u64;
             let value = [n_events, last_sequence].map(u64::to_le_bytes).concat();

@@ -85,7 +85,8 @@ pub struct NodeConfig {
     /// Id in the cluster; the name of node 1 is `n1`.
     #[serde(with = "value")]
     pub id: NodeId,
-    /// For an instance it is empty, unless a source sets it: then its services get a temporary directory.
+    /// The data directory. For an instance it is empty, unless a source sets it: then its services get a temporary
+    /// directory.
     #[serde(with = "value")]
     pub data_dir: PathBuf,
     /// How long shutdown waits for running handlers. With `[broker]`, it also limits each hand-over
@@ -135,7 +136,8 @@ impl ClusterConfig {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct InstancesConfig {
-    /// `None`: the node admits no instances. All nodes of a cluster must listen, or none.
+    /// The address at which the node listens for instances. `None`: the node admits no instances. All nodes of a
+    /// cluster must listen, or none.
     #[serde(with = "value")]
     pub listen: Option<SocketAddr>,
 }
@@ -221,17 +223,18 @@ pub struct DeliveryConfig {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RetentionConfig {
-    /// Older events may be deleted.
+    /// How long events are kept before they may be deleted.
     #[serde(with = "value")]
     pub age: Duration,
     /// Bytes of settled events that the topics without settings of their own share; 0: no limit.
     #[serde(with = "value")]
     pub bytes: u64,
-    /// A group no longer holds back an event that has waited for a member for this time, unless the group is
-    /// stateful or paused.
+    /// The idle time of a group. A group no longer holds back an event that has waited for a member for this time,
+    /// unless the group is stateful or paused.
     #[serde(with = "value")]
     pub idle_group: Duration,
-    /// Older events move from the log to the archive, where they are compressed better, and can be compacted.
+    /// The age at which events move from the log to the archive, where they are compressed better, and can be
+    /// compacted.
     #[serde(with = "value")]
     pub archive_after: Duration,
     /// The time in which the bytes of an erasure leave the files of a node. A wipe begins after half of it.
@@ -256,7 +259,7 @@ pub struct LogConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogFormat {
-    /// For people.
+    /// Lines of text, for people.
     #[default]
     Text,
     /// One JSON object per line.

@@ -40,7 +40,7 @@ impl ConfigError {
     /// Exit code of the process (`EX_CONFIG`).
     pub const EXIT: u8 = 78;
 
-    /// Retrying cannot help.
+    /// Whether the caller may retry, which cannot help here.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }

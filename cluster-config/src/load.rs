@@ -35,13 +35,14 @@ impl Options {
         Self { file, ..Self::default() }
     }
 
-    /// For a process that runs no node. Which node this is does not matter then.
+    /// Loads the settings for a process that runs no node. Which node this is does not matter then.
     #[must_use]
     pub fn for_client(self) -> Self {
         Self { is_client: true, ..self }
     }
 
-    /// For a command that always runs a node. It ignores [`INSTANCE_KEYS`], which a shell may export for services.
+    /// Loads the settings for a command that always runs a node. It ignores [`INSTANCE_KEYS`], which a shell may export
+    /// for services.
     #[must_use]
     pub fn never_instance(self) -> Self {
         Self { is_never_instance: true, ..self }
@@ -160,7 +161,7 @@ pub fn load_tables(
     Ok((loaded.config, variables))
 }
 
-/// A later setting of a key replaces an earlier one.
+/// Merges the settings into one configuration. A later setting of a key replaces an earlier one.
 fn merge(settings: Vec<Setting>) -> Result<Loaded, ConfigProblem> {
     let origins = settings.iter().map(|setting| (setting.key.clone(), setting.origin.clone()));
     let mut origins: BTreeMap<_, _> = origins.collect();

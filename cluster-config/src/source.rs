@@ -120,8 +120,8 @@ pub(crate) fn from_variables(
     named.filter(|(name, _)| is_ours(name, is_kubernetes)).map(setting).collect()
 }
 
-/// Kubernetes gives each pod variables about other services. For a service named tidings these
-/// variables are `TIDINGS_PORT` and `TIDINGS_SERVICE_…`, which are not settings.
+/// Whether an environment variable is meant for tidings. Kubernetes gives each pod variables about other services. For
+/// a service named tidings these variables are `TIDINGS_PORT` and `TIDINGS_SERVICE_…`, which are not settings.
 fn is_ours(name: &str, is_kubernetes: bool) -> bool {
     let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return false };
     let is_about_service = rest.starts_with("PORT") || rest.starts_with("SERVICE_");

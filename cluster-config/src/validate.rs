@@ -17,9 +17,11 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const ARCHIVE_AFTER_MIN: Duration = Duration::from_secs(1);
 const PARTITIONS_MAX: u16 = 256;
-/// A group caches waiting events in an eighth of the pool, and the largest event must fit there.
+/// The smallest pool of memory for delivery. A group caches waiting events in an eighth of the pool, and the largest
+/// event must fit there.
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
-/// The log is purged in steps of about a segment, so a smaller limit would save no space.
+/// The smallest limit on retained bytes. The log is purged in steps of about a segment, so a smaller limit would save
+/// no space.
 const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 

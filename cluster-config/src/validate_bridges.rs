@@ -17,12 +17,12 @@ const BRIDGE_NAME_BYTES_MAX: usize = 32;
 const REMOTE_NAME_BYTES_MAX: usize = 200;
 /// How URLs of brokers can begin.
 const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
-/// NATS refuses a stream with more replicas.
+/// The most replicas that NATS allows for a stream.
 const NATS_REPLICAS_MAX: u16 = 5;
 const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 const WEBHOOK_TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
-/// Each open request takes a worker and a socket.
+/// The most requests that a webhook may have open at a time. Each open request takes a worker and a socket.
 const CONCURRENCY_MAX: u16 = 256;
 
 /// Takes a key of one table, whether its rule holds, and the reason if it does not.

@@ -19,7 +19,7 @@ use crate::quantity::{parse_duration, parse_size, show_duration, show_size};
 
 /// A type that a setting can have.
 pub(crate) trait SettingValue: Sized {
-    /// The error names the text and describes a valid one.
+    /// Parses the text of a setting. The error names the text and describes a valid one.
     fn parse(text: &str) -> Result<Self, String>;
 
     /// The value in a file, which `parse` reads back.
@@ -152,7 +152,7 @@ impl SettingValue for Option<ClusterVersion> {
     fn parse(text: &str) -> Result<Self, String> {
         let first = ClusterVersion::FIRST;
         match text.parse().map(ClusterVersion::new) {
-            Ok(version) if first <= version => Ok(Some(version)),
+            Ok(version) if version >= first => Ok(Some(version)),
             _ if text == "newest" => Ok(None),
             _ => Err(format!("{text:?} is neither a cluster version from {first} on, nor newest")),
         }
@@ -163,7 +163,7 @@ impl SettingValue for Option<ClusterVersion> {
     }
 }
 
-/// An empty text means no address.
+/// A socket address. An empty text means no address.
 impl SettingValue for Option<SocketAddr> {
     fn parse(text: &str) -> Result<Self, String> {
         let wrong = |_| format!("{text:?} is not an IP address with a port, such as 0.0.0.0:8080");

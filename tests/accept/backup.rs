@@ -102,7 +102,7 @@ impl System {
         };
         let mut n_before = 0;
         meanwhile([()], publish, || {
-            wait_until(PATIENCE, || sized(1_000, 200_000) <= n_acknowledged.load(Ordering::SeqCst));
+            wait_until(PATIENCE, || n_acknowledged.load(Ordering::SeqCst) >= sized(1_000, 200_000));
             n_before = n_acknowledged.load(Ordering::SeqCst);
             work();
         });
@@ -115,7 +115,7 @@ impl System {
         for node in NODES {
             let events = self.cluster.at(&[node]).events("t");
             println!("{node} has {} events, and {n_events} were acknowledged before", events.len());
-            assert!(n_events <= events.len() as u64);
+            assert!(events.len() as u64 >= n_events);
             assert!(
                 (0..).zip(&events).all(|(n, event)| event["offset"] == n && event["data"] == n)
             );

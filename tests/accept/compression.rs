@@ -33,7 +33,7 @@ fn batches_are_compressed_and_are_read_without_their_duplicates() {
     node.post_events("orders", (0..30).map(order)).unwrap();
     node.post_events("orders", (30..45).chain(7..9).chain(45..60).map(order)).unwrap();
     let topic = node.run("topic show orders");
-    assert!(payload_bytes(0..60) < number(&topic["uncompressed_bytes"]), "{topic}");
+    assert!(number(&topic["uncompressed_bytes"]) > payload_bytes(0..60), "{topic}");
     assert!(number(&topic["bytes"]) < payload_bytes(0..60) * 2 / 3, "{topic}");
     assert_has_orders(&node, "orders", 0..60);
     // After a start, no event is in memory.

@@ -12,11 +12,16 @@ use crate::harness::*;
 
 const N_KEYS: u64 = 20;
 
-/// An example service: its file and its group.
-type Example = (&'static str, &'static str);
+/// An example service.
+#[derive(Clone, Copy)]
+struct Example {
+    file: &'static str,
+    group: &'static str,
+}
 
-const PYTHON: Example = ("services/welcome-python/welcome.py", "welcome-py");
-const TYPESCRIPT: Example = ("services/welcome-typescript/welcome.mts", "welcome-ts");
+const PYTHON: Example = Example { file: "services/welcome-python/welcome.py", group: "welcome-py" };
+const TYPESCRIPT: Example =
+    Example { file: "services/welcome-typescript/welcome.mts", group: "welcome-ts" };
 
 /// The number of a sign-up is in its address.
 fn sign_up(n: u64) -> Value {
@@ -50,8 +55,9 @@ fn assert_complete_and_in_order(name: &str, handled: &[u64], n_events: u64) {
 fn survives_kills(
     nodes: &impl Cli,
     urls: &str,
-    (file, group): Example,
-    (n_kills, n_per_kill): (u64, u64),
+    Example { file, group }: Example,
+    n_kills: u64,
+    n_per_kill: u64,
 ) {
     let folder = Folder::new();
     let log = folder.join("consumer.log");
@@ -67,7 +73,7 @@ fn survives_kills(
     for first in (0..n_kills).map(|n_killed| n_killed * n_per_kill) {
         nodes.publish_all("users", (first..first + n_per_kill).map(sign_up)).unwrap();
         let n_due = welcomed(&log).len() + n_per_kill as usize / 4;
-        start().wait_until(secs(60), || n_due <= welcomed(&log).len());
+        start().wait_until(secs(60), || welcomed(&log).len() >= n_due);
     }
     let _consumer = start();
     becomes(secs(120), json!(0), || nodes.run(&format!("group show {group}"))["lag"].clone());
@@ -83,7 +89,7 @@ fn node_with_sign_ups(n_events: u64) -> Node {
 
 fn survives_one_kill(example: Example) {
     let node = Node::started(tidings("serve"));
-    survives_kills(&node, &node.url(), example, (1, 400));
+    survives_kills(&node, &node.url(), example, 1, 400);
 }
 
 #[test]
@@ -106,7 +112,7 @@ mod slow {
     fn both_examples_survive_ten_kills_on_three_nodes() {
         for example in [PYTHON, TYPESCRIPT] {
             let cluster = Cluster::started(&[RELAXED]);
-            survives_kills(&cluster, &cluster.at(&NODES).0.join(","), example, (10, 200));
+            survives_kills(&cluster, &cluster.at(&NODES).0.join(","), example, 10, 200);
         }
     }
 

@@ -62,7 +62,7 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
     }
     // The fault struck in the middle of the load.
     assert!(acknowledged().any(|request| request.answered <= began));
-    assert!(requests.iter().any(|request| request.sent < failed && began < request.answered));
+    assert!(requests.iter().any(|request| request.sent < failed && request.answered > began));
     if is_lasting {
         let from_the_start = strace.around(&demo(), &format!("{fault}:when=1+"), None);
         assert!(!node.spawn(from_the_start).wait(secs(20)).success());
@@ -90,7 +90,7 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
     meanwhile(["/livez", "/readyz", READ], probe, || sleep(duration));
     let requests = load.stop();
     let began = strace.first_fault();
-    assert!(requests.iter().any(|request| request.is_acknowledged() && began < request.answered));
+    assert!(requests.iter().any(|request| request.is_acknowledged() && request.answered > began));
     assert_refusals_are_typed(&requests);
     assert_nothing_is_lost(node, &requests);
 }
@@ -131,7 +131,7 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     assert!(load.so_far().iter().rev().take(20).any(is_refused), "the disk is not full any more");
 
     disk.iter().for_each(SmallDisk::free);
-    load.wait_for(secs(60), |request| request.is_acknowledged() && refused.answered < request.sent);
+    load.wait_for(secs(60), |request| request.is_acknowledged() && request.sent > refused.answered);
     let requests = load.stop();
     assert_refusals_are_typed(&requests);
     assert_nothing_is_lost(node, &requests);
@@ -283,7 +283,7 @@ mod release {
             // The last crash may have left a file.
             let began = SystemTime::now();
             let is_new = |file: &fs::DirEntry| {
-                began < file.metadata().and_then(|it| it.modified()).unwrap_or(began)
+                file.metadata().and_then(|it| it.modified()).unwrap_or(began) > began
             };
             let has_half_a_snapshot = || {
                 let files = fs::read_dir(cluster.file(&new, "data/ckpt/0")).into_iter().flatten();
@@ -300,7 +300,7 @@ mod release {
                 scope.spawn(|| cluster.publish_megabytes(40).unwrap());
                 let mut node = start(&format!("rename:signal=KILL:when={n}"));
                 let began = Instant::now();
-                wait_until(secs(20), || node.ended().is_some() || secs(10) < began.elapsed());
+                wait_until(secs(20), || node.ended().is_some() || began.elapsed() > secs(10));
                 node.terminate().signal() == Some(9)
             })
         };

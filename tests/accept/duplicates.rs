@@ -35,7 +35,7 @@ pub(crate) fn assert_stored_once_while_leaders_are_killed(cluster: &Cluster, n_i
             loop {
                 let request = next.fetch_add(1, Ordering::Relaxed);
                 let start = first + request * REQUEST_IDS;
-                if first + n_per_kill <= start {
+                if start >= first + n_per_kill {
                     return answers;
                 }
                 if request == n_per_kill / REQUEST_IDS / 2 {

@@ -71,7 +71,7 @@ impl Ledger {
     fn wait_for_waiters(&self, n: i64, lock: &str) {
         let count =
             format!("select count(*) from pg_locks where locktype = '{lock}' and not granted");
-        wait_until(PATIENCE, || n <= self.sql.number(&count));
+        wait_until(PATIENCE, || self.sql.number(&count) >= n);
     }
 
     fn dead_letters(&self) -> Vec<Value> {

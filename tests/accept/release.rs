@@ -316,9 +316,9 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
     let began = Instant::now();
     let mut redrive = node.command("-o json dead redrive payment --all");
     let redrive = std::thread::spawn(move || redrive.json());
-    wait_until(secs(60), || n_dead < n_lines("starts"));
+    wait_until(secs(60), || n_lines("starts") > n_dead);
     node.post_events("orders", [order(n_orders)]).unwrap();
-    let waited = wait_until(by_profile(secs(30), secs(5)), || n_dead / 10 < n_lines("handled"));
+    let waited = wait_until(by_profile(secs(30), secs(5)), || n_lines("handled") > n_dead / 10);
     assert_eq!(redrive.join().unwrap()["redriven"], n_dead);
     node.wait_until_settled();
     println!("all are redriven after {:?}; a healthy order took {waited:?}", began.elapsed());

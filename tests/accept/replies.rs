@@ -177,6 +177,6 @@ mod slow {
             all().count() - n_accepted,
         );
         assert_eq!((n_accepted as u64, n_wrong, n_changed), (n_orders / 2 * 3, 0, 0));
-        assert!(n_kills <= n_repeats, "the kills have met no request");
+        assert!(n_repeats >= n_kills, "the kills have met no request");
     }
 }

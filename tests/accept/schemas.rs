@@ -36,7 +36,7 @@ fn booked(number: u64, payment: &Value) -> Value {
     json!({"parcel_id": parcel_id, "email": email, "grams": number, "payment": payment})
 }
 
-fn register(node: &Node, (topic, event_type): (&str, &str), schema: String) {
+fn register(node: &Node, topic: &str, event_type: &str, schema: String) {
     let file = node.folder.write("schema.json", schema);
     node.run(&format!("schema put {topic} {event_type} {}", file.display()));
 }
@@ -71,7 +71,7 @@ mod release {
     fn checked_ndjson_is_published_nearly_as_fast_as_unchecked_ndjson() {
         let node = Node::started(tidings("serve"));
         node.run("topic create unchecked");
-        register(&node, ("checked", ParcelBooked::TYPE), ParcelBooked::schema().unwrap());
+        register(&node, "checked", ParcelBooked::TYPE, ParcelBooked::schema().unwrap());
         let line = |data: Value| json!({"type": ParcelBooked::TYPE, "key": data["parcel_id"], "data": data});
         assert!(node.post_events("checked", [line(booked(1, &json!({"by": "cash"})))]).is_err());
         let lines =
@@ -88,7 +88,7 @@ mod release {
         ratios.sort_by(f64::total_cmp);
         let median = ratios[ratios.len() / 2];
         println!("median ratio: {median:.2}");
-        assert!(by_profile(0.1, 0.7) <= median);
+        assert!(median >= by_profile(0.1, 0.7));
     }
 }
 
@@ -103,14 +103,14 @@ mod slow {
     fn the_asyncapi_parser_accepts_the_document_and_keeps_the_tags_of_enums() {
         let node = Node::started(demo());
         node.sign_up("ada@example.org");
-        register(&node, ("parcels", "parcel.booked.v1"), ParcelBooked::schema().unwrap());
+        register(&node, "parcels", "parcel.booked.v1", ParcelBooked::schema().unwrap());
         let tagged = json!({
             "$ref": "#/$defs/Link",
             "properties": {"is": {"const": "link"}, "next": {"$ref": "#"}},
             "discriminator": {"propertyName": "is"},
             "$defs": {"Link": {"type": "object", "required": ["is"]}},
         });
-        register(&node, ("parcels", "chain:linked.v1"), tagged.to_string());
+        register(&node, "parcels", "chain:linked.v1", tagged.to_string());
 
         let split = |rest: Value| json!({"by": "split", "cents": [1, 2], "rest": rest});
         let parcel = |payment: Value| json!(["parcels", "parcel.booked.v1", booked(1, &payment)]);

@@ -12,7 +12,7 @@ const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
 
 /// Sends a request as a client whose own span has these flags.
-fn post_traced(node: &Node, (path, body): (&str, Value), flags: &str) {
+fn post_traced(node: &Node, path: &str, body: Value, flags: &str) {
     let mut curl = tool("curl", "apt-get install curl");
     curl.args(["--noproxy", "*", "--include", "--data", &body.to_string()]);
     curl.args(["-H", &format!("traceparent: 00-{TRACE}-{CALLER}-{flags}")]);
@@ -79,7 +79,7 @@ fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
     serve.env("OTEL_SERVICE_NAME", "bus");
     let mut node = Node::started(serve);
     node.run("topic create orders");
-    post_traced(&node, ("/v1/topics/orders/events", json!({"type": "a.v1", "data": 1})), "01");
+    post_traced(&node, "/v1/topics/orders/events", json!({"type": "a.v1", "data": 1}), "01");
 
     let post = |path: &str, body: Value| -> Value {
         node.post(path, JSON, body.to_string()).unwrap().success().unwrap().json().unwrap()
@@ -127,7 +127,7 @@ fn tracing_refuses_no_event_and_obeys_the_caller() {
     let mut command = demo();
     command.envs(collector.variables.clone());
     let mut node = Node::started(command);
-    post_traced(&node, ("/users", json!({"email": "ada@example.org"})), "00");
+    post_traced(&node, "/users", json!({"email": "ada@example.org"}), "00");
     let mail = eventually(secs(60), || {
         node.try_list("tail mail --from start --no-follow")?.pop().ok_or(String::new())
     });

@@ -116,8 +116,8 @@ impl Counts {
     }
 }
 
-/// Domains are case-insensitive. Addresses without a domain are counted as `(none)`, so that the
-/// sum equals the total.
+/// The domain of a mail address, in lower case. Domains are case-insensitive. Addresses without a domain are counted as
+/// `(none)`, so that the sum equals the total.
 fn domain(email: &str) -> String {
     match email.rsplit_once('@') {
         Some((_, domain)) if !domain.is_empty() => domain.to_lowercase(),

@@ -52,9 +52,9 @@ pub enum OutboxError {
 #[derive(Debug)]
 struct Shared {
     path: PathBuf,
-    /// Opened at first use: by then the node has locked its data directory.
+    /// The file, which is opened at first use: by then the node has locked its data directory.
     open: Mutex<OpenFile>,
-    /// Held during a sync. Waiting tasks check afterwards whether it covered their line.
+    /// The lock that is held during a sync. Waiting tasks check afterwards whether it covered their line.
     syncing: tokio::sync::Mutex<()>,
 }
 

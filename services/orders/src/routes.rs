@@ -55,7 +55,7 @@ async fn pay(
     )
 }
 
-/// Both requests of a double click have the same id, so they get the same reply.
+/// Asks to cancel an order. Both requests of a double click have the same id, so they get the same reply.
 async fn cancel(
     State(publisher): State<Publisher>,
     Path((order_id, request_id)): Path<(String, String)>,

@@ -19,9 +19,9 @@ use crate::events::{
     ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
 };
 
-/// An order is cancelled if it is not paid within this time.
+/// The time within which an order must be paid, or it is cancelled.
 pub const PAY_WITHIN: Duration = Duration::from_secs(10 * 60);
-/// An order is forgotten this long after its end.
+/// How long after its end an order is forgotten.
 pub const KEEP_FOR: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 const UNPAID: &str = "unpaid";
@@ -133,7 +133,8 @@ impl Orders {
         Ok(())
     }
 
-    /// A payment cancels the timer, so the order is unpaid here. That holds also if both come at the same time.
+    /// Cancels an order that was not paid in time. A payment cancels the timer, so the order is unpaid here. That holds
+    /// also if both come at the same time.
     async fn timed_out(&mut self, order: &mut Order, timer: Timer, cx: &mut Cx) -> Handled {
         order.cancel(timer.key().to_owned(), "not paid in time".to_owned(), cx);
         Ok(())

@@ -44,7 +44,7 @@ struct SignedUp {
     user_id: String,
 }
 
-/// 201: the sign-up is stored. 4xx, 429 and 503: it is not stored. 504: the outcome is unknown.
+/// Signs a user up. 201: the sign-up is stored. 4xx, 429 and 503: it is not stored. 504: the outcome is unknown.
 async fn sign_up(
     State(web): State<Web>,
     Json(SignUp { email, name }): Json<SignUp>,

@@ -167,7 +167,7 @@ async fn check(client: &impl Client, place: &str, n_messages: u64) -> Result<()>
     let each = |key: &str, payload: &[u8]| {
         let number: u64 = str::from_utf8(payload).expect("digits").parse().expect("a number");
         let next = next_of.entry(key.to_owned()).or_default();
-        out_of_order += u64::from(*next < number);
+        out_of_order += u64::from(number > *next);
         repeated += u64::from(!seen.insert((key.to_owned(), number)));
         *next = (*next).max(number + 1);
         read += 1;

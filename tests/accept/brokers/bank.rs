@@ -31,7 +31,7 @@ mod alone {
             |broker, is_running| {
                 for n_kills in 0..n_planned {
                     let due = Instant::now() + interval;
-                    wait_until(2 * interval, || due < Instant::now() || !is_running());
+                    wait_until(2 * interval, || Instant::now() > due || !is_running());
                     if !is_running() {
                         return n_kills;
                     }

@@ -183,12 +183,12 @@ fn a_new_group_reads_the_messages_that_another_group_has_acknowledged() {
 fn bridges_report_a_wrong_password_and_work_over_tls_with_the_right_one() {
     let has_tls = Kind::chosen() != Kind::Kafka || cfg!(feature = "kafka-tls");
     assert!(has_tls, "this test needs `--features tidings-cli/kafka-tls`");
-    let (broker, tls_url, access) = Broker::protected(Kind::chosen());
+    let (broker, tls) = Broker::protected(Kind::chosen());
     let route = Route::filled(broker);
     let with_password = |password| {
         let bridges = [route.bridge_in(), route.bridge_out()];
-        let bridges = bridges.map(|it| format!("{it}{access}password = {password:?}\n"));
-        bridges.concat().replace(&route.broker.url, &tls_url)
+        let bridges = bridges.map(|it| format!("{it}{}password = {password:?}\n", tls.settings));
+        bridges.concat().replace(&route.broker.url, &tls.url)
     };
     let mut node = Node::serving(&with_password("wrong"));
     wait_until(PATIENCE, || node.run("bridge show in")["last_error"].is_string());
@@ -220,7 +220,7 @@ mod alone {
             // The events that were under way at the crash arrive within this time.
             sleep(millis(300));
             let before = n_read(&cluster);
-            wait_until(PATIENCE, || before < n_read(&cluster));
+            wait_until(PATIENCE, || n_read(&cluster) > before);
             println!("{:?} after the crash of {node}, another node reads", began.elapsed());
             assert!(began.elapsed() < takeover_max);
             cluster.run(&format!("revive {node}"));

@@ -66,10 +66,10 @@ impl Broker {
     }
 }
 
-fn two_cells(kind: Kind) -> (Broker, Node, Node) {
+fn two_cells(kind: Kind) -> (Broker, [Node; 2]) {
     let broker = Broker::own(kind, FORGETFUL);
-    let [one, two] = ["1/2", "2/2"].map(|cell| broker.start_cell(cell));
-    (broker, one, two)
+    let cells = ["1/2", "2/2"].map(|cell| broker.start_cell(cell));
+    (broker, cells)
 }
 
 /// Publishes each number to all keys.
@@ -115,7 +115,7 @@ fn assert_start_fails(node: &mut Node, command: Command, reason: &str) {
 #[test]
 #[ignore = "broker"]
 fn events_from_any_cell_handler_or_client_count_once_and_in_order_in_their_owner() {
-    let (broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..50);
     assert_both_have(&broker, [&one, &two], 0..50);
     publish(&two, 50..100);
@@ -134,7 +134,7 @@ fn events_from_any_cell_handler_or_client_count_once_and_in_order_in_their_owner
 #[test]
 #[ignore = "broker"]
 fn a_stopped_cell_delays_no_other_cell_and_catches_up_without_a_repeat() {
-    let (broker, one, mut two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, mut two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..10);
     assert_both_have(&broker, [&one, &two], 0..10);
     two.kill();
@@ -148,7 +148,7 @@ fn a_stopped_cell_delays_no_other_cell_and_catches_up_without_a_repeat() {
 #[test]
 #[ignore = "broker"]
 fn events_are_acknowledged_while_the_broker_is_away_and_arrive_later() {
-    let (mut broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (mut broker, [one, two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..5);
     assert_both_have(&broker, [&one, &two], 0..5);
     status_becomes(&one, "unsent", 0);
@@ -164,7 +164,7 @@ fn events_are_acknowledged_while_the_broker_is_away_and_arrive_later() {
 #[test]
 #[ignore = "broker"]
 fn a_sender_that_is_moved_to_the_start_repeats_nothing() {
-    let (broker, one, mut two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, mut two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..10);
     assert_both_have(&broker, [&one, &two], 0..10);
     // The receiver must know the stamps also after a crash.
@@ -183,7 +183,7 @@ fn a_sender_that_is_moved_to_the_start_repeats_nothing() {
 #[test]
 #[ignore = "broker"]
 fn a_chosen_id_that_is_published_to_two_cells_counts_once() {
-    let (broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
     let with_id = |key: String| {
         let mut event = mark(&key, 0);
         event["id"] = format!("click-{key}").into();
@@ -200,7 +200,7 @@ fn a_chosen_id_that_is_published_to_two_cells_counts_once() {
 #[test]
 #[ignore = "broker"]
 fn a_message_in_a_wrong_partition_is_kept_among_the_refused_messages() {
-    let (broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
     publish(&two, 0..1);
     assert_both_have(&broker, [&one, &two], 0..1);
     broker.put_marks(broker.partition_of(&broker.keys_of(1)[0]), &broker.keys_of(2)[0], 77..78);
@@ -258,7 +258,7 @@ fn a_data_directory_starts_only_as_the_cell_that_it_was() {
 #[test]
 #[ignore = "broker"]
 fn a_new_cell_that_contradicts_the_other_cells_reads_nothing() {
-    let (broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..1);
     assert_both_have(&broker, [&one, &two], 0..1);
     for (cell, reason) in [("2/3", "2 cells"), ("3/3", "2 cells"), ("2/2", "another cluster")] {
@@ -313,7 +313,7 @@ fn requests_and_state_work_for_own_keys_and_name_the_owner_of_other_keys() {
 #[test]
 #[ignore = "broker"]
 fn a_restored_cell_gets_its_lost_events_back_and_its_new_events_count() {
-    let (broker, mut one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [mut one, two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..3);
     one.wait_until_settled();
     one.back_up();
@@ -330,7 +330,7 @@ fn a_restored_cell_gets_its_lost_events_back_and_its_new_events_count() {
 #[test]
 #[ignore = "broker"]
 fn an_event_that_is_too_large_for_the_broker_arrives_when_it_is_redriven() {
-    let (broker, one, two) = two_cells(Kind::Nats);
+    let (broker, [one, two]) = two_cells(Kind::Nats);
     let foreign = &broker.keys_of(2)[..1];
     let send = |number: u64, n_bytes: usize| {
         let mut event = mark(&foreign[0], number);
@@ -377,7 +377,7 @@ fn a_declared_schedule_ticks_in_one_cell() {
 #[test]
 #[ignore = "broker"]
 fn a_plain_reader_of_the_broker_sees_each_event_once() {
-    let (broker, one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
     for (node, numbers) in [(&one, 0..5), (&two, 5..10)] {
         let events =
             |n: u64| keys().map(move |key| json!({ "type": "a.v1", "key": key, "data": n }));
@@ -408,7 +408,7 @@ fn the_status_names_the_cell_its_partitions_and_its_lag() {
 #[test]
 #[ignore = "broker"]
 fn a_topic_that_is_no_longer_listed_is_a_problem_and_its_events_wait() {
-    let (broker, mut one, two) = two_cells(Kind::chosen_with_log());
+    let (broker, [mut one, two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..1);
     assert_both_have(&broker, [&one, &two], 0..1);
     let mut command = broker.cell_command(&one, "marks", "1/2");

@@ -98,7 +98,7 @@ fn later_events_of_a_key_do_not_overtake_the_events_that_were_returned() {
     let broker = Broker::any(Kind::RabbitMq);
     let route = Route::filled_with(broker, 20_000);
     let mut node = Node::serving(&route.bridge_in());
-    wait_until(secs(180), || route.n_messages <= n_read(&node));
+    wait_until(secs(180), || n_read(&node) >= route.n_messages);
     route.broker.fill(&route.target, 0);
     let out = format!("out = '{}'", route.target);
     with_channel(&route.broker, &[&out, "channel.queue_unbind(out, out, '#')"]);

@@ -139,7 +139,7 @@ impl Route {
     pub(super) fn wait_for_progress<C: Cli>(&self, nodes: &C, counter: fn(&C) -> u64) {
         let before = counter(nodes);
         eventually(secs(60), || match counter(nodes) {
-            now if before < now || self.n_messages <= now => Ok(()),
+            now if now > before || now >= self.n_messages => Ok(()),
             now => Err(format!("the bridge is stuck at {now}")),
         });
     }
@@ -171,8 +171,8 @@ impl Route {
                 continue;
             }
             // Duplicates can fill the topic before the last messages are read.
-            let is_caught_up = || lag(nodes) == Some(json!(0)) || secs(15) < changed.elapsed();
-            if self.n_messages <= n_now && n_now == n_read(nodes) && is_caught_up() {
+            let is_caught_up = || lag(nodes) == Some(json!(0)) || changed.elapsed() > secs(15);
+            if n_now >= self.n_messages && n_now == n_read(nodes) && is_caught_up() {
                 return;
             }
             assert!(changed.elapsed() < secs(120), "stuck: {:?}", nodes.try_run("bridge ls"));

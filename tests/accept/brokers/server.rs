@@ -99,6 +99,13 @@ pub(super) struct Broker {
     folder: Folder,
 }
 
+/// How a bridge reaches a protected server.
+pub(super) struct TlsAccess {
+    pub(super) url: String,
+    /// The settings of the bridge, except for the password.
+    pub(super) settings: String,
+}
+
 impl Broker {
     /// The broker at the URL in `ACCEPT_BROKER`, or else a server of this test.
     pub(super) fn any(kind: Kind) -> Self {
@@ -118,9 +125,8 @@ impl Broker {
         broker
     }
 
-    /// Like `own`, for a server that also accepts TLS, where it requires a password. Also returns the
-    /// URL for TLS, and the settings of a bridge except for the password.
-    pub(super) fn protected(kind: Kind) -> (Self, String, String) {
+    /// Like `own`, for a server that also accepts TLS, where it requires a password.
+    pub(super) fn protected(kind: Kind) -> (Self, TlsAccess) {
         let mut broker = Self::new(kind);
         let tls_port = free_port();
         let [ca, cert, key] = write_certificates(&broker.folder);
@@ -156,7 +162,7 @@ impl Broker {
                 format!("kafka://127.0.0.1:{tls_port}")
             }
         };
-        (broker, url, access)
+        (broker, TlsAccess { url, settings: access })
     }
 
     /// Starts the server on the data that it had, and waits until it accepts connections.

@@ -114,7 +114,7 @@ impl SmallDisk {
         let step = vec![1; 1 << 20];
         // The node also uses space meanwhile.
         let free_bytes = || rustix::fs::statvfs(self.join("")).map(|it| it.f_bavail * it.f_frsize);
-        while left_bytes < free_bytes().unwrap() && ballast.write_all(&step).is_ok() {}
+        while free_bytes().unwrap() > left_bytes && ballast.write_all(&step).is_ok() {}
     }
 
     pub(crate) fn free(&self) {

@@ -73,7 +73,7 @@ impl SignUps {
             self.requests.lock().unwrap().iter().filter(|it| it.is_acknowledged()).count() as u64
         };
         let n_due = count() + n_more;
-        wait_until(secs(120), || n_due <= count());
+        wait_until(secs(120), || count() >= n_due);
     }
 
     pub(crate) fn stop(self) -> Vec<Request> {

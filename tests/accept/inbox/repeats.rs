@@ -25,7 +25,7 @@ impl Ledger {
     /// Both inboxes have booked and emitted each of `n_events` once, although there were at least `n_deliveries`.
     #[track_caller]
     fn assert_once(&self, name: &str, n_events: i64, n_deliveries: i64) {
-        wait_until(PATIENCE, || n_deliveries <= self.n_effects("careless", name));
+        wait_until(PATIENCE, || self.n_effects("careless", name) >= n_deliveries);
         self.node.wait_until_settled();
         let booked = self.booked(name);
         for service in ["ledger", "plain"] {

@@ -89,7 +89,7 @@ pub(super) fn fatal_and_skip_end_an_event_at_once(it: &Deployment) {
 pub(super) fn retry_in_uses_no_attempt(it: &Deployment) {
     let began = Instant::now();
     it.handle("jobs", [job("waiting", "wait")]);
-    assert!(millis(400) < began.elapsed());
+    assert!(began.elapsed() > millis(400));
     assert_eq!((starts(it, "waiting").len(), it.dead_letter("waiting")), (4, None));
 }
 

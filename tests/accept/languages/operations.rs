@@ -60,7 +60,7 @@ pub(super) fn a_rate_limit_holds_across_processes(it: &Deployment) {
     let keys = (0..10).map(|n| format!("rate-{n}"));
     it.publish("calls", keys.map(|key| event("call.v1", &key, &key)));
     it.wait_until_settled("limited");
-    assert!(millis(400) < began.elapsed());
+    assert!(began.elapsed() > millis(400));
     assert_eq!(processes_of(it, "rate-").len(), 10);
 }
 

@@ -130,7 +130,7 @@ pub(super) fn wait_for_events(node: &Node, topic: &str, n_events: usize) -> Vec<
     eventually(PATIENCE, || {
         let shown = node.get(&format!("/v1/topics/{topic}")).and_then(|it| it.json::<Value>());
         let end = shown.unwrap_or_default()["end"].as_u64();
-        (Some(n_events as u64) <= end).then_some(()).ok_or(format!("{topic} ends at {end:?}"))
+        (end >= Some(n_events as u64)).then_some(()).ok_or(format!("{topic} ends at {end:?}"))
     });
     node.events(topic)
 }

@@ -164,7 +164,7 @@ fn timers_are_on_time_among_a_million_pending_timers() {
     // Reading the journal earlier would take time from the nodes.
     sleep(millis(first_ms.saturating_sub(wall_ms())) + secs(seconds));
     let journal = || text_of(cluster.folder.join("handled"));
-    wait_until(secs(120), || n_due <= journal().lines().count() as u64);
+    wait_until(secs(120), || journal().lines().count() as u64 >= n_due);
     assert_on_time(&journal(), n_due);
 }
 
@@ -205,7 +205,7 @@ fn building_much_state_does_not_block_other_publishers() {
     let duration = began.elapsed();
     println!("{n_keys} rows of 1 KiB after {duration:.2?}");
     let figures = results.map(|(waits, n_failed)| {
-        let blocked: Duration = waits.iter().filter(|&&wait| millis(250) < wait).sum();
+        let blocked: Duration = waits.iter().filter(|&&wait| wait > millis(250)).sum();
         let percent = 100.0 * blocked.div_duration_f64(duration);
         println!(
             "{n_failed} of {} publishes failed (target: 0); waits above 250 ms fill {percent:.1} % of the time \

@@ -84,7 +84,7 @@ impl LimitedNode {
         let n_before = n_handled();
         let (status, body) = client.publish(what, 0).unwrap();
         assert_eq!(status, 201, "{body}");
-        wait_until(TIMEOUT, || n_before < n_handled());
+        wait_until(TIMEOUT, || n_handled() > n_before);
     }
 
     /// Waits until `status` has this problem, or no longer has it.

@@ -67,10 +67,18 @@ fn a_misspelled_type_fails_and_is_not_counted_as_delivered() {
     assert_fails(&report, &["no handler ran", "parcel.boked.v1", "parcel.booked.v1"]);
 }
 
-/// Runs a project with the saga, a client without a journal, and a program without instances.
-/// `./ignoring` is a version of the saga that
-/// starts well and handles nothing. Returns the exit code, all output, and the report of the recorded history.
-fn verify_project(flags: &str) -> (i32, String, Value) {
+/// The result of `tidings verify --project`.
+struct ProjectRun {
+    code: i32,
+    /// All output.
+    text: String,
+    /// The report of the recorded history.
+    report: Value,
+}
+
+/// Runs a project with the saga, a client without a journal, and a program without instances. `./ignoring` is a version
+/// of the saga that starts well and handles nothing.
+fn verify_project(flags: &str) -> ProjectRun {
     let folder = Folder::new();
     let node = test_node("saga", folder.path());
     let program = node.get_program().display();
@@ -98,13 +106,13 @@ fn verify_project(flags: &str) -> (i32, String, Value) {
     let ended = verify_in(&folder, &flags).end();
     let again = verify_in(&folder, "--history .tidings/verify/7.jsonl -o json").end();
     let report = serde_json::from_str(&again.stdout).unwrap_or_default();
-    (ended.code.unwrap(), ended.stdout + &ended.stderr, report)
+    ProjectRun { code: ended.code.unwrap(), text: ended.stdout + &ended.stderr, report }
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run() {
-    let (code, text, report) = verify_project("");
+    let ProjectRun { code, text, report } = verify_project("");
     assert_eq!(code, 0, "{text}");
     for part in [
         "\nPASS without nightly, the handlers of catalog ",
@@ -193,7 +201,7 @@ mod slow {
             ("reminders=./exiting", "reminders.1 exited unexpectedly"),
             ("reminders=./ignoring", "the deployed version"),
         ] {
-            let (code, text, report) = verify_project(&format!("--deploy {deploy}"));
+            let ProjectRun { code, text, report } = verify_project(&format!("--deploy {deploy}"));
             assert!(
                 code != 0 && report["verdict"] != "pass" && text.contains(words),
                 "{deploy}: {text}"
@@ -204,7 +212,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn a_failed_final_check_fails_the_run() {
-        let (code, text, report) = verify_project("--check ./exiting");
+        let ProjectRun { code, text, report } = verify_project("--check ./exiting");
         assert_eq!(code, 1, "{text}");
         assert_fails(&report, &["the final check `./exiting` ended with exit status: 1"]);
     }

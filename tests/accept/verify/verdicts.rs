@@ -88,7 +88,7 @@ fn three_nodes_pass_with_slow_failing_and_waiting_handlers() {
             }
             HistoryEvent::Ended { node, worker, outcome: HandlerOutcome::Done, .. } => {
                 let (started_us, attempt) = running[&(node, worker)];
-                n_slow += u32::from(started_us + 400_000 <= line.at_us);
+                n_slow += u32::from(line.at_us >= started_us + 400_000);
                 n_patient += u32::from(attempt > ATTEMPTS_MAX);
             }
             HistoryEvent::DeadLetter { is_fatal: false, attempts, .. } => {

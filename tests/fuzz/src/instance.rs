@@ -18,7 +18,7 @@ use tidings_core::worker_batches::{
 use tidings_types::codec::decode;
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
-use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, Token, WorkerId};
+use tidings_types::id::{GroupId, NodeId, ProcessId, ProducerId, Sequence, Token, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart, PoisonEvent};
@@ -87,7 +87,10 @@ pub fn run(bytes: &[u8]) {
     }
     let audit = audit(&platform);
     assert!(is_settled(&platform), "the honest service is stalled: {audit:?}");
-    assert_eq!(audit.members, [(HONEST, platform.incarnation(HONEST))]);
+    assert_eq!(
+        audit.members,
+        [ProcessId { node: HONEST, incarnation: platform.incarnation(HONEST) }]
+    );
     let ends: Vec<_> = audit.subscriptions.iter().map(|it| it.end.get()).collect();
     assert_eq!(ends[1], 2, "a hostile instance has published to the private topic");
     assert_eq!(platform.n_handled, ends[0] + ends[1], "each event is handled once");

@@ -158,7 +158,7 @@ fn point(
     must_succeed(subject.restart(&disk))
 }
 
-/// A run with a planned disk fault may stop because of it, and for no other reason.
+/// Accepts a stop for a disk error. A run with a planned disk fault may stop because of it, and for no other reason.
 fn allow_disk_error(result: Result<(), Stop>) -> Result<(), String> {
     match result {
         Ok(()) | Err(Stop::Disk(_)) => Ok(()),

@@ -17,7 +17,7 @@ use crate::workers::WorkerKey;
 /// An event of the simulation.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
-    /// For this start of a node's process. Ignored after it has ended.
+    /// An event for this start of a node's process. Ignored after it has ended.
     To {
         node: usize,
         start: u32,

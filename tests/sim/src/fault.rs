@@ -105,7 +105,8 @@ impl Fault {
 /// differ in their combinations.
 pub(crate) fn schedule(
     rng: &mut SimRng,
-    (n_stores, n_instances): (usize, usize),
+    n_stores: usize,
+    n_instances: usize,
     load_us: u64,
 ) -> Vec<(u64, Fault)> {
     if rng.percent(5) {

@@ -8,8 +8,14 @@ use std::collections::BTreeMap;
 use tidings_types::credential::Verifier;
 use tidings_types::id::{Incarnation, NodeId};
 
-/// A process: index of its node, and number of its start.
-pub(crate) type ProcessKey = (usize, u32);
+/// A process, by its node and its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProcessKey {
+    /// The index of its node.
+    pub(crate) node: usize,
+    /// The number of its start.
+    pub(crate) start: u32,
+}
 
 /// The id that a node has told an instance, and the secret that the instance has proved.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +35,7 @@ pub(crate) struct Link {
     is_lost: [bool; 2],
     /// Whether each end considers the link open.
     is_open: [bool; 2],
-    /// Both ends are going to notice that the link is broken.
+    /// Whether both ends are going to notice that the link is broken.
     is_breaking: bool,
 }
 

@@ -11,28 +11,28 @@ use tidings_log::{Reader, WriteJob, Writer};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
 use crate::disk::SimDisk;
 use crate::event_queue::ProcessEvent;
 use crate::links::Admission;
-use crate::workers::{Worker, WorkerKey};
+use crate::workers::{GroupEvent, Worker, WorkerKey};
 
 /// Rate of an exact clock.
 pub(crate) const CLOCK_RATE: u64 = 1_000;
 
 /// A node of the cluster, or a machine that runs one service instance after the other.
 pub(crate) struct Node {
-    /// On a machine of instances, the id of the latest instance.
+    /// The id of the node; on a machine of instances, the id of the latest instance.
     pub(crate) id: NodeId,
     /// Voters of the first configuration, used while the log is empty.
     pub(crate) voters: Vec<NodeId>,
-    /// `None` on a machine of instances.
+    /// The disk, or `None` on a machine of instances.
     pub(crate) disk: Option<SimDisk>,
     /// The nonce of the current instance, from its first dial on.
     pub(crate) nonce: Option<InstanceNonce>,
-    /// Set while an instance is running.
+    /// The admission of the instance, while one is running.
     pub(crate) admission: Option<Admission>,
     /// An older copy of the disk, like a backup.
     pub(crate) copy: Option<SimDisk>,
@@ -43,7 +43,7 @@ pub(crate) struct Node {
     /// Whether a bit is to be flipped after its next write of events.
     pub(crate) awaits_flip: bool,
     /// Entry and hash of the batches that the replica knows to be committed, by their first event.
-    pub(crate) batches: BTreeMap<(TopicId, Offset), (LogIndex, u64)>,
+    pub(crate) batches: BTreeMap<TopicOffset, (LogIndex, u64)>,
     pub(crate) running: Option<Running>,
     /// Number of the current or next start. Events for an earlier start are ignored.
     pub(crate) start: u32,
@@ -160,7 +160,7 @@ pub(crate) struct Running {
     pub(crate) admissions: BTreeMap<NodeId, Admission>,
     pub(crate) store: Option<Store>,
 
-    /// Identifies its publisher in the history; never reused.
+    /// The number of its publisher in the history, which is never reused.
     pub(crate) publisher: u32,
     pub(crate) n_calls: u64,
     pub(crate) batches: Arc<OpenBatches>,
@@ -173,7 +173,7 @@ pub(crate) struct Running {
     /// Started workers for which the process has not handled `WorkerUp` yet, in start order.
     pub(crate) new_workers: VecDeque<(WorkerKey, u64)>,
     /// All events that were delivered to its workers.
-    pub(crate) delivered: BTreeSet<(GroupId, TopicId, Offset)>,
+    pub(crate) delivered: BTreeSet<GroupEvent>,
 }
 
 /// The log of a running process.

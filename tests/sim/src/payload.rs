@@ -25,7 +25,7 @@ use crate::workload::key_number;
 const MARK: [u8; 8] = *b"\xF7t1d1ng\xF5";
 const HEADER_BYTES: usize = 28;
 const CRC_BYTES: usize = 4;
-/// Shared, because creating it costs more than most searches.
+/// The searcher for the mark. It is shared, because creating it costs more than most searches.
 static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(&MARK));
 
 /// Decoded content of an event.

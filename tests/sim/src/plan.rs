@@ -33,7 +33,8 @@ pub(crate) fn group_name(number: usize) -> GroupName {
     GroupName::new(format!("group-{number}")).expect("the name is valid")
 }
 
-/// In a quarter of the runs, nearly every write is flushed, and a full buffer often holds back entries.
+/// The size at which a store flushes its write buffer. In a quarter of the runs, nearly every write is flushed, and a
+/// full buffer often holds back entries.
 const fn flush_bytes(seed: u64) -> usize {
     match seed % 4 {
         0 => 512,
@@ -64,7 +65,7 @@ pub(crate) struct Handlers {
     pub(crate) kill: u64,
     /// The handler emits an event.
     pub(crate) emit: u64,
-    /// Most calls take microseconds, so that a batch has many events, and several of one key.
+    /// Whether most calls take microseconds, so that a batch has many events, and several of one key.
     pub(crate) are_fast: bool,
 }
 
@@ -83,7 +84,8 @@ impl Handlers {
     }
 }
 
-/// Another program takes most of the space of all disks, until the groups have worked off their backlogs.
+/// A lack of disk space. Another program takes most of the space of all disks, until the groups have worked off their
+/// backlogs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shortage {
     pub(crate) start_us: u64,
@@ -119,7 +121,7 @@ pub struct Plan {
     pub(crate) clock_rates: (u64, u64),
     pub(crate) segment_bytes: u64,
     pub(crate) tail_bytes_max: usize,
-    /// The write buffer of a store is flushed at this size.
+    /// The size at which the write buffer of a store is flushed.
     pub(crate) flush_bytes: usize,
     /// For each group, the nodes that run workers.
     pub(crate) serving: Vec<Vec<usize>>,
@@ -210,7 +212,8 @@ impl Plan {
         self
     }
 
-    /// All machines serve all groups. First some of them are broken, and then a dependency is down.
+    /// Turns the plan into one that checks how a group heals. All machines serve all groups. First some of them are
+    /// broken, and then a dependency is down.
     pub(crate) fn healing(self, rng: &mut SimRng) -> Self {
         let n_instances = self.n_instances.max(1);
         let Handlers { emit, are_fast, .. } = self.handlers;
@@ -247,7 +250,7 @@ impl Plan {
         Self { is_steady: true, faults: Vec::new(), noise: Noise::default(), handlers, ..self }
     }
 
-    /// Many keys and little capacity, so that circuit breakers open and retries compete for workers.
+    /// Gives the plan many keys and little capacity, so that circuit breakers open and retries compete for workers.
     fn troubled(self, rng: &mut SimRng) -> Self {
         let workload = self.workload.troubled(rng, self.load_us);
         Self { workload, n_keys: 40, n_workers: rng.between(1, 2) as u32, ..self }
@@ -319,7 +322,7 @@ impl Plan {
             checkpoint_every_us: rng
                 .pick(&[SECOND, 3 * SECOND, 7 * SECOND, 3_600 * SECOND])
                 .unwrap_or(SECOND),
-            faults: fault::schedule(rng, (n_stores, n_instances), load_us),
+            faults: fault::schedule(rng, n_stores, n_instances, load_us),
             wants_trace: false,
         }
     }

@@ -13,7 +13,7 @@ const FOLDERS: [&str; 5] = ["", "log", "ckpt/0", "store", "archive"];
 pub(crate) struct Remains {
     pub(crate) path: String,
     pub(crate) entry: Option<LogIndex>,
-    /// A later frame has replaced that entry, which was never committed.
+    /// Whether a later frame has replaced that entry, which was never committed.
     pub(crate) is_replaced: bool,
     pub(crate) events: Vec<u64>,
 }
@@ -50,7 +50,7 @@ fn in_frames<'a>(path: &str, segment: &'a [u8], found: &mut Vec<Remains>) -> &'a
         let is_reset = header.kind == FrameKind::Reset;
         if is_reset || header.kind == FrameKind::Entry {
             let entries = found.iter_mut().rev().filter(|it| it.entry.is_some());
-            for replaced in entries.take_while(|it| is_reset || entry <= it.entry) {
+            for replaced in entries.take_while(|it| is_reset || it.entry >= entry) {
                 replaced.is_replaced = true;
             }
             let events = payload::events_in_entry(body);

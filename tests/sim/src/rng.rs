@@ -21,7 +21,7 @@ impl SimRng {
         start + self.below(end.saturating_sub(start) + 1)
     }
 
-    /// `true` with a probability of `n` percent.
+    /// Returns `true` with a probability of `n` percent.
     pub(crate) fn percent(&mut self, n: u64) -> bool {
         self.below(100) < n
     }

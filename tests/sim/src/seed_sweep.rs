@@ -50,7 +50,7 @@ pub fn sweep(
     let work = || {
         while !is_over.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seeds.end <= seed {
+            if seed >= seeds.end {
                 return;
             }
             let plan = Plan::random(n_nodes, seed);

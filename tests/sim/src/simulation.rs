@@ -50,8 +50,8 @@ use std::time::Duration;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message};
 use tidings_replica::StepTime;
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::id::{GroupId, NodeId, ProcessId};
+use tidings_types::offset::LogIndex;
 
 use crate::check::{Agreement, Leaders, Steps};
 use crate::event_queue::{EventQueue, ProcessEvent, SimEvent};
@@ -63,6 +63,7 @@ use crate::record::Record;
 use crate::rng::SimRng;
 use crate::stats::Stats;
 use crate::trace::Trace;
+use crate::workers::GroupEvent;
 
 pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
@@ -106,12 +107,12 @@ pub(crate) struct Simulation {
     /// Events that the operator has given up. Their handlers may still succeed.
     pub(crate) forced: BTreeSet<(u32, u32, u64)>,
     /// How many processes the handler of each event has crashed.
-    pub(crate) crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
+    pub(crate) crashes: BTreeMap<GroupEvent, u32>,
     /// The crashes of instances that the leader has not reported yet. The next leader cannot report them.
-    unreported_crashes: Vec<(NodeId, (GroupId, TopicId, Offset))>,
+    unreported_crashes: Vec<(NodeId, GroupEvent)>,
     instances: Instances,
     /// Newest epoch of each group, and its members at that epoch.
-    memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
+    memberships: BTreeMap<GroupId, (u64, Vec<ProcessId>)>,
     n_emitted: u32,
     chosen_ids: ChosenIds,
     shortage: DiskShortage,
@@ -312,7 +313,7 @@ impl Simulation {
                 self.send_input(at, Input::Message { from, message: Message::Raft(bytes) });
             }
             ProcessEvent::LinkUp { peer, link, admission } => {
-                self.link_established(at, (peer, admission), link)
+                self.link_established(at, peer, admission, link)
             }
             ProcessEvent::Link { link, message } => self.link_message(at, link, message),
             ProcessEvent::LinkDown { link, is_reset } => self.link_down(at, link, is_reset),

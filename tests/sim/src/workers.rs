@@ -3,11 +3,24 @@
 use std::time::Duration;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
-use tidings_types::id::{GroupId, WorkerId};
+use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::offset::Offset;
 
 /// A worker, by its group and number.
-pub(crate) type WorkerKey = (GroupId, WorkerId);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WorkerKey {
+    pub(crate) group: GroupId,
+    pub(crate) worker: WorkerId,
+}
+
+/// An event in the subscription of one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GroupEvent {
+    pub(crate) group: GroupId,
+    pub(crate) topic: TopicId,
+    pub(crate) offset: Offset,
+}
 
 /// Timeout of a handler for one event.
 pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -21,7 +34,7 @@ pub(crate) struct Worker {
     pub(crate) start: u64,
     /// The start that receives deliveries. Deliveries for an earlier start are lost.
     pub(crate) known_start: u64,
-    /// Incremented for each start and each event, to ignore outdated `Handled` events.
+    /// A counter that rises with each start and each event, to ignore outdated `Handled` events.
     pub(crate) run: u64,
     /// The events of the running handler call, and how each of them will end.
     pub(crate) endings: Vec<(Delivery, HandlerEnding)>,

@@ -159,7 +159,7 @@ pub(crate) struct Workload {
     pub(crate) defect: Defect,
     pub(crate) limit: Limit,
     pub(crate) tenant_limit: Limit,
-    /// Set if the handler of [`EventType::Happened`] takes several events in one call.
+    /// The batching of the handler of [`EventType::Happened`], if it takes several events in one call.
     pub(crate) batching: Option<Batching>,
     /// Size of the leader's pool of payloads.
     pub(crate) payload_bytes: usize,
@@ -237,7 +237,7 @@ impl Workload {
         }
     }
 
-    /// Good events and no limits. An outage follows in the second half of the run.
+    /// A workload with good events and no limits. An outage follows in the second half of the run.
     pub(crate) fn healing(&self, rng: &mut SimRng, load_us: u64) -> Self {
         let start_us = load_us / 3 * 2;
         Self {

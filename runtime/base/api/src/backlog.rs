@@ -89,7 +89,7 @@ pub struct WaitInfo {
     /// For `no_handler`, the topic or the pattern of that handler. The type of a catch-all is `*`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// For people: the words that follow "waits for".
+    /// The reason for people: the words that follow "waits for".
     pub text: String,
 }
 
@@ -202,7 +202,7 @@ impl WaitInfo {
         Self { reason, kind: kind.map(str::to_owned), topic: None, text: text.to_owned() }
     }
 
-    /// No running process has the handler with this filter.
+    /// The reason that no running process has the handler with this filter.
     pub fn no_handler(filter: &EventFilter) -> Self {
         let kind = Some(filter.kind().to_owned());
         let topic = Some(filter.topic.to_string());

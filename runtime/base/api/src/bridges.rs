@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct BridgeInfo {
     pub name: String,
-    /// `in`: from the other system to tidings. `out`: from tidings to the other system.
+    /// The direction of the copy: `in` is from the other system to tidings, and `out` is from tidings to the other
+    /// system.
     pub direction: String,
     /// Addresses of the other system, without credentials. An outbox has the scheme `postgres`, and a webhook `http`
     /// or `https`.
@@ -18,8 +19,8 @@ pub struct BridgeInfo {
     pub remote: String,
     /// Topic in tidings. An outbox or a webhook lists its topics and patterns, with commas.
     pub topic: String,
-    /// `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `restarting`, `stopped` or
-    /// `not_running`.
+    /// The state: `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `restarting`,
+    /// `stopped` or `not_running`.
     pub state: String,
     /// When that began, RFC 3339.
     pub state_since: Option<String>,
@@ -33,7 +34,7 @@ pub struct BridgeInfo {
     pub offset: Option<u64>,
     /// Events to copy. `None` if the broker does not say.
     pub lag: Option<u64>,
-    /// Over about 10 s.
+    /// The rate of copied events, over about 10 s.
     pub copied_per_second: f64,
     pub copied: u64,
     /// Copied events that may be duplicates. `None` if the broker does not say.
@@ -43,7 +44,7 @@ pub struct BridgeInfo {
     pub refused: u64,
     /// Why copying was last interrupted, or why the other system last refused an event.
     pub last_error: Option<String>,
-    /// RFC 3339.
+    /// When that error occurred, RFC 3339.
     pub last_error_at: Option<String>,
     /// A note for operators about this bridge.
     pub note: Option<String>,

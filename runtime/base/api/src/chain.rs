@@ -8,7 +8,8 @@ use crate::events::{GroupDeliveryInfo, is_zero};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainInfo {
-    /// At most 100 events. Each event is followed by its consequences, and is otherwise in the order of the log.
+    /// The events of the chain, at most 100. Each event is followed by its consequences, and is otherwise in the order
+    /// of the log.
     pub events: Vec<ChainEventInfo>,
     /// One sentence for each reason why events may be missing. Empty if the chain is complete.
     pub gaps: Vec<String>,
@@ -19,7 +20,7 @@ pub struct ChainInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainEventInfo {
     pub topic: String,
-    /// 0 unless another broker stores the topic.
+    /// The partition of the event, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -40,10 +41,10 @@ pub struct ChainEventInfo {
     /// The timers that handlers of the event have set, and that have not fired yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_timers: Vec<PendingTimerInfo>,
-    /// Set if the chain has the event whose handler emitted this event, or set this timer.
+    /// The cause, if the chain has the event whose handler emitted this event, or set this timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
-    /// One for each group that subscribes to the topic. Their `emitted` is empty.
+    /// The state of the event in each group that subscribes to the topic. Their `emitted` is empty.
     pub groups: Vec<GroupDeliveryInfo>,
 }
 

@@ -34,7 +34,7 @@ pub struct OverviewInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CellInfo {
-    /// From 1 to `n_cells`.
+    /// The number of the cell, from 1 to `n_cells`.
     pub number: u16,
     pub n_cells: u16,
     /// The partitions that this cell owns in each shared topic, from 0.
@@ -51,19 +51,19 @@ pub struct CellInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeInfo {
     pub name: String,
-    /// `up`, `unreachable` or `not_responding`.
+    /// The state: `up`, `unreachable` or `not_responding`.
     pub state: String,
-    /// Since when, RFC 3339. `None` if it was never reached.
+    /// When that state began, RFC 3339. `None` if it was never reached.
     pub state_since: Option<String>,
-    /// `leader`, `follower`, `candidate` or `halted`.
+    /// The Raft role: `leader`, `follower`, `candidate` or `halted`.
     pub role: String,
     /// Where it listens for other nodes: `host:port`. Empty for a lone node.
     pub address: String,
     /// Where it listens for service instances: `host:port`. `None` if it admits none.
     pub instances_address: Option<String>,
-    /// `voter`, `learner` (it receives the log and does not vote) or `joining`.
+    /// The kind of membership: `voter`, `learner` (it receives the log and does not vote) or `joining`.
     pub member: String,
-    /// `draining` or `drained`, if it hands over its work.
+    /// The progress of a drain, if the node hands over its work: `draining` or `drained`.
     pub drain: Option<String>,
     /// Raft term.
     pub term: u64,
@@ -88,16 +88,16 @@ pub struct NodeInfo {
     pub link_error: Option<String>,
     /// Why it has halted for good, if it could tell the node that was asked.
     pub halt_reason: Option<String>,
-    /// 99 % of the recent writes of the log were synced within this time.
+    /// The time within which 99 % of the recent writes of the log were synced.
     pub fsync_p99_us: Option<u64>,
     /// Size of the log on disk.
     pub log_bytes: u64,
     pub disk_free_bytes: Option<u64>,
-    /// `ok`, `publish_paused` or `delivery_paused`.
+    /// The effect of the free disk space: `ok`, `publish_paused` or `delivery_paused`.
     pub disk_space: String,
     /// Whether publishing and delivery continue if it stops now.
     pub safe_to_stop: bool,
-    /// Why, or why not.
+    /// The reason why the node is safe to stop, or why it is not.
     pub safe_to_stop_reason: String,
     /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
     pub can_revive: bool,
@@ -109,17 +109,17 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = OperationalProblem))]
 pub struct ProblemInfo {
-    /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
-    /// too slow. 2: something waits for an operator. 1: worth a look.
+    /// How severe the problem is. 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a
+    /// service too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
     /// The kind of problem, for programs, such as `node_down`. `docs/reference/http.md` lists all kinds.
     pub kind: String,
-    /// `notifications is failing`.
+    /// The problem in a few words, such as `notifications is failing`.
     pub title: String,
     pub detail: String,
     /// Text of the last error.
     pub error: Option<String>,
-    /// RFC 3339.
+    /// When the problem began, RFC 3339.
     pub since: Option<String>,
     pub service: Option<String>,
     /// The group for which the command is.
@@ -133,11 +133,11 @@ pub struct ProblemInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IncidentInfo {
-    /// RFC 3339.
+    /// When it happened, RFC 3339.
     pub time: String,
-    /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
-    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost`,
-    /// `event_isolated`, `events_lost`, `events_missed` or `backup_not_audited`.
+    /// The kind of incident: `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
+    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost`, `event_isolated`,
+    /// `events_lost`, `events_missed` or `backup_not_audited`.
     pub kind: String,
     /// The node that noticed it.
     pub node: String,
@@ -164,7 +164,7 @@ pub struct HistoryInfo {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryTotals {
-    /// Events per second.
+    /// Published events per second.
     pub published: Vec<f64>,
     /// Events per second that handlers finished or skipped.
     pub handled: Vec<f64>,
@@ -185,7 +185,7 @@ pub struct StatusInfo {
     /// The cell that the cluster is, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,
-    /// Present if the cluster comes from a restore or a recovery.
+    /// The origin of the cluster, if it comes from a restore or a recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredInfo>,
     /// Number of starts with this data directory.
@@ -195,7 +195,7 @@ pub struct StatusInfo {
     /// The problems of the whole cluster, most severe first.
     #[serde(default)]
     pub problems: Vec<ProblemInfo>,
-    /// `leader`, `follower`, `candidate` or `halted`.
+    /// The Raft role: `leader`, `follower`, `candidate` or `halted`.
     pub role: String,
     /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
@@ -216,7 +216,7 @@ pub struct StatusInfo {
     pub applied_index: u64,
     /// Size of the log on disk.
     pub log_bytes: u64,
-    /// `ok`, `publish_paused` or `delivery_paused`.
+    /// The effect of the free disk space: `ok`, `publish_paused` or `delivery_paused`.
     pub disk_space: String,
     pub uptime_ms: u64,
     pub data_dir: String,
@@ -232,9 +232,11 @@ pub struct StatusInfo {
 pub struct RestoredInfo {
     /// The id of the lost cluster.
     pub from_cluster: String,
-    /// RFC 3339. Data that the lost cluster has erased after this time may be back.
+    /// The time until which the erasures of the lost cluster are known, RFC 3339. Data that the lost cluster has erased
+    /// after this time may be back.
     pub erasures_known_until: String,
-    /// RFC 3339. Secrets and permissions that the lost cluster has withdrawn after this time may be valid again.
+    /// The time until which the revocations of the lost cluster are known, RFC 3339. Secrets and permissions that the
+    /// lost cluster has withdrawn after this time may be valid again.
     pub revocations_known_until: String,
 }
 
@@ -251,7 +253,8 @@ pub struct CheckInfo {
     pub detail: String,
 }
 
-/// With any value of `verbose`, the readiness probe responds with a [`ReadinessInfo`].
+/// The query of the readiness probe. With any value of `verbose`, the readiness probe responds with a
+/// [`ReadinessInfo`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReadyQuery {
@@ -292,6 +295,6 @@ pub struct LostNodes {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChangeInfo {
     pub nodes: Vec<String>,
-    /// `draining`, `removed`, `checked` or `continued`.
+    /// The action that was carried out: `draining`, `removed`, `checked` or `continued`.
     pub done: String,
 }

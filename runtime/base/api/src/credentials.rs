@@ -15,7 +15,7 @@ use crate::fields::null_as_default;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CredentialInfo {
     pub name: String,
-    /// In JSON, the fields `consume`, `publish`, `own`, `publish_rate` and `role`.
+    /// What the credential allows. In JSON, the fields `consume`, `publish`, `own`, `publish_rate` and `role`.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: PermissionsInfo,
@@ -60,7 +60,7 @@ pub struct CallerInfo {
 pub struct IssuedCredential {
     #[serde(flatten)]
     pub credential: CredentialInfo,
-    /// `tidings:NAME:` and 64 hexadecimal digits. It must not be logged.
+    /// The secret: `tidings:NAME:` and 64 hexadecimal digits. It must not be logged.
     pub secret: String,
 }
 
@@ -93,7 +93,8 @@ pub struct NewCredential {
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
-    /// `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
+    /// The role of the credential: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is
+    /// `service`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
     pub role: Role,
@@ -102,7 +103,8 @@ pub struct NewCredential {
     pub expires_in_ms: Option<NonZeroU64>,
 }
 
-/// `consume` and `publish` are required, so that a request cannot withdraw permissions by omission.
+/// The permissions that replace those of a credential. `consume` and `publish` are required, so that a request cannot
+/// withdraw permissions by omission.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -120,7 +122,8 @@ pub struct NewPermissions {
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
-    /// `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
+    /// The role of the credential: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is
+    /// `service`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
     pub role: Role,
@@ -166,7 +169,7 @@ impl From<Permissions> for PermissionsInfo {
 }
 
 impl PermissionsInfo {
-    /// `None` if this version does not know the role.
+    /// The permissions, or `None` if this version does not know the role.
     pub fn parse(self) -> Option<Permissions> {
         let Self { consume, publish, own, publish_rate, role } = self;
         Some(Permissions { consume, publish, own, publish_rate, role: role.parse().ok()? })

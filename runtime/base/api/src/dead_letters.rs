@@ -14,7 +14,8 @@ use crate::fields::{null_as_default, present};
 pub struct DeadLetterInfo {
     pub group: String,
     pub topic: String,
-    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`, `waited_too_long` or `wrong_topic`.
+    /// Why the event became a dead letter: `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`,
+    /// `waited_too_long` or `wrong_topic`.
     pub reason: String,
     /// Text of the last error.
     pub message: String,
@@ -85,15 +86,16 @@ pub struct DeadLetterQuery {
     #[serde(rename = "type")]
     pub kind: Option<String>,
     pub reason: Option<String>,
-    /// A part of the message.
+    /// Text that the message must contain.
     pub error: Option<String>,
-    /// An RFC 3339 time, or an age such as `10m`.
+    /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
     pub since: Option<String>,
-    /// An RFC 3339 time, or an age such as `10m`.
+    /// The time before which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
     pub until: Option<String>,
     /// Continues the list of one group after this dead letter: `TOPIC@OFFSET`.
     pub after: Option<String>,
-    /// From 1 to 1,000, which is the default. A number outside the range counts as the nearest bound.
+    /// The most dead letters on the page: from 1 to 1,000, which is the default. A number outside the range counts as
+    /// the nearest bound.
     pub limit: Option<usize>,
 }
 
@@ -106,15 +108,15 @@ pub struct DeadLetterConditions {
     #[serde(rename = "type")]
     pub kind: Option<String>,
     pub reason: Option<String>,
-    /// A part of the message.
+    /// Text that the message must contain.
     pub error: Option<String>,
-    /// An RFC 3339 time, or an age such as `10m`.
+    /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
     pub since: Option<String>,
-    /// An RFC 3339 time, or an age such as `10m`.
+    /// The time before which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
     pub until: Option<String>,
 }
 
-/// Exactly one of `all`, `events` and `where` is required.
+/// The dead letters to redrive or discard. Exactly one of `all`, `events` and `where` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = DeadLetterSelection))]
 #[serde(deny_unknown_fields)]

@@ -15,7 +15,7 @@ pub enum Permission {
     KeyReader,
     /// A credential that names the `{group}`, and may read all topics of that group.
     Consumer,
-    /// The same, for the group of the `{lease}`.
+    /// A [`Consumer`](Self::Consumer) of the group of the `{lease}`.
     LeaseHolder,
     /// Every role but `service`.
     Metrics,
@@ -29,18 +29,18 @@ pub enum Permission {
     TopicOwner,
     /// A team that is a [`Consumer`](Self::Consumer).
     GroupOwner,
-    /// Nobody else.
+    /// Only administrators.
     Admin,
 }
 
 /// A route as a type, whose fields are the parameters of its path.
 pub trait Endpoint {
-    /// `()` if the route takes no query.
+    /// The type of the query, or `()` if the route takes no query.
     type Query;
-    /// `()` if the response is not JSON.
+    /// The type of the response, or `()` if the response is not JSON.
     type Response;
 
-    /// `find` returns the decoded parameter with a name.
+    /// Builds the endpoint from the parameters of its path. `find` returns the decoded parameter with a name.
     fn from_params(find: &mut dyn FnMut(&str) -> String) -> Self;
 }
 
@@ -126,16 +126,20 @@ macro_rules! routes {
         pub fn openapi() -> String {
             let mut document = $crate::openapi::Document::new();
             $($(if Route::$name.is_versioned() {
-                document.operation((Method::$method, $path), ($tag, stringify!($name)), concat!($($doc),+));
+                document.operation(Method::$method, $path, $tag, stringify!($name), concat!($($doc),+));
                 $(document.query::<$query>();)?
                 $(document.body::<$body>();)?
                 $(
                     #[derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
                     struct Response($response);
-                    let content = (JSON, document.response::<Response>());
+                    let media_type = JSON;
+                    let schema = document.response::<Response>();
                 )?
-                $(let content = ($media_type, serde_json::json!({"type": "string"}));)?
-                document.success(&[$($status),+], content);
+                $(
+                    let media_type = $media_type;
+                    let schema = serde_json::json!({"type": "string"});
+                )?
+                document.success(&[$($status),+], media_type, schema);
             })*)*
             document.finish()
         }

@@ -9,7 +9,7 @@ use crate::fields::null_as_default;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EraseRequest {
-    /// 1 to 1,000 keys.
+    /// The keys to erase, 1 to 1,000.
     pub keys: Vec<String>,
     /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
     /// `orders.*`. The default is the topics that the groups read.
@@ -29,7 +29,7 @@ pub struct EraseRequest {
     pub dry_run: bool,
     /// Whether to count the events, for which all topics are read to their end. By default, only a dry run counts them.
     pub count_events: Option<bool>,
-    /// From the last response, to wait for the same work. With an unknown cursor, the work starts again.
+    /// The cursor of the last response, to wait for the same work. With an unknown cursor, the work starts again.
     pub cursor: Option<String>,
 }
 
@@ -37,7 +37,7 @@ pub struct EraseRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EraseInfo {
-    /// Present while the work goes on. Then only `searched` has a meaning.
+    /// The cursor with which to ask again, while the work goes on. Then only `searched` has a meaning.
     pub cursor: Option<String>,
     /// The events and rows that were read so far.
     pub searched: u64,
@@ -77,8 +77,8 @@ pub struct BrokerCopyInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErasedCount {
-    /// `events`, `timer_events`, `refusal_reports`, `unhandled_events`, `schedules`, `scheduled_events`, `dead_letters`,
-    /// `requests`, `states` or `timers`.
+    /// The kind of data: `events`, `timer_events`, `refusal_reports`, `unhandled_events`, `schedules`,
+    /// `scheduled_events`, `dead_letters`, `requests`, `states` or `timers`.
     pub kind: String,
     pub topic: Option<String>,
     pub group: Option<String>,
@@ -112,9 +112,9 @@ pub struct PendingErasureInfo {
     pub id: u64,
     /// The number of its keys.
     pub keys: u64,
-    /// RFC 3339.
+    /// When the keys were erased, RFC 3339.
     pub erased_at: String,
-    /// RFC 3339. After this time, the wipe is a problem in the status.
+    /// When the bytes must have left the files, RFC 3339. After this time, the wipe is a problem in the status.
     pub wipe_by: String,
     /// The nodes that have not wiped it.
     pub waiting_for: Vec<String>,

@@ -20,7 +20,7 @@ use crate::text::time_text;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventInfo {
-    /// 0 unless another broker stores the topic.
+    /// The partition of the event, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -131,7 +131,7 @@ pub struct PageQuery {
     pub from: Option<u64>,
     /// The cluster that has given out the offset. 409 if a restore has undone its events.
     pub cluster: Option<String>,
-    /// The default is 100. A number outside the range counts as the nearest bound.
+    /// The most events on the page, 100 by default. A number outside the range counts as the nearest bound.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
     pub limit: Option<usize>,
     pub before: Option<u64>,
@@ -169,7 +169,7 @@ impl PageQuery {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduledEventInfo {
-    /// RFC 3339, by the time on which the nodes agree.
+    /// When the event is due, RFC 3339, by the time on which the nodes agree.
     pub deliver_at: String,
     pub topic: String,
     pub id: String,
@@ -227,11 +227,11 @@ pub struct CancelInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryingEventInfo {
     pub topic: String,
-    /// 0 unless another broker stores the topic.
+    /// The partition of the event, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
-    /// Set only for topics at a broker, whose events cannot be read by offset.
+    /// The id of the event. Set only for topics at a broker, whose events cannot be read by offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub failed_attempts: u32,
@@ -254,7 +254,7 @@ pub struct RetryingList {
     pub more: usize,
 }
 
-/// Exactly one of `all` and `events` is required.
+/// The events to retry now. Exactly one of `all` and `events` is required.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -306,7 +306,7 @@ pub struct DeliveryHistoryInfo {
     /// The event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
-    /// One for each group that subscribes to the topic.
+    /// The state of the event in each group that subscribes to the topic.
     pub groups: Vec<GroupDeliveryInfo>,
     /// The facts that the history cannot show, and why.
     pub note: String,
@@ -317,7 +317,7 @@ pub struct DeliveryHistoryInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RelatedEventInfo {
     pub topic: String,
-    /// 0 unless another broker stores the topic.
+    /// The partition of the event, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -325,7 +325,7 @@ pub struct RelatedEventInfo {
     /// The event's type.
     #[serde(rename = "type")]
     pub kind: String,
-    /// RFC 3339.
+    /// The time of the event, RFC 3339.
     pub time: String,
     /// The service that emitted the later of the two events.
     pub service: String,
@@ -337,12 +337,13 @@ pub struct RelatedEventInfo {
 pub struct GroupDeliveryInfo {
     pub group: String,
     pub service: String,
-    /// `pending`, `retrying`, `paused`, `settled`, `dead`, `redriven` or `not_subscribed`.
+    /// The state of the event in the group: `pending`, `retrying`, `paused`, `settled`, `dead`, `redriven` or
+    /// `not_subscribed`.
     pub state: String,
     /// How a `settled` event was settled; `None` in other states.
     #[serde(default)]
     pub settled_as: Option<SettledAs>,
-    /// As recorded in the log.
+    /// The number of failed attempts, as recorded in the log.
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
     /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
@@ -408,7 +409,7 @@ pub struct AttemptInfo {
     pub worker: u32,
     /// Run time of the handler, in microseconds.
     pub duration_us: u64,
-    /// `done`, `skipped`, `ignored`, `failed` or `dead`.
+    /// The outcome of the attempt: `done`, `skipped`, `ignored`, `failed` or `dead`.
     pub outcome: String,
     /// Text of the error.
     pub message: Option<String>,

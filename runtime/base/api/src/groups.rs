@@ -17,13 +17,13 @@ pub struct GroupInfo {
     /// The owner of a broadcast service's group: a node (`n1`), an instance (`i7`), or the data directory of
     /// an instance (`d` and 16 digits).
     pub node: Option<String>,
-    /// `starting`, `running`, `paused`, `blocked`, `restarting`, `draining`, `stopped` or `not_running`.
+    /// The state: `starting`, `running`, `paused`, `blocked`, `restarting`, `draining`, `stopped` or `not_running`.
     pub state: String,
     /// Whether it runs, and has the problem `failing`.
     pub is_failing: bool,
     /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
-    /// `operator` or `read_error`.
+    /// The cause of a pause: `operator` or `read_error`.
     pub paused_by: Option<String>,
     /// When the group was paused, stopped or began to fail, RFC 3339.
     pub state_since: Option<String>,
@@ -46,9 +46,10 @@ pub struct GroupInfo {
     pub oldest_unsettled_ms: u64,
     /// Events that a handler finished, over about 10 s, as the leader counts them.
     pub handled_per_second: f64,
-    /// The same for events that a handler skipped.
+    /// The rate of events that a handler skipped, counted like `handled_per_second`.
     pub skipped_per_second: f64,
-    /// The same for events of types without a handler. They are not part of any other figure of handlers.
+    /// The rate of events of types without a handler, counted like `handled_per_second`. They are not part of any other
+    /// figure of handlers.
     pub ignored_per_second: f64,
     /// Run time of recent successful attempts; `None` if there were none.
     pub handler_ms: Option<HandlerMsInfo>,
@@ -60,21 +61,21 @@ pub struct GroupInfo {
     pub dead_letters: u64,
     /// The bytes of the quota that its dead letters and redriven events hold.
     pub dead_letter_bytes: u64,
-    /// The quota. When it is used up, further failing events block their keys.
+    /// The quota of its dead letters, in bytes. When it is used up, further failing events block their keys.
     pub dead_letter_bytes_max: u64,
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
     /// Its topic patterns, such as `orders.*`. Their present topics are among the subscriptions.
     pub patterns: Vec<String>,
-    /// `None` unless it has patterns.
+    /// The topics that its patterns can reach; `None` unless it has patterns.
     pub pattern_scope: Option<PatternScopeInfo>,
     /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
     pub backlog: Option<BacklogInfo>,
     /// The event types that a version of its service has handled. Their events wait while no running
     /// node handles or ignores them.
     pub types: Vec<EventTypeInfo>,
-    /// `None` unless the group is stateful.
+    /// The totals of its keyed state; `None` unless the group is stateful.
     pub keyed_state: Option<KeyedStateInfo>,
 }
 
@@ -96,9 +97,9 @@ pub struct PatternScopeInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventTypeInfo {
-    /// A name or a pattern.
+    /// The name of the topic, or a pattern.
     pub topic: String,
-    /// `*` for a catch-all.
+    /// The event type, or `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
     /// The running nodes that have a handler for the type.
@@ -130,7 +131,7 @@ pub struct ForgetInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeWorkersInfo {
-    /// Such as `n2` or `i7`.
+    /// The name of the node or the instance, such as `n2` or `i7`.
     pub node: String,
     /// The version of the program of an instance; `None` for a node.
     #[serde(default)]
@@ -246,7 +247,7 @@ pub struct SeekRequest {
     pub dry_run: bool,
 }
 
-/// An offset, `start`, `end`, a time or an age.
+/// The target of a seek: an offset, `start`, `end`, a time or an age.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
@@ -260,9 +261,9 @@ pub enum SeekPosition {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GroupLimits {
-    /// A size such as `10GiB`, or `default` for only the share of the disk.
+    /// The limit of the keyed state: a size such as `10GiB`, or `default` for only the share of the disk.
     pub state_bytes: Option<String>,
-    /// A size, or `default` for 4 GiB.
+    /// The quota of dead letters: a size, or `default` for 4 GiB.
     pub dead_letter_bytes: Option<String>,
 }
 
@@ -271,9 +272,9 @@ pub struct GroupLimits {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
-    /// A name or a pattern, as the group shows it. Without it, the type is forgotten for all topics.
+    /// The name of the topic or the pattern, as the group shows it. Without it, the type is forgotten for all topics.
     pub topic: Option<String>,
-    /// `*` for a catch-all.
+    /// The event type, or `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
     /// Only checks, and changes nothing.

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceInfo {
-    /// Such as `i7`. A later instance can get the same id.
+    /// The id of the instance, such as `i7`. A later instance can get the same id.
     pub id: String,
-    /// `(operator)` for a client over HTTP that has sent no credential.
+    /// The name of its credential, or `(operator)` for a client over HTTP that has sent no credential.
     pub credential: String,
     /// Whether its credential was revoked.
     pub is_revoked: bool,
@@ -29,7 +29,7 @@ pub struct InstanceInfo {
     /// Where its connection comes from: `host:port`, or `HTTP via n1` for a client that this node hosts.
     pub address: String,
     pub state: InstanceState,
-    /// RFC 3339.
+    /// When the instance started, RFC 3339.
     pub started_at: Option<String>,
     /// The groups of which it is a member.
     pub groups: Vec<String>,
@@ -37,7 +37,7 @@ pub struct InstanceInfo {
     pub services: Vec<InstanceServiceInfo>,
     /// Its latest failed attempt, crash of a worker, or refusal by the cluster.
     pub last_error: Option<String>,
-    /// RFC 3339.
+    /// When that error occurred, RFC 3339.
     pub last_error_at: Option<String>,
 }
 
@@ -65,7 +65,7 @@ pub enum InstanceState {
 #[serde(default)]
 pub struct InstanceServiceInfo {
     pub group: String,
-    /// `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
+    /// The state: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
     pub state: String,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,

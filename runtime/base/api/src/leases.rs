@@ -25,7 +25,7 @@ pub struct LeaseRequest {
     pub types: BTreeSet<String>,
     pub client: Option<ClientRequest>,
     pub plan: Option<PlanRequest>,
-    /// Operators see it until a request comes without it.
+    /// The part of the service that keeps crashing, if there is one. Operators see it until a request comes without it.
     pub crash: Option<CrashRequest>,
     /// The most events in the lease. The default is 1.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 256))]
@@ -43,7 +43,7 @@ pub struct LeaseRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClientRequest {
-    /// Random for each process: 1 to 64 letters, digits, `_` and `-`.
+    /// The id of the client, which is random for each process: 1 to 64 letters, digits, `_` and `-`.
     pub id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub program: String,
@@ -54,7 +54,7 @@ pub struct ClientRequest {
     pub host: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub pid: u32,
-    /// The instance is ready once it has asked for events of all these groups.
+    /// The groups of all services of the process. The instance is ready once it has asked for events of all of them.
     #[serde(default, deserialize_with = "null_as_default")]
     pub groups: BTreeSet<String>,
 }
@@ -78,7 +78,8 @@ pub struct StopClientRequest {
     pub state: ClientState,
 }
 
-/// A client that is `draining` gets no more events. When it has `stopped`, its open events return at no cost.
+/// The state of a client that is stopping. A client that is `draining` gets no more events. When it has `stopped`, its
+/// open events return at no cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -87,13 +88,14 @@ pub enum ClientState {
     Stopped,
 }
 
-/// Only the events of one run can have the same key. Without events there is no lease.
+/// The events that a consumer has been granted. Only the events of one run can have the same key. Without events there
+/// is no lease.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(bound = ""))]
 pub struct LeaseInfo<E = Box<RawValue>> {
     /// The instance of the client, such as `i7`.
     pub instance: String,
-    /// For a broadcast service, this is the client's own group.
+    /// The group whose events these are. For a broadcast service, this is the client's own group.
     pub group: String,
     /// The wall time of the cluster, in milliseconds since 1970.
     pub now_ms: u64,
@@ -115,20 +117,22 @@ pub struct LeaseInfo<E = Box<RawValue>> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasedEventInfo<'a> {
     pub topic: &'a str,
-    /// Counts from 1.
+    /// The number of the attempt, counted from 1.
     pub attempt: u32,
     /// The fencing token, which grows whenever the event may have moved to another process.
     pub fence: u64,
-    /// Only with `plan.workers`. The events of a run are adjacent, and must be handled one after the other.
+    /// The run to which the event belongs, only with `plan.workers`. The events of a run are adjacent, and must be
+    /// handled one after the other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
-    /// In a stateful group, the first event of each key has it. Later events see the state of the last ack.
+    /// The state of the key. In a stateful group, the first event of each key has it. Later events see the state of the
+    /// last ack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<LeasedStateInfo>,
-    /// The event becomes a dead letter. An ack can emit events together with it.
+    /// The reason why the event becomes a dead letter, if it does. An ack can emit events together with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<GivenUpInfo>,
-    /// The publisher has asked this group for a reply. Absent if it is false; a reply is then dropped.
+    /// Whether the publisher has asked this group for a reply. Absent if it is false; a reply is then dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,
     #[serde(flatten)]
@@ -160,7 +164,7 @@ pub struct GivenUpInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Report))]
 #[serde(deny_unknown_fields)]
 pub struct ReportRequest {
-    /// An empty list is a heartbeat.
+    /// The outcomes, one for each reported event. An empty list is a heartbeat.
     #[serde(default, deserialize_with = "null_as_default")]
     pub outcomes: Vec<ReportedOutcome>,
 }
@@ -177,10 +181,10 @@ pub struct ReportedOutcome {
     pub outcome: OutcomeKind,
     /// The reason that operators see.
     pub error: Option<String>,
-    /// Only with `retry`, which then uses no attempt.
+    /// Only with `retry`: the delay before the next attempt. Such a retry uses no attempt.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub delay_ms: Option<u64>,
-    /// Only with `ack`. The events are stored in one transaction with it.
+    /// Only with `ack`: the events that the handler emits. They are stored in one transaction with the ack.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<EmittedEvent>))]
     pub emit: Vec<Box<RawValue>>,

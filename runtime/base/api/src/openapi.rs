@@ -19,8 +19,10 @@ use crate::request::{BINARY, JSON};
 pub(crate) struct Document {
     paths: Value,
     schemas: Value,
-    /// The path and the method of the operation that was begun last.
-    current: (&'static str, String),
+    /// The path of the operation that was begun last.
+    path: &'static str,
+    /// The method of that operation, in lower case.
+    method: String,
 }
 
 /// A field in a sample of a response.
@@ -34,17 +36,20 @@ struct Field {
 
 impl Document {
     pub(crate) fn new() -> Self {
-        Self { paths: json!({}), schemas: json!({}), current: Default::default() }
+        Self { paths: json!({}), schemas: json!({}), path: "", method: String::new() }
     }
 
     /// Begins an operation. The first sentence of `doc` is its summary.
     pub(crate) fn operation(
         &mut self,
-        (method, path): (Method, &'static str),
-        (tag, name): (&str, &str),
+        method: Method,
+        path: &'static str,
+        tag: &str,
+        name: &str,
         doc: &str,
     ) {
-        self.current = (path, method.as_str().to_lowercase());
+        self.path = path;
+        self.method = method.as_str().to_lowercase();
         let names = path.split('/').filter_map(|it| it.strip_prefix('{')?.strip_suffix('}'));
         let (summary, description) = doc.split_at(doc.find(". ").map_or(doc.len(), |end| end + 1));
         *self.current() = json!({
@@ -64,7 +69,7 @@ impl Document {
         for (name, mut schema) in properties(&query) {
             // A query has no `null`.
             forbid_null(&mut schema);
-            if !self.current.0.contains(&format!("{{{name}}}")) {
+            if !self.path.contains(&format!("{{{name}}}")) {
                 let required = is_required(&query, &name);
                 let parameter =
                     json!({"name": name, "in": "query", "required": required, "schema": schema});
@@ -85,7 +90,7 @@ impl Document {
         if schema == json!({}) { json!({"type": "object"}) } else { schema }
     }
 
-    pub(crate) fn success(&mut self, statuses: &[u16], (media_type, schema): (&str, Value)) {
+    pub(crate) fn success(&mut self, statuses: &[u16], media_type: &str, schema: Value) {
         let content = if media_type == BINARY { json!({}) } else { json!({"schema": schema}) };
         for status in statuses {
             self.current()["responses"][status.to_string()] =
@@ -138,7 +143,7 @@ impl Document {
     }
 
     fn current(&mut self) -> &mut Value {
-        &mut self.paths[self.current.0][&self.current.1]
+        &mut self.paths[self.path][&self.method]
     }
 
     /// Adds the schema of a type to the components, and returns a reference to it.
@@ -205,11 +210,12 @@ impl Document {
         schema
     }
 
-    /// utoipa calls a field optional if a reader can do without it, but a client must know whether a node always
-    /// writes it. Serde has the answer: such a field comes back when a sample without it is decoded and encoded.
+    /// Marks the fields that a node always writes as required. utoipa calls a field optional if a reader can do without
+    /// it, but a client must know whether a node always writes it. Serde has the answer: such a field comes back when a
+    /// sample without it is decoded and encoded.
     fn require_written_fields<T: Serialize + DeserializeOwned>(&mut self, schema: &Value) {
         let mut fields = Vec::new();
-        let sample = self.sample(schema, ("", ""), &mut fields);
+        let sample = self.sample(schema, "", "", &mut fields);
         let echo =
             |sample: &Value| serde_json::from_str(&sample.to_string()).map(|it: T| json!(it));
         echo(&sample).expect("a type decodes the sample of its schema");
@@ -227,12 +233,12 @@ impl Document {
     }
 
     /// A value that has all fields, which are added to `fields`. `at` points to it within the whole sample.
-    fn sample(&self, schema: &Value, (owner, at): (&str, &str), fields: &mut Vec<Field>) -> Value {
+    fn sample(&self, schema: &Value, owner: &str, at: &str, fields: &mut Vec<Field>) -> Value {
         if let Some(name) = target(schema) {
-            return self.sample(&self.schemas[name], (name, at), fields);
+            return self.sample(&self.schemas[name], name, at, fields);
         }
         if let Some(variant) = items(&schema["oneOf"]).iter().find(|it| it["type"] != "null") {
-            return self.sample(variant, (owner, at), fields);
+            return self.sample(variant, owner, at, fields);
         }
         match schema["type"].as_str().or(schema["type"][0].as_str()) {
             Some("object") => {
@@ -242,13 +248,13 @@ impl Document {
                         object: at.into(),
                         name: name.clone(),
                     });
-                    let value = self.sample(&field, (owner, &format!("{at}/{name}")), fields);
+                    let value = self.sample(&field, owner, &format!("{at}/{name}"), fields);
                     (name, value)
                 }))
             }
             // Two items also make a pair.
             Some("array") => {
-                vec![self.sample(&schema["items"], (owner, &format!("{at}/0")), fields); 2].into()
+                vec![self.sample(&schema["items"], owner, &format!("{at}/0"), fields); 2].into()
             }
             Some("string") => {
                 schema["enum"][0].as_str().or(schema["examples"][0].as_str()).unwrap_or("a").into()

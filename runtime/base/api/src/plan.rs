@@ -15,10 +15,10 @@ pub struct PlanRequest {
     /// Asks for ordered runs instead of single events, with at most this many open runs.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1024))]
     pub workers: Option<u64>,
-    /// They replace `topics` and `types`. Their topics are created if necessary.
+    /// The handlers of the service. They replace `topics` and `types`. Their topics are created if necessary.
     #[serde(default, deserialize_with = "null_as_default")]
     pub handlers: Vec<HandlerRequest>,
-    /// The default of all handlers.
+    /// The default retry policy of all handlers.
     pub retry: Option<RetryPolicyRequest>,
     /// The event types that the service acknowledges without a handler, on purpose.
     #[serde(default, deserialize_with = "null_as_default")]
@@ -48,7 +48,8 @@ pub struct PlanRequest {
 pub struct HandlerRequest {
     /// A topic, or a pattern such as `orders.*`. The handler of `tidings.timer.v1` has none.
     pub topic: Option<String>,
-    /// Without a type, it gets all events of its topics that no other handler takes.
+    /// The event type that the handler gets. Without a type, it gets all events of its topics that no other handler
+    /// takes.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// Declares a cron schedule, whose ticks the handler gets. It replaces `topic` and `type`.
@@ -56,7 +57,7 @@ pub struct HandlerRequest {
     pub retry: Option<RetryPolicyRequest>,
     /// How long after its first failure an event may be kept waiting with `delay_ms`.
     pub wait_limit_ms: Option<u64>,
-    /// The default is `dead_letter`.
+    /// The action after the last attempt, `dead_letter` by default.
     pub on_max_attempts: Option<LastResort>,
     /// Whether an event comes once more, with `given_up`, before it becomes a dead letter.
     #[serde(default, deserialize_with = "null_as_default")]
@@ -75,22 +76,23 @@ pub struct HandlerRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HandlerScheduleRequest {
-    /// Lower-case letters, digits, `_` and `-`.
+    /// The name of the schedule: lower-case letters, digits, `_` and `-`.
     pub name: String,
-    /// Minute, hour, day, month and weekday, such as `0 2 * * *`.
+    /// The cron expression: minute, hour, day, month and weekday, such as `0 2 * * *`.
     pub cron: String,
-    /// A name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
+    /// The time zone: a name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
     pub zone: Option<String>,
 }
 
-/// The limit of the back-off doubles from `first_ms` to `last_ms`, and each delay is random below its limit.
+/// How often and when a failed event is retried. The limit of the back-off doubles from `first_ms` to `last_ms`, and
+/// each delay is random below its limit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RetryPolicyRequest {
     pub first_ms: Option<u64>,
     pub last_ms: Option<u64>,
-    /// Includes the first attempt.
+    /// The most attempts, including the first attempt.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub attempts: Option<NonZeroU32>,
 }

@@ -16,18 +16,18 @@ use crate::fields::present;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = NewEvent))]
 #[serde(deny_unknown_fields)]
 pub struct EventBody<'a> {
-    /// A UUIDv7 by default. An id of your own is stored once within ten minutes.
+    /// The id of the event, a UUIDv7 by default. An id of your own is stored once within ten minutes.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub id: Option<Text<'a>>,
     #[serde(rename = "type", borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub kind: Text<'a>,
-    /// Events with the same key are handled in order.
+    /// The key of the event. Events with the same key are handled in order.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub key: Option<Text<'a>>,
-    /// RFC 3339.
+    /// The time of the event, RFC 3339.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub time: Option<Text<'a>>,
@@ -38,7 +38,7 @@ pub struct EventBody<'a> {
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<(String, String)>>))]
     pub headers: Option<HeaderPairs<'a>>,
-    /// Any JSON value. Either this field or `data_base64` is required.
+    /// The payload, which is any JSON value. Either this field or `data_base64` is required.
     #[serde(
         borrow,
         default,
@@ -100,8 +100,8 @@ pub enum RequestOutcome {
     Unavailable,
 }
 
-/// One event has `id`, and `offset` or `deliver_at`. Several events have `count`, and `first_offset` unless they
-/// are scheduled.
+/// The result of a publish. One event has `id`, and `offset` or `deliver_at`. Several events have `count`, and
+/// `first_offset` unless they are scheduled.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PublishedInfo {
@@ -122,10 +122,10 @@ pub struct PublishedInfo {
     /// The types that no group handles. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Absent unless the request has `reply_from`.
+    /// The outcome of the request; absent unless the request has `reply_from`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RequestOutcome>,
-    /// Any JSON value, also `null`. Absent unless the outcome is `replied`.
+    /// The reply of the handler: any JSON value, also `null`. Absent unless the outcome is `replied`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub reply: Option<Box<RawValue>>,
@@ -134,7 +134,7 @@ pub struct PublishedInfo {
     pub error: Option<String>,
 }
 
-/// A published event has either an offset or a time.
+/// The result of one published event, which has either an offset or a time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventResult {
@@ -149,7 +149,7 @@ pub struct EventResult {
     pub is_duplicate: bool,
 }
 
-/// Names and values. A list, because a name can repeat and the order is kept.
+/// The names and values of the headers of an event. A list, because a name can repeat and the order is kept.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct HeaderPairs<'a>(pub Vec<(Text<'a>, Text<'a>)>);
 
@@ -171,7 +171,7 @@ impl<'de: 'a, 'a> Visitor<'de> for HeaderPairs<'a> {
     }
 }
 
-/// Borrows from the body unless the text has escapes. (`Option<Cow<str>>` always copies.)
+/// A text that borrows from the body unless it has escapes. (`Option<Cow<str>>` always copies.)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Text<'a>(pub Cow<'a, str>);
 

@@ -7,9 +7,9 @@ use serde_json::value::RawValue;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduleInfo {
-    /// `GROUP.NAME` for the schedule of a service.
+    /// The name of the schedule, which is `GROUP.NAME` for the schedule of a service.
     pub name: String,
-    /// Such as `0 2 * * *`.
+    /// The cron expression, such as `0 2 * * *`.
     pub cron: String,
     /// The expression in English.
     pub description: String,
@@ -20,11 +20,11 @@ pub struct ScheduleInfo {
     #[serde(rename = "type")]
     pub kind: String,
     pub key: String,
-    /// `None` if each tick has the data `name`, `due` and `due_ms`.
+    /// The data of each tick; `None` if each tick has the data `name`, `due` and `due_ms`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
-    /// `scheduled`, or why a due tick is not published: `waiting` until the group has settled the last tick, or
-    /// `late`, which is a problem.
+    /// The state of the schedule. `scheduled`, or why a due tick is not published: `waiting` until the group has
+    /// settled the last tick, or `late`, which is a problem.
     pub state: String,
     /// The next due time, as RFC 3339 with the offset of the zone. It has passed unless the state is `scheduled`.
     pub next_at: String,
@@ -37,7 +37,7 @@ pub struct ScheduleInfo {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TickInfo {
-    /// RFC 3339, with the offset of the zone.
+    /// When the tick was due, RFC 3339, with the offset of the zone.
     pub due_at: String,
     pub topic: String,
     pub offset: u64,
@@ -50,17 +50,18 @@ pub struct TickInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewSchedule {
-    /// Minute, hour, day, month and weekday, such as `0 2 * * *`.
+    /// The cron expression: minute, hour, day, month and weekday, such as `0 2 * * *`.
     pub cron: String,
-    /// A name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
+    /// The time zone: a name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
     pub zone: Option<String>,
-    /// It is created if necessary.
+    /// The topic of the ticks, which is created if necessary.
     pub topic: String,
     #[serde(rename = "type")]
     pub kind: String,
-    /// The default is the key that the schema of the type names, or else the name of the schedule.
+    /// The key of the ticks. The default is the key that the schema of the type names, or else the name of the
+    /// schedule.
     pub key: Option<String>,
-    /// Any JSON. By default, each tick has the data `name`, `due` and `due_ms`.
+    /// The data of each tick, which is any JSON. By default, each tick has the data `name`, `due` and `due_ms`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
 }

@@ -15,7 +15,7 @@ pub struct TopicTypesInfo {
     pub publishers: Vec<String>,
     /// The groups that read the topic. The groups of a broadcast service appear as that service.
     pub consumers: Vec<String>,
-    /// By name. A type without a schema is missing if all its groups read several topics.
+    /// The event types of the topic, by name. A type without a schema is missing if all its groups read several topics.
     pub types: Vec<TopicTypeInfo>,
 }
 
@@ -27,7 +27,7 @@ pub struct TopicTypeInfo {
     pub event_type: String,
     /// The consumers of the topic that handle this type.
     pub consumers: Vec<String>,
-    /// The newest first.
+    /// The registered schemas of the type, the newest first.
     pub schemas: Vec<SchemaInfo>,
 }
 
@@ -120,7 +120,7 @@ pub struct FieldError {
     /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`. For a refused schema, it points into
     /// that schema.
     pub pointer: String,
-    /// Such as `is required`.
+    /// What is wrong with the field, such as `is required`.
     pub detail: String,
 }
 

@@ -11,7 +11,7 @@ use crate::events::is_zero;
 pub struct ServiceInfo {
     pub group: String,
     pub node: String,
-    /// `starting`, `running`, `restarting`, `draining` or `stopped`.
+    /// The state: `starting`, `running`, `restarting`, `draining` or `stopped`.
     pub state: String,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
@@ -37,11 +37,11 @@ pub struct ServiceInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
-    /// `worker 3`, or `task` and its name.
+    /// The name of the child: `worker 3`, or `task` and its name.
     pub name: String,
     /// When it is restarted: `permanent`, `transient` or `temporary`.
     pub restart: String,
-    /// `restarting`, `running`, `stopping` or `stopped`.
+    /// The state: `restarting`, `running`, `stopping` or `stopped`.
     pub state: String,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
@@ -62,7 +62,7 @@ pub struct ChildInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningInfo {
     pub topic: String,
-    /// 0 unless another broker stores the topic.
+    /// The partition of the event, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,

@@ -32,7 +32,7 @@ pub struct KeyedStateInfo {
 pub struct UnreadableStateInfo {
     /// A lower bound of their number: the leader counts at most 100.
     pub keys: u64,
-    /// `None` if the log no longer has the waiting event.
+    /// The key of the example; `None` if the log no longer has the waiting event.
     pub key: Option<String>,
     /// The waiting event of that key, as `TOPIC@OFFSET`.
     pub event: String,
@@ -56,7 +56,7 @@ pub struct KeyStateInfo {
     pub state_base64: Option<String>,
     /// Size of the state.
     pub bytes: u64,
-    /// The next timer first.
+    /// The timers of the key, the next timer first.
     pub timers: Vec<TimerInfo>,
 }
 
@@ -77,7 +77,7 @@ pub struct TimerInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
     pub keys: Vec<KeyStateInfo>,
-    /// Continues the list. `None` on the last page.
+    /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }
 
@@ -85,9 +85,9 @@ pub struct KeyStatePage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TimerPage {
-    /// With a prefix, it can be empty before the last page.
+    /// The timers of this page. With a prefix, a page can be empty before the last page.
     pub timers: Vec<TimerInfo>,
-    /// Continues the list. `None` on the last page.
+    /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }
 
@@ -134,7 +134,7 @@ pub struct ResetTopicInfo {
 pub struct ReadStateQuery {
     /// A key of 1 to 1,024 bytes.
     pub key: String,
-    /// `TOPIC@OFFSET`: first waits up to 3 s until the group has settled this event.
+    /// An event, as `TOPIC@OFFSET`. The read first waits up to 3 s until the group has settled it.
     pub after: Option<String>,
     /// The cluster that has given out the offset. 409 if a restore has undone its events.
     pub cluster: Option<String>,
@@ -154,10 +154,10 @@ pub struct KeyQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewState {
-    /// Any JSON of at most 256 KiB. It is stored as it is sent.
+    /// The new state: any JSON of at most 256 KiB. It is stored as it is sent.
     #[cfg_attr(feature = "openapi", schema(value_type = Value))]
     pub state: Box<RawValue>,
-    /// The default is the stored version, or else 1.
+    /// The version of the state's type. The default is the stored version, or else 1.
     pub version: Option<u32>,
 }
 
@@ -172,7 +172,7 @@ pub struct KeyPageQuery {
     /// The `cursor` of the previous page.
     #[serde(default)]
     pub cursor: String,
-    /// The default is 100.
+    /// The most keys or timers on the page, 100 by default.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AdvanceRequest {
-    /// In milliseconds. With 0, the request only waits until the due events are settled.
+    /// The time to skip, in milliseconds. With 0, the request only waits until the due events are settled.
     pub ms: u64,
     /// How much real time the request may take. The default is 25000.
     #[cfg_attr(feature = "openapi", schema(maximum = 600000))]

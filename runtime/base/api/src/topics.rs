@@ -37,7 +37,7 @@ pub struct TopicInfo {
     /// clients once a node knows 32 publishers.
     #[serde(default)]
     pub publishers: Vec<String>,
-    /// Over about 10 s.
+    /// The rate of published events, over about 10 s.
     #[serde(default)]
     pub published_per_second: f64,
 }
@@ -46,7 +46,7 @@ pub struct TopicInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetentionInfo {
-    /// A duration such as `7d`, or `forever`.
+    /// The age limit: a duration such as `7d`, or `forever`.
     pub age: String,
     /// Whether `age` is the setting `retention.age`, and not a setting of the topic.
     pub is_default_age: bool,
@@ -83,9 +83,9 @@ pub struct NewTopic {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TopicSettings {
-    /// A duration such as `30d`, `forever` or `default`.
+    /// The age limit: a duration such as `30d`, `forever` or `default`.
     pub age: Option<String>,
-    /// A size such as `10GiB`, or `default`.
+    /// The size limit: a size such as `10GiB`, or `default`.
     pub bytes: Option<String>,
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Overrun>))]
     pub overrun: Option<String>,

@@ -19,12 +19,12 @@ pub struct Binding {
     old_prefixes: &'static [&'static str],
     /// The header with the content type of the body.
     pub content_type: &'static str,
-    /// In binary mode, `datacontenttype` has a prefix like all other attributes.
+    /// Whether `datacontenttype` has a prefix in binary mode, like all other attributes.
     is_content_type_prefixed: bool,
-    /// Headers are lines of text, in which the values of attributes are percent-encoded.
+    /// Whether headers are lines of text, in which the values of attributes are percent-encoded.
     has_header_lines: bool,
-    /// The sender waits for an answer, so an invalid CloudEvent is refused. In contrast, a broker also
-    /// has messages of programs that know no CloudEvents.
+    /// Whether the sender waits for an answer, so an invalid CloudEvent is refused. In contrast, a broker also has
+    /// messages of programs that know no CloudEvents.
     is_strict: bool,
     /// The header that keeps the broker's own key of a message whose `partitionkey` differs.
     pub key_header: Option<&'static str>,
@@ -44,8 +44,8 @@ impl Binding {
         has_header_lines: true,
         ..Self::BASE
     };
-    /// The readers of one queue can follow the binding for AMQP 1.0 (`cloudEvents_`) or Knative's
-    /// binding for RabbitMQ (`ce-`). Properties are given as headers whose names begin with `amqp-`.
+    /// The binding for RabbitMQ. The readers of one queue can follow the binding for AMQP 1.0 (`cloudEvents_`) or
+    /// Knative's binding for RabbitMQ (`ce-`). Properties are given as headers whose names begin with `amqp-`.
     pub const RABBITMQ: Self = Self {
         prefixes: &["cloudEvents_", "ce-"],
         old_prefixes: &["cloudEvents:"],

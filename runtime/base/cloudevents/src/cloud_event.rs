@@ -18,7 +18,7 @@ pub type Header = (String, String);
 /// The attributes and the data of a CloudEvent, and the other headers of its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CloudEvent {
-    /// A message of a broker may lack any attribute.
+    /// The attributes by name. A message of a broker may lack any attribute.
     pub attributes: BTreeMap<String, String>,
     /// The plain headers, in order. A name can repeat.
     pub headers: Vec<Header>,
@@ -26,7 +26,7 @@ pub struct CloudEvent {
     pub(crate) mode: Mode,
     /// The attributes whose values are JSON other than strings, such as numbers.
     pub(crate) literals: BTreeSet<String>,
-    /// `None` if the data did not come in an envelope, or came in the usual way.
+    /// How the envelope held the data. `None` if the data did not come in an envelope, or came in the usual way.
     pub(crate) data_member: Option<DataMember>,
 }
 

@@ -38,7 +38,7 @@ pub enum BadCloudEvent {
     BatchTooLarge { n_events: usize, n_bytes: usize },
     #[error("event {number} of the batch: {cause}")]
     InBatch {
-        /// Counted from 1.
+        /// The number of the event in its batch, counted from 1.
         number: usize,
         cause: Box<Self>,
     },

@@ -16,7 +16,7 @@ use crate::error::BadCloudEvent;
 pub const ONE: &str = "application/cloudevents+json";
 /// The media type of a JSON list of envelopes.
 pub const BATCH: &str = "application/cloudevents-batch+json";
-/// CloudEvents recommends this limit for names.
+/// The longest name of an attribute, as CloudEvents recommends it.
 const NAME_BYTES_MAX: usize = 20;
 
 /// Whether a body of this content type is an envelope or a batch, in any format.

@@ -10,8 +10,8 @@ pub fn encode(text: &str, escaped: &'static AsciiSet) -> String {
     utf8_percent_encode(text, escaped).collect()
 }
 
-/// Decodes once. A `%` without two hexadecimal digits stays, because some senders encode nothing.
-/// Returns `None` if the result is not UTF-8.
+/// Replaces each `%XX` with its byte, once. A `%` without two hexadecimal digits stays, because some senders encode
+/// nothing. Returns `None` if the result is not UTF-8.
 pub fn decode(text: &str) -> Option<String> {
     percent_decode_str(text).decode_utf8().ok().map(String::from)
 }

@@ -31,7 +31,7 @@ pub struct Fields {
     pub key: String,
     /// Milliseconds since 1970; `None` without a time within the years 1970 to 9999.
     pub time_ms: Option<u64>,
-    /// Encoded as in [`headers`].
+    /// The headers, encoded as in [`headers`].
     pub headers: Vec<u8>,
     pub payload: Bytes,
 }
@@ -57,10 +57,10 @@ impl Fields {
 struct Form {
     #[serde(skip_serializing_if = "is_default")]
     mode: Mode,
-    /// The first header of each of these names was an attribute.
+    /// The names whose first header was an attribute.
     #[serde(skip_serializing_if = "is_default")]
     attributes: BTreeSet<String>,
-    /// These headers were plain, although they are named like known attributes.
+    /// The headers that were plain, although they are named like known attributes.
     #[serde(skip_serializing_if = "is_default")]
     plain: BTreeSet<String>,
     /// As in [`CloudEvent::literals`].
@@ -105,8 +105,8 @@ impl Form {
         percent::encode(&text, percent::ESCAPED)
     }
 
-    /// Undoes only what [`Self::encode`] does. Otherwise an event of the type `paid%2Ev1`, which no schema checks,
-    /// would leave as `paid.v1`.
+    /// Decodes the value of an attribute, but undoes only what [`Self::encode`] does. Otherwise an event of the type
+    /// `paid%2Ev1`, which no schema checks, would leave as `paid.v1`.
     fn decode(&self, name: &str, text: &str) -> String {
         let decoded = self.encoded.contains(name).then(|| percent::decode(text)).flatten();
         let original = decoded.filter(|it| percent::encode(it, percent::ESCAPED) == text);

@@ -21,7 +21,7 @@ pub static HTTP: Reserve = Reserve::new();
 /// The reserve for connections between nodes.
 pub static LINKS: Reserve = Reserve::new();
 
-/// Each reserve has 1/16 of the limit of open files, within these bounds.
+/// The size of each reserve as a fraction of the limit of open files: 1/16, within the bounds below.
 const LIMIT_SHARE: usize = 16;
 const SPARES_MIN: usize = 2;
 const SPARES_MAX: usize = 16;
@@ -54,7 +54,7 @@ pub fn fill_reserves() {
     }
 }
 
-/// A file of its own and no duplicate, so that closing it also helps against `ENFILE`.
+/// Opens a spare descriptor. It is a file of its own and no duplicate, so that closing it also helps against `ENFILE`.
 fn open_spare() -> io::Result<File> {
     File::open("/dev/null")
 }

@@ -66,7 +66,8 @@ impl Document {
         }
     }
 
-    /// The payload is any of the newest enforced schemas, or else of the newest schemas of consumers.
+    /// The AsyncAPI message for an event type. Its payload is any of the newest enforced schemas, or else of the newest
+    /// schemas of consumers.
     fn message(&mut self, id: &str, info: &TopicTypeInfo) -> Value {
         let is_enforced = info.schemas.iter().any(|it| it.is_enforced);
         let shown = info.schemas.iter().filter(|it| it.is_newest && it.is_enforced == is_enforced);

@@ -66,7 +66,7 @@ fn compare(
         return Compatibility::Compatible;
     }
     let written = writer.written.as_ref().unwrap_or(&writer.accepted);
-    covers(reader, (writer, written)).unless_in_doubt(|| {
+    covers(reader, writer, written).unless_in_doubt(|| {
         narrowed_texts(&reader.accepted, &writer.accepted)
             .or_else(|| reordered_variants(reader.written.as_ref()?, written))
             .or_else(|| find_renaming(&reader.accepted, written))
@@ -79,7 +79,7 @@ fn compare(
 pub fn can_replace(new: &Schema, old: &Schema) -> Compatibility {
     match can_read(new, old) {
         Compatibility::Compatible if new.accepted != old.accepted => {
-            covers(new, (old, &certain(without_variants_of(&new.accepted, old.accepted.clone()))))
+            covers(new, old, &certain(without_variants_of(&new.accepted, old.accepted.clone())))
                 .unless_in_doubt(|| renamed_variant(&new.accepted, &old.accepted))
         }
         answer => answer,
@@ -95,16 +95,17 @@ impl Compatibility {
     }
 }
 
-/// Whether a reader decodes these payloads of a writer.
-fn covers(reader: &Schema, payloads: (&Schema, &Value)) -> Compatibility {
-    try_covers(reader, payloads).unwrap_or_else(|error| {
+/// Whether a reader decodes those payloads of a writer that the schema `written` describes.
+fn covers(reader: &Schema, writer: &Schema, written: &Value) -> Compatibility {
+    try_covers(reader, writer, written).unwrap_or_else(|error| {
         Compatibility::Unknown(format!("the schemas cannot be compared: {error}"))
     })
 }
 
 fn try_covers(
     reader: &Schema,
-    (writer, written): (&Schema, &Value),
+    writer: &Schema,
+    written: &Value,
 ) -> Result<Compatibility, jsonschema::CanonicalizationError> {
     let unknown = |reason: &str| Ok(Compatibility::Unknown(reason.to_owned()));
     let closed = closed(with_defined_root(written.clone()));
@@ -125,7 +126,7 @@ fn try_covers(
     let accepted = canonical(accepted)?;
     match accepted.covers(&written)? {
         Containment::No => {
-            Ok(Compatibility::Breaking(first_error((reader, &accepted), (writer, &written))))
+            Ok(Compatibility::Breaking(first_error(reader, &accepted, writer, &written)))
         }
         Containment::Yes => {
             unknown("it depends on aliases or on a custom decoder that no schema shows")
@@ -193,8 +194,9 @@ fn with_defined_root(mut schema: Value) -> Value {
     outer
 }
 
-/// `jsonschema` compares recursive fields only within a root that is recursive itself. A linked list is such a root,
-/// and it covers another list exactly if its values cover the values of that list.
+/// Turns a schema into the schema of a linked list of its values. `jsonschema` compares recursive fields only within a
+/// root that is recursive itself. A linked list is such a root, and it covers another list exactly if its values cover
+/// the values of that list.
 fn linked_list_of(mut outer: Value) -> Value {
     let Some(reference) = outer.get_mut("$ref") else { return outer };
     let next = json!(format!("#/$defs/{LIST}"));
@@ -247,7 +249,8 @@ fn close(keywords: &mut Map<String, Value>, root: &Value) {
     }
 }
 
-/// `Some(false)` if the schema allows objects of which it names no property, and `None` if it allows no objects.
+/// Whether a schema names the properties of all objects that it allows. `Some(false)` if the schema allows objects of
+/// which it names no property, and `None` if it allows no objects.
 fn names_all_properties(schema: &Value, root: &Value) -> Option<bool> {
     let is_constant = schema.get("const").or(schema.get("enum")).is_some();
     if is_constant || (schema.get("type").is_some() && types(schema).all(|name| name != "object")) {
@@ -265,8 +268,10 @@ fn names_all_properties(schema: &Value, root: &Value) -> Option<bool> {
 
 /// The error of an event that the writer can write and the reader refuses.
 fn first_error(
-    (reader, accepted): (&Schema, &CanonicalSchema),
-    (writer, written): (&Schema, &CanonicalSchema),
+    reader: &Schema,
+    accepted: &CanonicalSchema,
+    writer: &Schema,
+    written: &CanonicalSchema,
 ) -> String {
     let difference =
         written.subtract(accepted).unwrap_or_else(|_| written.clone()).to_json_schema();

@@ -15,7 +15,7 @@ const COMPILED_BYTES_MAX: usize = 256 << 20;
 /// Keeps each schema compiled for as long as its registered text exists. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct CompiledSchemas {
-    /// By the address of the text, which the entry keeps from being reused.
+    /// The compiled schemas by the address of their text, which the entry keeps from being reused.
     entries: Arc<Mutex<BTreeMap<usize, Entry>>>,
 }
 

@@ -5,11 +5,12 @@ use serde_json::Value;
 use crate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{Subject, children, descendants, target};
 
-/// Subschemas, when each reference is replaced with its target. GitHub's `pull_request` event has about 20,000.
+/// The most subschemas, when each reference is replaced with its target. GitHub's `pull_request` event has about
+/// 20,000.
 const SUBSCHEMAS_MAX: usize = 25_000;
-/// Levels of these subschemas.
+/// The most levels of these subschemas.
 const DEPTH_MAX: usize = 64;
-/// Subschemas that a recursion passes for each level of a payload. Each of them takes stack.
+/// The most subschemas that a recursion passes for each level of a payload. Each of them takes stack.
 const RECURSION_STEPS_MAX: usize = 8;
 /// The memory of a parsed array or object, as a multiple of its text.
 pub(crate) const TEXT_MEMORY_FACTOR: usize = 32;
@@ -34,7 +35,8 @@ impl Complexity {
         Ok(complexity)
     }
 
-    /// `path` has the schemas around this schema. Each has its `level`: the depth of the value that it describes.
+    /// Adds a schema to the measurements, with each reference replaced by its target. `path` has the schemas around
+    /// this schema. Each has its `level`: the depth of the value that it describes.
     fn expand<'a>(
         &mut self,
         schema: &'a Value,
@@ -49,7 +51,7 @@ impl Complexity {
             self.is_recursive = true;
             return match level - outer_level {
                 0 => Err((schema, Flaw::Cycle)),
-                n_levels if n_levels * RECURSION_STEPS_MAX < n_steps => {
+                n_levels if n_steps > n_levels * RECURSION_STEPS_MAX => {
                     Err((schema, Flaw::LongCycle(RECURSION_STEPS_MAX)))
                 }
                 _ => Ok(()),

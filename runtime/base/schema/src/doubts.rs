@@ -11,7 +11,8 @@ use crate::subschemas::{
     ALIAS_OF, ANNOTATIONS, SAMPLES, branches, edit_all, list, pointer_to, properties, target, text,
 };
 
-/// After a renaming of an optional field, events are decoded but the value is lost.
+/// Describes a field that seems to be renamed. After a renaming of an optional field, events are decoded but the value
+/// is lost.
 pub(crate) fn renamed_field(accepted: &Value, written: &Value) -> Option<String> {
     let read = Outline::of(accepted);
     let written = Outline::of(written);
@@ -27,7 +28,7 @@ pub(crate) fn renamed_field(accepted: &Value, written: &Value) -> Option<String>
     })
 }
 
-/// After a renaming of a variant, `#[serde(other)]` takes its events.
+/// Describes a variant that seems to be renamed. After a renaming of a variant, `#[serde(other)]` takes its events.
 pub(crate) fn renamed_variant(new: &Value, old: &Value) -> Option<String> {
     let new = Outline::of(new);
     let old = Outline::of(old);
@@ -41,7 +42,8 @@ let added = new.difference(old).next()?;
     })
 }
 
-/// A schema says neither which texts a decoder parses, nor how large the integer keys of a map can be.
+/// Describes a place where the reader may take fewer texts than the writer writes. A schema says neither which texts a
+/// decoder parses, nor how large the integer keys of a map can be.
 pub(crate) fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
     let read = Outline::of(read);
     let written = Outline::of(written);
@@ -54,7 +56,8 @@ pub(crate) fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
     Some(format!("#/data{pointer} may have texts or keys that the reader cannot decode"))
 }
 
-/// An untagged enum takes the first variant that fits, so a variant that moves forward can take the values of another.
+/// Describes an untagged enum whose variants have another order. An untagged enum takes the first variant that fits, so
+/// a variant that moves forward can take the values of another.
 pub(crate) fn reordered_variants(read: &Value, written: &Value) -> Option<String> {
     let read = Outline::of(read);
     let written = Outline::of(written);

@@ -6,12 +6,12 @@ use serde_json::{Map, Value, json};
 
 use crate::subschemas::{SAMPLES, UNCHECKED, list, target, text, types};
 
-/// References that are followed within each other. Deeper values are `null`.
+/// The most references that are followed within each other. Deeper values are `null`.
 const REFERENCES_MAX: u32 = 3;
-/// Items of an array, times the items of the arrays around it.
+/// The most items of an array, times the items of the arrays around it.
 const ITEMS_MAX: u64 = 1_024;
 
-/// A digit is also a character and a decimal number.
+/// The example of a string without a format. It is a digit, which is also a character and a decimal number.
 const PLAIN_TEXT: &str = "1";
 const FORMATTED_TEXTS: [(&str, &str); 13] = [
     ("uuid", "7d444840-9dc0-11d1-b245-5ffdce74fad2"),

@@ -45,7 +45,8 @@ pub(crate) fn explain(
     }
 }
 
-/// `None` if a stop would come too late: the validator still applies each subschema to the values that it has entered.
+/// The memory that the errors of a payload may take before the validator is stopped. `None` if a stop would come too
+/// late: the validator still applies each subschema to the values that it has entered.
 fn room(complexity: Complexity, payload: JsonTextNode<'_>) -> Option<ErrorRoom> {
     let Complexity { n_subschemas, n_required, n_quoted_bytes, is_recursive } = complexity;
     let Depth { n_levels, n_pointer_bytes } = Depth::of(payload);

@@ -11,12 +11,12 @@ use tidings_api::FieldError;
 use crate::subschemas::pointer_to;
 use crate::word_class;
 
-/// Errors that are reported for one event.
+/// The most errors that are reported for one event.
 const ERRORS_MAX: usize = 32;
-/// Characters of a pointer and of a detail.
+/// The most characters of a pointer and of a detail.
 pub(crate) const TEXT_CHARS_MAX: usize = 200;
 
-/// The errors quote no values, because bridges log them.
+/// Turns the errors of the validator into errors of fields. The errors quote no values, because bridges log them.
 pub(crate) fn field_errors<'a>(
     errors: impl Iterator<Item = ValidationError<'a>>,
 ) -> Vec<FieldError> {

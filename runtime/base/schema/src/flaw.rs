@@ -6,7 +6,7 @@ use thiserror::Error;
 /// A flaw, with the part of the schema that has it.
 pub(crate) type FlawAt<'a> = (&'a Value, Flaw);
 
-/// Each message follows a pointer to its place.
+/// Why a part of a schema cannot be used. Each message follows a pointer to its place.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Flaw {
     #[error("is not valid JSON Schema: {0:.300}")]

@@ -79,7 +79,8 @@ pub(crate) fn replace_with_range(keywords: &mut Map<String, Value>) {
     }
 }
 
-/// Libraries agree only on the start of a time: year, month and day with hyphens between them.
+/// Whether a text starts with a date. Libraries agree only on the start of a time: year, month and day with hyphens
+/// between them.
 fn starts_with_date(text: &str) -> bool {
     let mut starts =
         text.trim_start_matches([' ', '+', '-']).split(|c: char| !c.is_ascii_digit() && c != '-');

@@ -10,9 +10,9 @@ use std::time::Duration;
 const BRIEF_STEPS: usize = 16 * 1_024;
 /// The steps between two readings of the clock.
 const STEPS_PER_READING: usize = 2_048;
-/// After this time, a check stops before its next event, so that other callers get a turn.
+/// The time after which a check stops before its next event, so that other callers get a turn.
 const SLICE: Duration = Duration::from_millis(20);
-/// After this time, it stops within an event.
+/// The time after which a check stops within an event.
 pub(crate) const EVENT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The work that one call of a check may do.
@@ -28,7 +28,8 @@ pub enum Budget {
 struct Meter {
     budget: Budget,
     began: Duration,
-    /// As of the last reading. [`Duration::MAX`] if the check was ended for another reason than time.
+    /// The time that the check had taken at the last reading of the clock. [`Duration::MAX`] if the check was ended for
+    /// another reason than time.
     elapsed: Duration,
     /// The longest text that may be matched against patterns. A match cannot be interrupted.
     text_bytes_max: usize,
@@ -38,14 +39,15 @@ struct Meter {
 #[derive(Clone, Copy)]
 pub(crate) struct ErrorRoom {
     pub(crate) n_bytes_left: usize,
-    /// For one error, without the parts of the payload that it quotes.
+    /// The memory of one error, without the parts of the payload that it quotes.
     pub(crate) n_bytes_each: usize,
 }
 
 thread_local! {
     static ERROR_ROOM: Cell<Option<ErrorRoom>> = const { Cell::new(None) };
     static METER: Cell<Option<Meter>> = const { Cell::new(None) };
-    /// Until the next reading. It is apart from the meter, so that a step is cheap.
+    /// The steps that are left until the next reading of the clock. It is apart from the meter, so that a step is
+    /// cheap.
     static STEPS_LEFT: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -117,7 +119,7 @@ pub(crate) fn allow_slow_work() -> bool {
     !is_exhausted()
 }
 
-/// Returns `false` if the budget is exhausted, or the room for errors is full.
+/// Updates the elapsed time. Returns `false` if the budget is exhausted, or the room for errors is full.
 #[cold]
 pub(crate) fn read_clock() -> bool {
     if is_full_of_errors() {

@@ -128,8 +128,8 @@ impl<'a> Node<'a, MeteredJson> for MeteredNode<'a> {
         if spend(self.n_bytes()) { self.0.to_value() } else { Cow::Owned(Value::Null) }
     }
 
-    /// The validator calls this once for each error, and a union parses the value of each error of its branches.
-    /// So only a short string is given out, which may be the name of a field.
+    /// The value that an error quotes. The validator calls this once for each error, and a union parses the value of
+    /// each error of its branches. So only a short string is given out, which may be the name of a field.
     fn lazy_value(&self) -> LazyInstance<'a> {
         // An error may list the names of an object's fields.
         let members = self.as_object().into_iter().flat_map(|object| object.members());

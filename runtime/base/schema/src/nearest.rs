@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 
 use tidings_types::limits::ID_BYTES_MAX;
 
-/// Known types that are looked at.
+/// The most known types that are looked at.
 const KNOWN_MAX: usize = 1_000;
-/// An edit distance compares each character of one name with each character of the other. This allows one pair of
-/// the longest names, or a hundred pairs of usual names.
+/// The most pairs of characters that one search compares. An edit distance compares each character of one name with
+/// each character of the other. This allows one pair of the longest names, or a hundred pairs of usual names.
 const COMPARISONS_MAX: usize = ID_BYTES_MAX * ID_BYTES_MAX;
 
 /// The nearest other name, and its edit distance.

@@ -16,7 +16,7 @@ use crate::subschemas::{
 const DEFAULT_DRAFT: &str = "https://json-schema.org/draft/2020-12/schema";
 /// Begins the name of a definition that had no usable name.
 const MADE_UP: &str = "tidings.";
-/// Each reference gets a copy of the name of its target.
+/// The longest name of a definition. Each reference gets a copy of the name of its target.
 const NAME_BYTES_MAX: usize = 64;
 
 /// A schema in normal form, which can name its parts as their author knows them.
@@ -146,7 +146,7 @@ fn plain_name(name: &str) -> String {
 
 /// Copies each subschema once: a target moves to its definition, and leaves a reference behind.
 struct Copier<'a> {
-    /// By the subschema that has the `$ref`.
+    /// The targets of references, by the subschema that has the `$ref`.
     targets: BTreeMap<Identity, &'a Value>,
     definitions: &'a BTreeMap<Identity, Definition<'a>>,
     has_draft: bool,
@@ -178,7 +178,8 @@ impl Copier<'_> {
     }
 }
 
-/// TypeBox names no draft, and writes tuples in the form of draft 7, which the default draft forbids.
+/// Rewrites a tuple of draft 7 for draft 2020-12. TypeBox names no draft, and writes tuples in the form of draft 7,
+/// which the default draft forbids.
 fn update_tuple(keywords: &mut Map<String, Value>) {
     if keywords.get("items").is_some_and(Value::is_array) && !keywords.contains_key("prefixItems") {
         for (old, new) in [("items", "prefixItems"), ("additionalItems", "items")] {

@@ -15,14 +15,15 @@ use crate::subschemas::{
 };
 use crate::word_class;
 
-/// Regular expressions, each of which takes memory. A repeated `pattern` is compiled and counted once.
+/// The most regular expressions of a schema, each of which takes memory. A repeated `pattern` is compiled and counted
+/// once.
 pub(crate) const PATTERNS_MAX: usize = 64;
 /// The memory of one compiled regular expression.
 const PATTERN_BYTES_MAX: usize = 256 * 1024;
 /// The same for all regular expressions of a schema, which get equal parts.
 const ALL_PATTERNS_BYTES_MAX: usize = 2 << 20;
-/// Most regular expressions need less. They are tried with this limit first, because the limit is all that is
-/// known about their size.
+/// A limit of memory that suffices for most regular expressions. They are tried with this limit first, because the
+/// limit is all that is known about their size.
 const SMALL_PATTERN_BYTES: usize = 16 * 1024;
 /// The memory of a regular expression as a multiple of its limit: it has two programs, and caches for them.
 const MEMORY_FACTOR: usize = 4;
@@ -33,9 +34,9 @@ const MISREAD_SYNTAX: [&str; 6] = ["(?s", "(?is", ":]]", r"\<", r"\>", "[^]"];
 /// The regular expressions of a schema in normal form.
 pub(crate) struct Patterns<'a> {
     root: &'a Value,
-    /// Each has the first subschema with it, and the reason.
+    /// The patterns that are not checked, each with the first subschema that has it, and the reason.
     pub(crate) unchecked: BTreeMap<&'a str, (&'a Value, String)>,
-    /// Spares the validator a second compilation.
+    /// The compiled patterns, which spare the validator a second compilation.
     pub(crate) cache: PatternCache,
     n_checked: usize,
     /// The limit that suffices for each checked pattern.
@@ -109,7 +110,8 @@ impl<'a> Patterns<'a> {
         Ok(())
     }
 
-    /// A schema that names its draft has the patterns of that standard. pydantic names none.
+    /// The pattern as the author of the schema means it. A schema that names its draft has the patterns of that
+    /// standard. pydantic names none.
     fn as_meant(&self, pattern: &str) -> String {
         match self.root.get("$schema") {
             Some(_) => pattern.to_owned(),
@@ -199,7 +201,7 @@ fn is_balanced(pattern: &str) -> bool {
     n_open_groups == 0 && !is_in_class
 }
 
-/// The validator does not say why it refuses a pattern.
+/// The likely reason why a pattern does not compile. The validator does not say why it refuses a pattern.
 fn why_not_compiled(pattern: &str, n_bytes_max: usize) -> String {
     let mut after_backslashes = pattern.split('\\').skip(1);
     if ["(?=", "(?!", "(?<=", "(?<!"].iter().any(|it| pattern.contains(it)) {

@@ -12,7 +12,7 @@ use crate::subschemas::{Identity, children, identity, text};
 
 /// The address of a document without an `$id`.
 const DEFAULT_URI: &str = "json-schema:///";
-/// Each relative `$id` and `$ref` makes a copy of the address around it.
+/// The longest address. Each relative `$id` and `$ref` makes a copy of the address around it.
 const URI_BYTES_MAX: usize = 512;
 
 /// The root or a subschema with an `$id`. The references within it are relative to it.
@@ -29,7 +29,7 @@ pub(crate) struct References<'a> {
     scopes: BTreeMap<Identity, Resource<'a>>,
     /// The first resource with each address. TypeBox repeats a named part wherever it is used.
     resources: BTreeMap<Rc<str>, &'a Value>,
-    /// By resource and name.
+    /// The subschemas with an anchor, by resource and name.
     anchors: BTreeMap<(Identity, &'a str), &'a Value>,
 }
 

@@ -18,7 +18,7 @@ use crate::schema::{InvalidSchema, Schema};
 
 /// Types without a handler that are reported for one request.
 const UNHANDLED_MAX: usize = 8;
-/// A type that differs from a known type in so few characters is probably misspelled.
+/// The largest edit distance from a known type at which a type is probably misspelled.
 const TYPO_DISTANCE_MAX: usize = 2;
 /// Errors that the text of a refusal names.
 const ERRORS_SHOWN: usize = 3;
@@ -75,7 +75,7 @@ pub struct UnhandledType {
 }
 
 impl TopicRules {
-    /// Schemas that `compiled` already has are not compiled again.
+    /// Creates the rules of a topic with these types. Schemas that `compiled` already has are not compiled again.
     pub fn new(types: TopicTypes, compiled: CompiledSchemas) -> Self {
         let enforced =
             types.schemas.iter().map(|it| (it.event_type.clone(), OnceLock::new())).collect();
@@ -88,14 +88,15 @@ impl TopicRules {
     /// An event that alone takes a second is refused.
     pub fn check(
         &self,
-        (events, n_refused_max): (&[NewEvent<'_>], usize),
+        events: &[NewEvent<'_>],
+        n_refused_max: usize,
         checked: &mut CheckedEvents,
         budget: Budget,
     ) -> bool {
         let unchecked = events.get(checked.n_checked..).unwrap_or_default();
         meter::measure(budget, || {
             let mut runs = unchecked.chunk_by(|a, b| a.kind == b.kind);
-            runs.try_for_each(|run| self.check_run((run, n_refused_max), checked, budget))
+            runs.try_for_each(|run| self.check_run(run, n_refused_max, checked, budget))
         });
         checked.n_checked == events.len() || checked.refused.len() >= n_refused_max
     }
@@ -103,7 +104,8 @@ impl TopicRules {
     /// Checks events of one type. `None` if the call of [`Self::check`] has to end.
     fn check_run(
         &self,
-        (run, n_refused_max): (&[NewEvent<'_>], usize),
+        run: &[NewEvent<'_>],
+        n_refused_max: usize,
         checked: &mut CheckedEvents,
         budget: Budget,
     ) -> Option<()> {

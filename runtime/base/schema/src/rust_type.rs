@@ -29,7 +29,8 @@ pub fn schema_of<T: JsonSchema + DeserializeOwned>(key_of: fn(&T) -> String) -> 
     document(schemas, try_to_decode::<T>, &key_of)
 }
 
-/// `key_of` gives the key of a payload that can be decoded.
+/// Joins the schemas for reading and for writing a type into one JSON document. `key_of` gives the key of a payload
+/// that can be decoded.
 fn document(
     [mut read, mut written]: [Value; 2],
     decoder: Decoder,
@@ -50,7 +51,7 @@ fn document(
     }
     edit_all(&mut written, &mut |keywords| drop(keywords.remove("description")));
     let mut document = widen(&read, decoder);
-    let key = key_field(&read, (&example(&document, &document), ""), key_of);
+    let key = key_field(&read, &example(&document, &document), "", key_of);
     if let Value::Object(keywords) = &mut document {
         keywords.insert(WRITTEN.to_owned(), written);
         keywords.extend(key.map(|pointer| (KEY.to_owned(), pointer.into())));
@@ -62,7 +63,8 @@ fn document(
 /// type displays in another way, has no such field.
 fn key_field(
     object: &Value,
-    (payload, pointer): (&Value, &str),
+    payload: &Value,
+    pointer: &str,
     key_of: &dyn Fn(&Value) -> Option<String>,
 ) -> Option<String> {
     properties(object).find_map(|(name, field)| {
@@ -73,7 +75,7 @@ fn key_field(
         };
         let (value, key) = match (types(field).next()?, text(field, "format")) {
             ("object", _) => {
-                return key_field(field, (payload, &pointer_to(pointer, name)), key_of);
+                return key_field(field, payload, &pointer_to(pointer, name), key_of);
             }
             ("integer", _) => (json!(97), "97"),
             ("string", Some("uuid")) => (json!(MARKED_UUID), MARKED_UUID),
@@ -84,6 +86,6 @@ fn key_field(
     })
 }
 
-/// It changes if a type trims it or converts its case.
+/// The text with which a field is tried as the key. It changes if a type trims it or converts its case.
 const MARKED_TEXT: &str = " Key-97";
 const MARKED_UUID: &str = "97979797-9797-4797-9797-97979797979a";

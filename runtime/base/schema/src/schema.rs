@@ -27,7 +27,7 @@ use crate::subschemas::{
     properties, target, text,
 };
 
-/// A schema with more subschemas is never part of a brief check.
+/// The most subschemas of a schema that can be part of a brief check.
 const BRIEF_SUBSCHEMAS_MAX: usize = 256;
 
 /// Why a text cannot be used as a schema.
@@ -90,7 +90,7 @@ struct KeyField {
     pointer: String,
     /// For each step of the pointer, its name and the aliases of that name.
     spellings: Vec<Vec<String>>,
-    /// A UUID has several spellings, but must be one key.
+    /// Whether the field is a UUID. A UUID has several spellings, but must be one key.
     is_uuid: bool,
 }
 
@@ -158,7 +158,7 @@ impl Schema {
         self.key.as_ref().map(|field| field.pointer.as_str())
     }
 
-    /// The result means nothing if the meter is exhausted afterwards.
+    /// Whether the payload matches the schema. The result means nothing if the meter is exhausted afterwards.
     pub(crate) fn accepts(&self, payload: JsonTextNode<'_>) -> bool {
         let n_subschemas = self.complexity.n_subschemas;
         let is_plain = self.text_bytes_max.is_none() && n_subschemas <= BRIEF_SUBSCHEMAS_MAX;
@@ -226,7 +226,8 @@ fn has_further_properties(schema: &Value) -> bool {
         || schema.get("additionalProperties").is_some_and(|others| others != false)
 }
 
-/// JSON Schema ignores unknown keywords, so nearly any JSON object is a schema that accepts everything.
+/// Whether a schema has keywords other than annotations, and none of its keywords is known. JSON Schema ignores unknown
+/// keywords, so nearly any JSON object is a schema that accepts everything.
 fn has_only_unknown_keywords(schema: &Value) -> bool {
     let names = || schema.as_object().into_iter().flat_map(Map::keys);
     let is_note =

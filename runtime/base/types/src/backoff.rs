@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The first delay is `min`, and no delay exceeds `max`.
+    /// A back-off whose first delay is `min`, and whose delays never exceed `max`.
     pub const fn new(min: Duration, max: Duration) -> Self {
         Self { min, max, n_doublings: 0 }
     }

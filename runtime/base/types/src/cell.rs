@@ -24,7 +24,7 @@ pub const FROM_BROKER: &str = "(broker)";
 /// The place of a cluster among the cells. It never changes, because state cannot move between cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cell {
-    /// From 1 to `n_cells`.
+    /// The number of this cell, from 1 to `n_cells`.
     pub number: u16,
     pub n_cells: u16,
     /// The partitions of each shared topic; at least `n_cells`.
@@ -57,6 +57,8 @@ impl Cell {
         (0..self.n_partitions).filter(|&partition| self.owns_partition(partition.into()))
     }
 
+    /// Checks that this cell owns a key.
+    ///
     /// # Errors
     /// If another cell owns the key.
     pub fn check_key(&self, key: &[u8]) -> Result<(), ForeignKey> {
@@ -112,6 +114,8 @@ impl Partitioner {
         if url.starts_with("kafka:") { Self::Murmur2 } else { Self::Fnv1a }
     }
 
+    /// The partition of a key.
+    ///
     /// # Panics
     /// If there are no partitions.
     pub fn partition_of(self, key: &[u8], n_partitions: u16) -> u32 {

@@ -67,7 +67,8 @@ pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeErro
     decoded
 }
 
-/// For `#[serde(deserialize_with)]`: a slice of the input of [`decode_shared`], or else a copy.
+/// Deserializes bytes as a slice of the input of [`decode_shared`], or else as a copy. It is for
+/// `#[serde(deserialize_with)]`.
 pub fn shared_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     let field = <&[u8]>::deserialize(deserializer)?;
     Ok(SHARED_INPUT.with_borrow(|input| {

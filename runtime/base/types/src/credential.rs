@@ -23,7 +23,7 @@ pub struct Credential {
     pub issued_ms: u64,
     /// The secret that the last rotation has replaced.
     pub previous: Option<PreviousSecret>,
-    /// `None` if the credential is valid until it is revoked.
+    /// When the credential ends; `None` if it is valid until it is revoked.
     pub expiry: Option<Expiry>,
 }
 
@@ -199,7 +199,7 @@ impl Permissions {
         self.topics_of(group).is_some()
     }
 
-    /// The internal topics of a group need no pattern.
+    /// Whether it may read the topic in this group. The internal topics of a group need no pattern.
     pub fn may_consume(&self, group: &GroupName, topic: &TopicName) -> bool {
         self.topics_of(group).is_some_and(|patterns| {
             group.is_own_topic(topic) || patterns.iter().any(|pattern| pattern.matches(topic))
@@ -285,7 +285,7 @@ fn common_patterns(
 pub struct TopicPattern(String);
 
 impl TopicPattern {
-    /// `*`.
+    /// The pattern `*`.
     pub fn all() -> Self {
         Self("*".to_owned())
     }
@@ -342,7 +342,8 @@ impl TopicPattern {
         TopicName::new(self.0.clone()).ok()
     }
 
-    /// No pattern matches an internal topic, or the copy of a topic that a broker stores.
+    /// Whether the pattern matches a topic. No pattern matches an internal topic, or the copy of a topic that a broker
+    /// stores.
     pub fn matches(&self, topic: &TopicName) -> bool {
         let name = topic.as_str();
         match self.prefix() {

@@ -24,9 +24,9 @@ const TICK_TYPE_PREFIX: &str = "tidings.tick.";
 /// When a schedule ticks. The state machine compares these texts, and never interprets them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// Such as `0 2 * * *`.
+    /// The cron expression, such as `0 2 * * *`.
     pub expression: String,
-    /// Such as `Europe/Berlin`.
+    /// The time zone, such as `Europe/Berlin`.
     pub zone: String,
 }
 
@@ -58,7 +58,7 @@ pub struct TickEvent {
 pub struct TickData {
     /// The name of the schedule, without its group.
     pub name: String,
-    /// RFC 3339, with the offset of the schedule's zone.
+    /// The due time as RFC 3339, with the offset of the schedule's zone.
     pub due: String,
     /// The same time in milliseconds since 1970.
     pub due_ms: u64,
@@ -86,7 +86,7 @@ pub enum ScheduleChange {
     /// Appends a tick, and moves its schedule on, in one step.
     Tick {
         name: ScheduleName,
-        /// `None` for an extra tick.
+        /// The step to the next due time; `None` for an extra tick.
         advance: Option<Advance>,
         /// A records section with the tick, whose time is its due time. It must be the last field: the log reads it
         /// from the end of the command.
@@ -97,7 +97,7 @@ pub enum ScheduleChange {
 /// The step of a schedule to its next due time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advance {
-    /// The tick is refused unless the schedule still has this revision. So each tick is appended once.
+    /// The revision that the schedule must still have, or the tick is refused. So each tick is appended once.
     pub revision: u64,
     pub next_ms: u64,
 }
@@ -151,6 +151,8 @@ impl TickEvent {
         Self { kind: name.tick_type(), key: name.short().to_owned(), data: None }
     }
 
+    /// Checks the size of the type, the key and the data together.
+    ///
     /// # Errors
     /// If it is too large for the replicated state.
     pub fn check_size(&self) -> Result<(), ScheduleRefused> {
@@ -182,8 +184,8 @@ impl ScheduleName {
         self.as_str().rsplit_once('.').map_or(self.as_str(), |(_, short)| short)
     }
 
-    /// Such as `tidings.tick.nightly.v1`. With a type of its own, a tick goes only to the versions of a service that
-    /// know its schedule, and has its own retry policy.
+    /// The event type of the schedule's ticks, such as `tidings.tick.nightly.v1`. With a type of its own, a tick goes
+    /// only to the versions of a service that know its schedule, and has its own retry policy.
     pub fn tick_type(&self) -> String {
         tick_type(self.short())
     }

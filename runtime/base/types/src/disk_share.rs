@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use crate::id::{GroupId, TopicId};
 use crate::name::GroupName;
 
-/// A smaller holder is stopped only by a full disk.
+/// The smallest share. A smaller holder is stopped only by a full disk.
 const SHARE_BYTES_MIN: u64 = 4 << 20;
-/// A holder leaves at least this fraction of its own size to the others.
+/// The fraction of its own size that a holder leaves to the others at least.
 const FREE_FRACTION: u64 = 8;
-/// A large holder also leaves these bytes, for the writes that are on their way when it is stopped.
+/// The bytes that a large holder also leaves, for the writes that are on their way when it is stopped.
 const MARGIN_BYTES: u64 = 64 << 20;
 /// The overdraft of a group on a full disk. These bytes go to the prepared segments of the log.
 const OVERDRAFT_BYTES_MIN: u64 = 1 << 20;
@@ -94,13 +94,13 @@ pub struct DiskShares {
     pub used_up: BTreeSet<Holder>,
     /// The groups that have used at least half of their overdraft.
     pub overdrafts: BTreeMap<GroupName, Overdraft>,
-    /// No majority of the disks has spare space.
+    /// Whether the disks count as full, because no majority of them has spare space.
     pub is_disk_full: bool,
 }
 
 impl DiskShares {
-    /// On a full disk, no table of the store may grow. Events need no space besides the log, which has its own
-    /// rules for its last segments.
+    /// Whether a holder may take more space. On a full disk, no table of the store may grow. Events need no space
+    /// besides the log, which has its own rules for its last segments.
     pub fn may_grow(&self, holder: Holder) -> bool {
         !self.used_up.contains(&holder)
             && (!self.is_disk_full || matches!(holder, Holder::Events(_)))

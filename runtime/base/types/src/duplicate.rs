@@ -22,7 +22,7 @@ impl DuplicateCheck {
         if is_chosen { Self::Id } else { Self::Off }
     }
 
-    /// An unknown number drops no event.
+    /// The check with this number. An unknown number drops no event.
     pub const fn from_number(number: u8) -> Self {
         match number {
             1 => Self::Id,

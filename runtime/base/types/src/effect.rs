@@ -14,7 +14,7 @@ use crate::cell::{Cell, FROM_BROKER, partition_key};
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
-use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
+use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
@@ -67,7 +67,7 @@ pub enum Effect {
         /// The new epoch.
         epoch: GroupEpoch,
         /// The current members.
-        members: Vec<(NodeId, Incarnation)>,
+        members: Vec<ProcessId>,
         /// For each node the incarnation that was removed last, and how often.
         removals: Vec<(NodeId, Incarnation, u32)>,
     },
@@ -139,7 +139,7 @@ pub struct BatchReply {
     pub sequence: Sequence,
     /// The offsets of its events without the duplicates, or why it was refused.
     pub result: Result<OffsetRange, Refused>,
-    /// In the order of the batch.
+    /// The events that were not stored because they are duplicates, in the order of the batch.
     pub duplicates: Vec<Duplicate>,
 }
 
@@ -185,7 +185,7 @@ pub struct GroupSnapshot {
     pub filters: EventFilters,
     /// Failures, transactions and dead letters of other epochs are refused.
     pub epoch: GroupEpoch,
-    pub members: Vec<(NodeId, Incarnation)>,
+    pub members: Vec<ProcessId>,
     /// For each node the incarnation that was removed last, and how often.
     pub removals: Vec<(NodeId, Incarnation, u32)>,
     /// Redriven events that are not settled yet, oldest first.

@@ -29,17 +29,17 @@ impl EventTiming {
 /// An event before encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewEvent<'a> {
-    /// Globally unique: a UUIDv7, unless the publisher chose another id.
+    /// The globally unique id: a UUIDv7, unless the publisher chose another id.
     pub id: &'a str,
     /// Event type with its version: `user.signed_up.v1`.
     pub kind: &'a str,
-    /// Events with equal keys are handled in order. If empty, the id is the key.
+    /// The ordering key. Events with equal keys are handled in order. If empty, the id is the key.
     pub key: &'a [u8],
     /// The publisher's wall time in milliseconds since 1970; only for display.
     pub time_ms: u64,
-    /// Encoded as in [`layout::headers`](crate::layout::headers).
+    /// The headers, encoded as in [`layout::headers`](crate::layout::headers).
     pub headers: &'a [u8],
-    /// Usually JSON; the event type defines the encoding.
+    /// The content, which is usually JSON; the event type defines the encoding.
     pub payload: &'a [u8],
 }
 
@@ -53,7 +53,7 @@ pub enum BadEvent {
     },
     #[error("key of {n_bytes} bytes exceeds {KEY_BYTES_MAX} bytes")]
     KeyTooLong { n_bytes: usize },
-    /// Control characters make keys unreadable in logs and command-line output.
+    /// The key has a control character, which would make it unreadable in logs and command-line output.
     #[error("key has the control character 0x{byte:02x}")]
     KeyControl {
         /// The first control character.
@@ -64,13 +64,13 @@ pub enum BadEvent {
         /// Encoded size.
         n_bytes: usize,
     },
-    /// Also raised for an empty id.
+    /// The id is empty, too long, or not visible ASCII.
     #[error("invalid id {found:?}: must be 1 to {ID_BYTES_MAX} visible ASCII characters")]
     Id {
         /// The id, truncated.
         found: String,
     },
-    /// Also raised for an empty type.
+    /// The type is empty, too long, or not visible ASCII.
     #[error("invalid type {found:?}: must be 1 to {ID_BYTES_MAX} visible ASCII characters")]
     Kind {
         /// The type, truncated.
@@ -160,7 +160,7 @@ pub struct IdMaker<R> {
 pub const ID_BYTES: usize = 36;
 
 impl<R: Rng> IdMaker<R> {
-    /// Ids are as unpredictable as the numbers of `rng`.
+    /// A generator whose ids are as unpredictable as the numbers of `rng`.
     pub const fn new(rng: R) -> Self {
         Self { rng }
     }

@@ -1,5 +1,6 @@
 //! Event filters: the topics and the type that a handler takes.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -16,7 +17,7 @@ pub const ANY_TYPE: &str = "*";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EventFilter {
     pub topic: TopicPattern,
-    /// With its version. `None` is a *catch-all*, which takes every type.
+    /// The event type with its version. `None` is a *catch-all*, which takes every type.
     pub event_type: Option<String>,
 }
 
@@ -29,7 +30,7 @@ pub struct EventFilter {
 pub struct EventFilters(Vec<EventFilter>);
 
 impl EventFilter {
-    /// [`ANY_TYPE`] makes a catch-all.
+    /// A filter for a type in the topics of a pattern. [`ANY_TYPE`] makes a catch-all.
     pub fn new(topic: TopicPattern, event_type: &str) -> Self {
         Self { topic, event_type: (event_type != ANY_TYPE).then(|| event_type.to_owned()) }
     }
@@ -50,8 +51,12 @@ impl EventFilter {
         self.event_type.as_deref().unwrap_or(ANY_TYPE)
     }
 
-    fn sort_key(&self) -> (Option<&str>, bool, &str) {
-        (self.event_type.as_deref(), self.is_for_name(), self.topic.as_str())
+    /// The order in a set of filters: by type, then prefixes before names, and then by topic.
+    fn compare(&self, other: &Self) -> Ordering {
+        self.event_type
+            .cmp(&other.event_type)
+            .then_with(|| self.is_for_name().cmp(&other.is_for_name()))
+            .then_with(|| self.topic.as_str().cmp(other.topic.as_str()))
     }
 
     fn is_for_name(&self) -> bool {
@@ -100,7 +105,7 @@ impl EventFilters {
     }
 
     pub fn position(&self, filter: &EventFilter) -> Option<usize> {
-        self.0.binary_search_by(|it| it.sort_key().cmp(&filter.sort_key())).ok()
+        self.0.binary_search_by(|it| it.compare(filter)).ok()
     }
 
     /// The topics that are prefixes.
@@ -139,7 +144,7 @@ impl std::ops::Deref for EventFilters {
 
 impl From<Vec<EventFilter>> for EventFilters {
     fn from(mut filters: Vec<EventFilter>) -> Self {
-        filters.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
+        filters.sort_by(EventFilter::compare);
         filters.dedup();
         Self(filters)
     }

@@ -88,6 +88,15 @@ impl NodeId {
     }
 }
 
+/// One run of a node or an instance. A restart keeps the id of the node, and begins a new incarnation.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct ProcessId {
+    pub node: NodeId,
+    pub incarnation: Incarnation,
+}
+
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.checked_sub(INSTANCES_FROM) {

@@ -46,22 +46,24 @@ const _: () = assert!(
 
 // Compression.
 
-/// Smaller sections and states have too few repetitions, and stay uncompressed.
+/// The smallest section or state that is compressed. Smaller sections and states have too few repetitions, and stay
+/// uncompressed.
 pub const COMPRESSED_BYTES_MIN: usize = 512;
-/// A smaller batch stays uncompressed, so that it need not wait for another thread.
+/// The smallest batch that is compressed. A smaller batch stays uncompressed, so that it need not wait for another
+/// thread.
 pub const COMPRESSED_BATCH_BYTES_MIN: usize = 4 * KIB;
-/// One byte of the log stands for at most this many uncompressed bytes.
+/// The most uncompressed bytes for which one byte of the log stands.
 pub const COMPRESSION_RATIO_MAX: usize = 16;
 
 // Publishing: a batch may only be resent while its result is still stored.
 
-/// A batch of this size is sent even if [`PRODUCER_BATCHES_IN_FLIGHT`] is reached.
+/// The size at which a batch is sent even if [`PRODUCER_BATCHES_IN_FLIGHT`] is reached.
 pub const BATCH_BYTES_FULL: usize = 256 * KIB;
 /// Batches that one producer sends at once. Further batches follow at the [`PIPELINE_INTERVAL`].
 pub const PRODUCER_BATCHES_IN_FLIGHT: usize = 2;
 /// Batches of one producer in flight.
 pub const PRODUCER_BATCHES_IN_FLIGHT_MAX: usize = 32;
-/// A producer sends no further batch while this many bytes are in flight.
+/// The bytes in flight at which a producer sends no further batch.
 pub const PRODUCER_BYTES_IN_FLIGHT: usize = 4 * MIB;
 /// The time in which a further batch or entry grows while others are in flight. On a fast network, a reply
 /// comes sooner. On a slow network, an event need not wait for the round trip of earlier events.
@@ -70,7 +72,7 @@ pub const PIPELINE_INTERVAL: Duration = Duration::from_millis(1);
 pub const PRODUCER_RESULTS_KEPT: usize = 32;
 /// Producers that the state machine knows at a time.
 pub const PRODUCERS_MAX: usize = 25_000;
-/// A producer expires after this time without a batch.
+/// The time without a batch after which a producer expires.
 pub const PRODUCER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// How long the log remembers an id that a publisher has chosen, to recognize duplicates.
 pub const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
@@ -90,7 +92,7 @@ pub const ENTRIES_IN_FLIGHT: usize = 2;
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 64;
 /// How long a publish waits for its result.
 pub const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// A batch is resent after this time without a result. The delay doubles with each attempt.
+/// The time without a result after which a batch is resent. The delay doubles with each attempt.
 pub const PUBLISH_RESEND_AFTER: Duration = Duration::from_secs(1);
 /// Longest delay before a batch is resent.
 pub const PUBLISH_RESEND_AFTER_MAX: Duration = Duration::from_secs(8);
@@ -131,20 +133,20 @@ pub const TAIL_BYTES_MAX: usize = 64 * MIB;
 pub const TAIL_PINNED_BYTES_MAX: usize = 32 * MIB;
 /// Size of one read of events from disk.
 pub const READ_STEP_BYTES: usize = 256 * KIB;
-/// The writer adds a Mark frame after this time without a write.
+/// The time without a write after which the writer adds a Mark frame.
 pub const MARK_AFTER_IDLE: Duration = Duration::from_millis(50);
-/// A checkpoint is proposed after this many bytes of log.
+/// The bytes of log after which a checkpoint is proposed.
 pub const CHECKPOINT_EVERY_BYTES: u64 = 128 * MIB as u64;
-/// A checkpoint is proposed after this time, if anything changed.
+/// The time after which a checkpoint is proposed, if anything changed.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before the next checkpoint is proposed if one could not be written.
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The default time in which the bytes of an erasure leave the files of a node.
 pub const WIPE_WITHIN: Duration = Duration::from_secs(3_600);
-/// The write buffer of the store is flushed at this size.
+/// The size at which the write buffer of the store is flushed.
 pub const STORE_FLUSH_BYTES: usize = 32 << 20;
-/// With this many bytes in the write buffer of its store, a follower takes no more entries. From half
-/// of it on, the leader slows down the writers of many rows.
+/// The bytes in the write buffer of its store at which a follower takes no more entries. From half of it on, the leader
+/// slows down the writers of many rows.
 pub const STORE_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
@@ -162,14 +164,14 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
 pub const CHECKPOINT_BYTES_MAX: usize = 540 * MIB;
-/// No segment is prepared if less disk space would remain free. Checkpoints, index files and other
-/// programs need some.
+/// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
+/// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
 /// Size of the ballast file, which a node deletes when another program has taken all free space.
 pub const BALLAST_BYTES: u64 = 8 * MIB as u64;
-/// With less spare disk space, a node flushes and purges as early as it can.
+/// The spare disk space below which a node flushes and purges as early as it can.
 pub const DISK_LOW_BYTES: u64 = 2 * CHECKPOINT_EVERY_BYTES;
-/// A new node does not start with less free disk space.
+/// The free disk space that a new node needs to start.
 pub const DISK_FREE_BYTES_MIN: u64 = 64 * MIB as u64;
 
 const _: () = assert!(
@@ -204,23 +206,22 @@ pub const DELIVERY_EVENTS_DEFAULT: usize = 64;
 pub const DELIVERY_BYTES_MAX: usize = 256 * KIB;
 /// Bytes in one batch for a handler that takes several events at once.
 pub const BATCH_HANDLER_BYTES_MAX: usize = MIB;
-/// A batch holds as many events as a worker handles in this time.
+/// The work in one batch: it holds as many events as a worker handles in this time.
 pub const BATCH_WORK: Duration = Duration::from_millis(1);
 /// Work for each worker that waits at its member, so that workers need not wait for the leader.
 pub const PREFETCH_WORK: Duration = Duration::from_millis(2);
 /// Batches for each worker that wait at its member.
 pub const PREFETCH_BATCHES_MAX: usize = 3;
-/// After this time in a member's queue or at a worker, the unstarted events of a batch return to
-/// the leader, and the finished events are reported.
+/// The time in a member's queue or at a worker after which the unstarted events of a batch return to the leader, and
+/// the finished events are reported.
 pub const RETURN_AFTER: Duration = Duration::from_millis(20);
 /// Bytes of deliveries that are on their way to one member. One batch may exceed it.
 pub const MEMBER_UNRECEIVED_BYTES_MAX: usize = 4 * MIB;
-/// A member reports the arrival of deliveries after this many bytes.
+/// The bytes after which a member reports the arrival of deliveries.
 pub const MEMBER_RECEIVED_BYTES: usize = MIB;
 /// Events of one group that the leader reads before a worker is free for them.
 pub const READ_AHEAD_EVENTS: usize = 4_096;
-/// The leader reads past the events that it has read ahead, unless workers take all of them within
-/// this time.
+/// The time after which the leader reads past the events that it has read ahead, unless workers have taken all of them.
 pub const READ_PAST_AFTER: Duration = Duration::from_millis(50);
 /// Events of all groups that the leader has read and that are not settled. One group gets half.
 pub const TRACKED_POOL_EVENTS: usize = 2_000_000;
@@ -244,10 +245,9 @@ pub const GROUP_REDRIVEN_EVENTS_MAX: usize = 1_000;
 pub const GROUP_REDRIVEN_BYTES_MAX: usize = 4 * MIB;
 /// The same over all groups. Redriven events are part of the checkpoint.
 pub const REDRIVEN_BYTES_MAX: usize = 48 * MIB;
-/// An event becomes a dead letter after this many processes have crashed while they handled it.
+/// The number of processes that crash while they handle an event before it becomes a dead letter.
 pub const EVENT_CRASHES_MAX: u32 = 3;
-/// An event that is delivered alone does not hold back other possible poison events for longer than
-/// this.
+/// The longest time for which an event that is delivered alone holds back other possible poison events.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
 /// How long a process takes no events so that the handlers in it can end, before an event is isolated there.
 pub const ISOLATION_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -272,7 +272,8 @@ pub const ALL_BOOKMARKS_BYTES_MAX: usize = 16 * MIB;
 pub const GROUPS_MAX: usize = 10_000;
 /// Subscriptions of one group, whoever has created their topics.
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
-/// Up to this number, a group also reads the topics of each creator that is within its share of this number.
+/// The subscriptions of one group, including those within the shares of the topics' creators. Up to this number, a
+/// group also reads the topics of each creator that is within its share of this number.
 pub const GROUP_SHARED_SUBSCRIPTIONS_MAX: usize = 2 * GROUP_SUBSCRIPTIONS_MAX;
 /// Subscriptions of all groups.
 pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
@@ -338,7 +339,7 @@ pub const GROUP_ROWS_BYTES_MAX: usize = 32 * MIB;
 pub const INSTANCE_READS_MAX: usize = 512;
 /// Keys whose rows are read at a time.
 pub const ROW_READ_KEYS_MAX: usize = 2_048;
-/// Such a read ends after about this many bytes.
+/// The approximate number of bytes after which a read of rows ends.
 pub const ROW_READ_BYTES: usize = 4 * MIB;
 /// Attempts before an event becomes a dead letter, unless the service configures another number.
 pub const ATTEMPTS_DEFAULT: u32 = 20;
@@ -355,13 +356,13 @@ pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 pub const WORKER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that the stop hook of a service may take in each worker. After that, it is cancelled.
 pub const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A circuit breaker opens when this many different events have failed since the last success.
+/// The number of different events that must fail since the last success to open a circuit breaker.
 pub const BREAKER_EVENTS: usize = 5;
 /// Pause between two probes of an open circuit breaker.
 pub const BREAKER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A handler that blocks its thread for this time is reported.
+/// The time after which a handler that blocks its thread is reported.
 pub const HANDLER_BLOCKED_AFTER: Duration = Duration::from_secs(3);
-/// A node whose services have not run a task for this time is not ready.
+/// The time after which a node whose services have not run a task is not ready.
 pub const SERVICES_SILENT_MAX: Duration = Duration::from_secs(5);
 /// Tasks in one service.
 pub const SERVICE_TASKS_MAX: usize = 64;
@@ -388,21 +389,19 @@ const _: () = assert!(
 
 // Group members on several nodes: a removed member must have stopped starting events before.
 
-/// A leader knows that no other leader can exist for this time after sending a heartbeat that a
-/// majority answered.
+/// How long a leader knows that no other leader can exist, after sending a heartbeat that a majority answered.
 pub const LEADER_LEASE: Duration = Duration::from_millis(250);
-/// A member may start events for this time after sending a ping that the leader answered.
+/// How long a member may start events after sending a ping that the leader answered.
 pub const MEMBER_LEASE: Duration = Duration::from_millis(700);
-/// A member without pings for this time is removed from its groups, and other members get its
-/// events.
+/// The time without pings after which a member is removed from its groups, and other members get its events.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of a member's pings, and of the leader's check for missing pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of the pings of a member that holds no events, as long as they get replies. Pings are most of the
 /// work of a leader with many idle instances.
 pub const IDLE_PING_INTERVAL: Duration = Duration::from_millis(200);
-/// If the leader's check for missing pings is delayed by more than this, the leader itself was
-/// suspended. It then cannot tell which members were silent.
+/// The delay of the leader's check for missing pings beyond which the leader itself was suspended. It then cannot tell
+/// which members were silent.
 pub const CHECK_DELAYED_AFTER: Duration = Duration::from_millis(300);
 /// Events per group that a member may report when it resumes its session.
 pub const RESUME_EVENTS_MAX: usize = 32_768;
@@ -436,14 +435,14 @@ const _: () = assert!(
 
 /// The longest time from the first packet of a connection until messages can be sent.
 pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A link that has sent nothing for this time sends a ping.
+/// The time after which a link that has sent nothing sends a ping.
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
-/// A link that has received nothing for this time ends.
+/// The time after which a link that has received nothing ends.
 pub const LINK_SILENT_MAX: Duration = Duration::from_secs(1);
-/// A ping is also sent after this many bytes. Its answer says how many have arrived.
+/// The bytes after which a ping is also sent. Its answer says how many have arrived.
 pub const LINK_PING_BYTES: u64 = 4 * MIB as u64;
-/// A link ends if more bytes than this are sent and not confirmed. Each kind of message has a
-/// smaller window of its own; this is the limit of the memory that a stuck peer can cost.
+/// The most bytes that are sent and not confirmed; a link with more ends. Each kind of message has a smaller window of
+/// its own; this is the limit of the memory that a stuck peer can cost.
 pub const LINK_UNCONFIRMED_BYTES_MAX: u64 = 32 * MIB as u64;
 /// First delay before a peer is dialled again; it doubles with each further attempt.
 pub const LINK_REDIAL_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -475,7 +474,7 @@ pub const CREDENTIAL_INSTANCES_MAX: usize = 250;
 pub const CREDENTIALS_MAX: usize = 1_000;
 /// Groups and topic patterns in the permissions of one credential.
 pub const PERMISSIONS_MAX: usize = 100;
-/// An instance that the leader has not heard from for this time is closed.
+/// The time after which an instance that the leader has not heard from is closed.
 pub const INSTANCE_SILENT_MAX: Duration = Duration::from_secs(60);
 /// How long a starting instance tries to reach a node that admits it.
 pub const INSTANCE_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -501,7 +500,7 @@ pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The longest time between two starts of a child that keeps crashing.
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
-/// A service hangs if it can run nothing, and its handlers block their threads this long beyond their timeouts.
+/// How long beyond their timeouts handlers must block their threads before a service that can run nothing hangs.
 pub const SERVICE_HANGS_AFTER: Duration = Duration::from_secs(60);
 /// The events that a hanging process reports as the cause.
 pub const HUNG_EVENTS_MAX: usize = 64;

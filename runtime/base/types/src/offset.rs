@@ -4,9 +4,12 @@
 
 use std::fmt;
 use std::num::ParseIntError;
+use std::ops::Range;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+use crate::id::TopicId;
 
 macro_rules! place {
     ($(#[$doc:meta])* $name:ident($inner:ty), $show:literal) => {
@@ -88,6 +91,35 @@ place!(
 impl GroupEpoch {
     /// The epoch of a new group.
     pub const FIRST: Self = Self(1);
+}
+
+/// The identity of a Raft entry. Two logs that have an entry with the same id are equal up to that entry.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct EntryId {
+    pub index: LogIndex,
+    pub term: Term,
+}
+
+/// The address of an event in the log: its topic, and its offset in that topic.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct TopicOffset {
+    pub topic: TopicId,
+    pub offset: Offset,
+}
+
+impl TopicOffset {
+    pub const fn new(topic: TopicId, offset: Offset) -> Self {
+        Self { topic, offset }
+    }
+
+    /// The addresses of these events of one topic, for a search in an ordered map.
+    pub const fn range(topic: TopicId, offsets: Range<Offset>) -> Range<Self> {
+        Self::new(topic, offsets.start)..Self::new(topic, offsets.end)
+    }
 }
 
 /// Where an event is stored. The log has one partition, 0; other brokers can have several.

@@ -16,14 +16,14 @@ pub const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 /// settled are kept longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// Older events are deleted.
+    /// The age at which events are deleted.
     pub age: Duration,
     /// Bytes of settled events that the topics without settings share. The largest topic loses its oldest
     /// events first. 0: no limit.
     pub bytes: u64,
-    /// A group no longer holds back an event that has waited for a member for this time.
+    /// How long an event may wait for a member before its group no longer holds it back.
     pub idle_group: Duration,
-    /// Older events move from the log to the archive, which compresses them better.
+    /// The age at which events move from the log to the archive, which compresses them better.
     pub archive_after: Duration,
 }
 
@@ -38,7 +38,7 @@ impl Retention {
 /// The settings of one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRetention {
-    /// Older events are deleted; `None` for the [default](TopicRetention::age_in).
+    /// The age at which events are deleted; `None` for the [default](TopicRetention::age_in).
     pub age: Option<Duration>,
     /// The size limit of the topic, beyond which its oldest events are deleted; `None` for no limit.
     pub bytes: Option<u64>,

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The name of the header. The first emitted event of a chain goes without it, because most chains end there.
 pub const ROUNDS: &str = "causationrounds";
-/// A cycle of more steps is not noticed.
+/// The most steps in a header. A cycle of more steps is not noticed.
 const STEPS_MAX: usize = 32;
 
 /// The header of an event of the type `kind` that `group` emits. `before` is the header of its cause, or empty.
@@ -27,7 +27,8 @@ pub fn n_rounds(header: &str) -> u32 {
     steps(header).next().map_or(0, |(_, count)| count)
 }
 
-/// A publisher can send any text, so this stops at the first invalid step.
+/// The steps in a header, each as its hash and its count. A publisher can send any text, so this stops at the first
+/// invalid step.
 fn steps(header: &str) -> impl Iterator<Item = (u32, u32)> {
     header.split(',').take(STEPS_MAX).map_while(|step| {
         let (hash, count) = step.split_once(':')?;

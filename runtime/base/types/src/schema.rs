@@ -38,7 +38,8 @@ impl SchemaOwner {
     /// If no pattern matches the topic. The timer topic of a group is no exception here.
     pub fn check_permission(
         &self,
-        (credential, permissions): (&CredentialName, &Permissions),
+        credential: &CredentialName,
+        permissions: &Permissions,
         topic: &TopicName,
     ) -> Result<(), Forbidden> {
         let is_allowed = match self {
@@ -118,7 +119,7 @@ impl TopicReader {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicTypes {
     pub readers: Vec<TopicReader>,
-    /// The newest first.
+    /// The registered schemas, the newest first.
     pub schemas: Vec<RegisteredSchema>,
     /// The credentials that own the topic. It is left empty if there are no schemas.
     pub topic_owners: BTreeSet<CredentialName>,

@@ -41,7 +41,7 @@ pub struct SplitMix {
 }
 
 impl SplitMix {
-    /// Equal seeds give equal numbers.
+    /// A generator with this seed. Equal seeds give equal numbers.
     pub const fn new(seed: u64) -> Self {
         Self { state: seed }
     }

@@ -49,9 +49,9 @@ pub enum Share {
 /// The use of a resource, in the unit of that resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// By one credential.
+    /// The use by one credential.
     pub n_own: usize,
-    /// By everybody else.
+    /// The use by everybody else.
     pub n_others: usize,
 }
 
@@ -60,7 +60,7 @@ pub struct Usage {
 #[error("the credential would exceed its share of {limit} {share}")]
 pub struct ShareExceeded {
     pub share: Share,
-    /// In the unit of the resource.
+    /// The share, in the unit of the resource.
     pub limit: u64,
 }
 

@@ -42,7 +42,7 @@ impl Table {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
     pub start: Bytes,
-    /// `None`: up to the end of the table.
+    /// The first key after the range; `None` if the range goes up to the end of the table.
     pub end: Option<Bytes>,
 }
 

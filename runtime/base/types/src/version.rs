@@ -59,7 +59,7 @@ impl fmt::Display for UnknownVersion {
         let release = env!("CARGO_PKG_VERSION");
         let newest = ClusterVersion::NEWEST;
         write!(f, "the data has cluster version {found}, ")?;
-        if u32::from(newest.0) < found {
+        if found > u32::from(newest.0) {
             write!(f, "and tidings {release} reads versions up to {newest}; use a newer tidings")
         } else {
             write!(f, "from before tidings 0.1; use the program that wrote it")

@@ -18,7 +18,7 @@ use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::cron::{DeclaredSchedules, ScheduleRequest, Timing};
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, TopicId};
+use tidings_types::id::{GroupId, NodeId, ProcessId, ProducerId, TopicId};
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::Records;
@@ -34,7 +34,7 @@ use crate::screening::{Claims, Findings};
 use crate::session::{BadMessage, ResumeEvent, ToLeader};
 use crate::worker_batches::DeliveryResult;
 
-/// Longer durations in reports are cut, so that sums of them cannot overflow.
+/// The longest duration that a report may claim. Longer durations are cut, so that sums of them cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The fate of a valid message.
@@ -52,16 +52,16 @@ type EventsResult = Result<BTreeSet<TopicId>, Refused>;
 /// An open instance with a valid credential, at one moment of the replicated state.
 pub(crate) struct Principal<'a> {
     state: &'a StateMachine,
-    process: (NodeId, Incarnation),
+    process: ProcessId,
     credential: &'a CredentialName,
     permissions: &'a Permissions,
 }
 
 impl<'a> Principal<'a> {
-    /// `None` if the instance is closed, or has no valid credential.
+    /// The principal of an instance; `None` if the instance is closed, or has no valid credential.
     pub(crate) fn of(state: &'a StateMachine, id: NodeId) -> Option<Self> {
         let instance = state.instance(id)?;
-        let process = (id, instance.incarnation);
+        let process = ProcessId { node: id, incarnation: instance.incarnation };
         let credential = instance.credential.as_ref()?;
         Some(Self {
             state,
@@ -71,6 +71,8 @@ impl<'a> Principal<'a> {
         })
     }
 
+    /// Decides whether the leader acts on a message of this instance, or refuses it.
+    ///
     /// # Errors
     /// If no instance of ours sends such a message. The link must be closed.
     pub(crate) fn authorize(
@@ -103,7 +105,9 @@ impl<'a> Principal<'a> {
                     Message::CommandReply { id: *id, result: Err(CommandFailure::Refused(refused)) }
                 })
             }
-            Message::ToLeader { session, message } if session.incarnation == self.process.1 => {
+            Message::ToLeader { session, message }
+                if session.incarnation == self.process.incarnation =>
+            {
                 self.check_member_message(message, check_events)?;
                 None
             }
@@ -137,7 +141,7 @@ impl<'a> Principal<'a> {
             return Err(Forbidden::Consume { credential, group, topic }.into());
         }
         let is_foreign =
-            matches!(group.owner(), Some(GroupOwner::Process(owner)) if owner != self.process.0);
+            matches!(group.owner(), Some(GroupOwner::Process(owner)) if owner != self.process.node);
         if is_foreign || !self.permissions.may_join(group) {
             return Err(Forbidden::Group {
                 credential: self.credential.clone(),
@@ -148,7 +152,8 @@ impl<'a> Principal<'a> {
         Ok(())
     }
 
-    /// The replicated state keeps patterns within the credential. A pattern wholly outside of it is a mistake.
+    /// Checks the topic patterns that the instance declares for a group. The replicated state keeps patterns within the
+    /// credential. A pattern wholly outside of it is a mistake.
     fn check_patterns(&self, group: &GroupName, filters: &EventFilters) -> Result<(), Forbidden> {
         let mut patterns = filters.patterns().into_iter().filter(|it| !it.is_internal());
         let outside =
@@ -198,12 +203,13 @@ impl<'a> Principal<'a> {
             },
             &Command::JoinGroup { group, node, incarnation }
             | &Command::RejoinGroup { group, node, incarnation, .. } => {
-                check_own((node, incarnation)).and_then(|()| self.check_membership(group))
+                check_own(ProcessId { node, incarnation })
+                    .and_then(|()| self.check_membership(group))
             }
             // An instance names the events that have made it hang. It could as well crash with them.
             Command::ReportCrash { events } if (1..=HUNG_EVENTS_MAX).contains(&events.len()) => {
                 events.iter().try_for_each(|event| {
-                    if self.state.has_joined(event.group, self.process.0) != Some(true) {
+                    if self.state.has_joined(event.group, self.process.node) != Some(true) {
                         return Err(Forbidden::Command.into());
                     }
                     self.check_membership(event.group)
@@ -211,14 +217,15 @@ impl<'a> Principal<'a> {
             }
             &Command::LeaveGroup { node, incarnation, .. }
             | &Command::CloseInstance { instance: node, incarnation } => {
-                check_own((node, incarnation))
+                check_own(ProcessId { node, incarnation })
             }
             _ => Err(Forbidden::Command.into()),
         }
     }
 
-    /// A publisher's schema gets the name of the credential, so that no instance can displace the versions of
-    /// another service, or get a further quota by a further name.
+    /// Checks the owner under which the instance registers a schema. A publisher's schema gets the name of the
+    /// credential, so that no instance can displace the versions of another service, or get a further quota by a
+    /// further name.
     fn check_schema_owner(
         &self,
         topic: &TopicName,
@@ -236,8 +243,8 @@ impl<'a> Principal<'a> {
         }
     }
 
-    /// Instances choose the ids of their data directories, so one broadcast service could otherwise use up
-    /// the groups of the cluster.
+    /// Checks that a broadcast service may have one more group. Instances choose the ids of their data directories, so
+    /// one broadcast service could otherwise use up the groups of the cluster.
     fn check_room_for(&self, group: &GroupName) -> Result<(), Refused> {
         let service = service_of(group.as_str()).0;
         let is_sibling =
@@ -279,7 +286,8 @@ impl<'a> Principal<'a> {
         }
     }
 
-    /// Each call of `check_events` checks the events of the next result that has any.
+    /// Checks a message of the instance's group member. Each call of `check_events` checks the events of the next
+    /// result that has any.
     fn check_member_message(
         &self,
         message: &mut ToLeader,
@@ -319,10 +327,11 @@ impl<'a> Principal<'a> {
         }
     }
 
-    /// Only members get events, so the gate is the command to join. An instance that has lost its permission
-    /// may still speak of the group, and so may an instance whose group was deleted.
+    /// Checks that the instance may send a message about this group. Only members get events, so the gate is the
+    /// command to join. An instance that has lost its permission may still speak of the group, and so may an instance
+    /// whose group was deleted.
     fn check_involved(&self, group: GroupId) -> Result<(), BadMessage> {
-        match self.state.has_joined(group, self.process.0) {
+        match self.state.has_joined(group, self.process.node) {
             Some(false) => Err(BadMessage::ForeignGroup { group }),
             Some(true) | None => Ok(()),
         }
@@ -355,7 +364,7 @@ impl<'a> Principal<'a> {
         }
     }
 
-    /// The next attempt creates a removed topic again.
+    /// Checks that the instance may emit events to these topics. The next attempt creates a removed topic again.
     fn check_emitted(&self, topics: EventsResult) -> Result<(), Refused> {
         let removed = topics?.into_iter().find(|&topic| self.state.topic_name(topic).is_none());
         removed.map_or(Ok(()), |topic| Err(Refused::NoSuchTopic { topic }))

@@ -5,7 +5,7 @@ use tidings_types::filter::EventFilter;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::Offset;
 
-/// Keys in [`Backlog::keys`], and tenants in [`Backlog::tenants`].
+/// The maximum number of keys in [`Backlog::keys`], and of tenants in [`Backlog::tenants`].
 pub const BACKLOG_NAMES_MAX: usize = 10;
 
 /// The events of one group that the leader has read and that are not settled.
@@ -13,14 +13,14 @@ pub const BACKLOG_NAMES_MAX: usize = 10;
 pub struct Backlog {
     /// Number of these events.
     pub n_events: u64,
-    /// The leader reads no further event while `n_events` is at this limit.
+    /// The group's limit of tracked events. The leader reads no further event while `n_events` is at this limit.
     pub n_events_max: u64,
     /// Events that the leader has not read yet. After a change of leader, this number falls to show
     /// the progress of the scan.
     pub n_unread: u64,
     /// Bytes of the events that are in memory.
     pub payload_bytes: u64,
-    /// No further event starts while `payload_bytes` is at this limit.
+    /// The group's limit of payloads in memory. No further event starts while `payload_bytes` is at this limit.
     pub payload_bytes_max: u64,
     /// The members that take events.
     pub members: Vec<MemberLoad>,

@@ -40,6 +40,8 @@ pub enum BadTiming {
 }
 
 impl Cron {
+    /// Parses an expression and its time zone.
+    ///
     /// # Errors
     /// If the zone is unknown, or the expression is invalid, misleading or never due.
     pub fn parse(timing: &Timing) -> Result<Self, BadTiming> {
@@ -146,7 +148,7 @@ fn millis(time: &ZonedDateTime) -> Option<u64> {
     time.timestamp().as_millisecond().try_into().ok()
 }
 
-/// Fails with [`CronError::TimeSearchLimitExceeded`] if the expression is never due.
+/// Parses an expression with croner. Fails with [`CronError::TimeSearchLimitExceeded`] if the expression is never due.
 fn parse_pattern(expression: &str) -> Result<croner::Cron, CronError> {
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)

@@ -89,7 +89,7 @@ use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
-use tidings_types::offset::Offset;
+use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::backlog::Backlog;
@@ -140,7 +140,7 @@ pub struct Dispatcher {
 /// The newest session of a member, and how far it has resumed.
 #[derive(Debug, Default)]
 struct MemberSession {
-    /// Messages of older sessions are ignored.
+    /// The id of the session. Messages of older sessions are ignored.
     session: SessionId,
     /// The parts of the resume that have arrived.
     parts: Vec<Resume>,
@@ -148,20 +148,21 @@ struct MemberSession {
     n_items: usize,
     /// Size of the parts.
     n_bytes: usize,
-    /// See [`Session::batch_base`](step::Session::batch_base). It outlives a session, but not a process.
+    /// The base of the member's batch ids. See [`Session::batch_base`](step::Session::batch_base). It outlives a
+    /// session, but not a process.
     batch_base: u64,
 }
 
 /// Number of a group's events in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCounts {
-    /// Read, and waiting for a worker or for an earlier event of its key.
+    /// The number of events that are read, and wait for a worker or for an earlier event of their key.
     pub n_queued: usize,
     pub n_in_flight: usize,
     /// The number of events whose key waits for something else, such as a retry or a limit.
     pub n_blocked: usize,
-    /// Reported by a worker, but the outcome is not committed. A drained service may stop when this
-    /// and `n_in_flight` are 0.
+    /// The number of events that a worker has reported, but whose outcome is not committed. A drained service may stop
+    /// when this and `n_in_flight` are 0.
     pub n_uncommitted: usize,
 }
 
@@ -217,8 +218,8 @@ impl Dispatcher {
         self.wakes.peek().map(|&Reverse((at_ms, _))| at_ms)
     }
 
-    /// This node leads, and all entries of earlier leaders are applied. `snapshots` has all groups.
-    /// Must be the first call of a term.
+    /// Starts a term in which this node leads, once all entries of earlier leaders are applied. `snapshots` has all
+    /// groups. Must be the first call of a term.
     pub fn start_leading(&mut self, now: Clocks, snapshots: &[GroupSnapshot]) {
         self.stop_leading();
         self.is_leading = true;
@@ -227,7 +228,7 @@ impl Dispatcher {
             for snapshot in snapshots {
                 this.apply_snapshot(snapshot);
                 this.mark_dirty(snapshot.group).members.await_resumes();
-                members.extend(snapshot.members.iter().map(|&(node, _)| node));
+                members.extend(snapshot.members.iter().map(|member| member.node));
             }
             // A member that is already connected may not notice the new leader by itself.
             for member in members {
@@ -236,7 +237,7 @@ impl Dispatcher {
         });
     }
 
-    /// This node no longer leads. All state is dropped, and late calls of the old term are ignored.
+    /// Ends the term in which this node has led. All state is dropped, and late calls of the old term are ignored.
     pub(crate) fn stop_leading(&mut self) {
         self.is_leading = false;
         self.groups.clear();
@@ -268,7 +269,7 @@ impl Dispatcher {
         self.step(now, |this| {
             if this.groups.contains_key(&read.group) {
                 this.with_group(read.group, |group, step| {
-                    group.end_read((read.topic, read.from), result, step);
+                    group.end_read(TopicOffset::new(read.topic, read.from), result, step);
                 });
             }
         });
@@ -288,7 +289,8 @@ impl Dispatcher {
         &mut self,
         now: Clocks,
         token: Token,
-        (group, edit): (GroupId, StateEdit),
+        group: GroupId,
+        edit: StateEdit,
     ) {
         self.step(now, |this| {
             let failure = match this.groups.get(&group) {
@@ -354,7 +356,7 @@ impl Dispatcher {
         });
     }
 
-    /// A proposal was applied.
+    /// Takes the reply that a proposal was applied.
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
         self.step(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
@@ -363,7 +365,7 @@ impl Dispatcher {
         });
     }
 
-    /// A proposal was refused, or may be lost. It is proposed again.
+    /// Takes the reply that a proposal was refused, or may be lost. It is proposed again.
     pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
         self.step(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
@@ -438,12 +440,12 @@ impl Dispatcher {
     }
 
     /// The events of a group that its running members have got and not reported.
-    pub(crate) fn running_events(&self, group: GroupId) -> Vec<(TopicId, Offset)> {
+    pub(crate) fn running_events(&self, group: GroupId) -> Vec<TopicOffset> {
         let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&group) else {
             return Vec::new();
         };
         let ids = members.declarations().flat_map(|(idx, _)| scheduler.batches().unreported(idx));
-        ids.map(|id| scheduler.get(id)).map(|event| (event.topic, event.offset)).collect()
+        ids.map(|id| scheduler.get(id).address()).collect()
     }
 
     /// For how long each group has nothing to do, without the groups to which time alone brings no work.
@@ -484,7 +486,7 @@ impl Dispatcher {
         self.with_group(snapshot.group, |group, step| group.apply_snapshot(snapshot, step));
     }
 
-    /// A seek has moved the group. All its state is dropped, and the processes that run its service report
+    /// Restarts a group that a seek has moved. All its state is dropped, and the processes that run its service report
     /// the events that they hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot) {
         let mut sessions = self.sessions.clone();
@@ -512,9 +514,14 @@ impl Dispatcher {
         }
         self.poison_turns.release(group);
         self.reserved.release(group);
+        debug_assert_eq!(
+            self.used,
+            self.groups.values().fold(Budget::default(), |sum, it| sum + it.scheduler.usage()),
+            "the memory in use is the sum over all groups"
+        );
     }
 
-    /// Possible poison events of other groups may have waited for their turn.
+    /// Marks the groups whose possible poison events wait for their turn.
     fn wake_poison_events(&mut self) {
         let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_poison_events());
         for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {
@@ -595,6 +602,7 @@ impl Dispatcher {
         self.now = now;
         let result = change(self);
         self.advance();
+        assert!(self.is_leading || self.groups.is_empty(), "only a leader has groups");
         result
     }
 
@@ -662,7 +670,8 @@ impl Dispatcher {
         }
     }
 
-    /// A group waits until its reserved process is idle, and all other groups wait until that process is free.
+    /// Marks the groups for which a reserved process has become idle or free. A group waits until its reserved process
+    /// is idle, and all other groups wait until that process is free.
     fn wake_for_isolations(&mut self) {
         let is_idle = |process| !self.groups.values().any(|group| group.has_events_at(process));
         let mut woken = self.reserved.note_idle(is_idle, self.now.cluster_ms);

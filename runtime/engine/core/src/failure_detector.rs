@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot};
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CHECK_DELAYED_AFTER, MEMBER_TIMEOUT, PING_INTERVAL};
 
@@ -27,10 +27,10 @@ use tidings_types::limits::{CHECK_DELAYED_AFTER, MEMBER_TIMEOUT, PING_INTERVAL};
 pub(crate) struct FailureDetector {
     timeout_factor: u32,
     is_leading: bool,
-    groups: BTreeMap<GroupId, Vec<(NodeId, Incarnation)>>,
+    groups: BTreeMap<GroupId, Vec<ProcessId>>,
     /// The members, by process, because pings of a restarted node say nothing about its earlier
     /// incarnation, which may still be a member.
-    members: BTreeMap<(NodeId, Incarnation), MemberHeartbeat>,
+    members: BTreeMap<ProcessId, MemberHeartbeat>,
     checked_at: Duration,
 }
 
@@ -57,7 +57,7 @@ impl FailureDetector {
         }
     }
 
-    /// This node leads, and has these groups.
+    /// Starts a term in which this node leads, and has these groups.
     pub(crate) fn start_leading(&mut self, now: Duration, snapshots: &[GroupSnapshot]) {
         self.stop_leading();
         self.is_leading = true;
@@ -85,11 +85,11 @@ impl FailureDetector {
         }
     }
 
-    /// A process has sent a ping. Returns whether the ping gets a reply.
+    /// Notes the ping of a process. Returns whether the ping gets a reply.
     pub(crate) fn pinged(
         &mut self,
         now: Duration,
-        member: (NodeId, Incarnation),
+        member: ProcessId,
         has_leader_lease: bool,
     ) -> bool {
         if let Some(heartbeat) = self.members.get_mut(&member) {
@@ -117,7 +117,7 @@ impl FailureDetector {
         PING_INTERVAL * self.timeout_factor
     }
 
-    fn set_members(&mut self, group: GroupId, members: &[(NodeId, Incarnation)], now: Duration) {
+    fn set_members(&mut self, group: GroupId, members: &[ProcessId], now: Duration) {
         self.groups.insert(group, members.to_vec());
         for (member, heartbeat) in &mut self.members {
             heartbeat.removing.retain(|&of| of != group || members.contains(member));
@@ -138,12 +138,12 @@ impl FailureDetector {
     pub(crate) fn check_members(&mut self, now: Duration) -> Vec<Command> {
         let mut commands = Vec::new();
         let is_late =
-            CHECK_DELAYED_AFTER * self.timeout_factor < now.saturating_sub(self.checked_at);
-        if self.check_interval() <= now.saturating_sub(self.checked_at) {
+            now.saturating_sub(self.checked_at) > CHECK_DELAYED_AFTER * self.timeout_factor;
+        if now.saturating_sub(self.checked_at) >= self.check_interval() {
             self.checked_at = now;
         }
         let timeout = MEMBER_TIMEOUT * self.timeout_factor;
-        for (&(node, incarnation), heartbeat) in &mut self.members {
+        for (member, heartbeat) in &mut self.members {
             if is_late {
                 heartbeat.last_ping_at = now;
             }
@@ -157,7 +157,8 @@ impl FailureDetector {
             }
             heartbeat.proposed_at = now;
             for (&group, members) in &self.groups {
-                if members.contains(&(node, incarnation)) {
+                if members.contains(member) {
+                    let ProcessId { node, incarnation } = *member;
                     heartbeat.removing.insert(group);
                     commands.push(Command::LeaveGroup { group, node, incarnation });
                 }
@@ -169,6 +170,7 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::id::{Incarnation, NodeId};
     use tidings_types::offset::GroupEpoch;
 
     use super::*;
@@ -178,7 +180,10 @@ mod tests {
     const BEN: NodeId = NodeId::new(2);
 
     fn reassigned(members: &[NodeId]) -> Vec<Effect> {
-        let members = members.iter().map(|&node| (node, Incarnation::new(1))).collect();
+        let members = members
+            .iter()
+            .map(|&node| ProcessId { node, incarnation: Incarnation::new(1) })
+            .collect();
         vec![Effect::MembersChanged {
             group: GROUP,
             epoch: GroupEpoch::FIRST,
@@ -214,7 +219,7 @@ mod tests {
         }
 
         fn ping_of(&mut self, member: NodeId, incarnation: u64, has_leader_lease: bool) -> bool {
-            let member = (member, Incarnation::new(incarnation));
+            let member = ProcessId { node: member, incarnation: Incarnation::new(incarnation) };
             self.failure_detector.pinged(self.now, member, has_leader_lease)
         }
 

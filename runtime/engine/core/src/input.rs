@@ -30,7 +30,7 @@ pub enum Input<R> {
     /// A command for the log. It waits for a leader if there is none.
     Command {
         command: Command,
-        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },
     /// Makes this process a member of a group. If it is removed, it joins again.
@@ -38,20 +38,21 @@ pub enum Input<R> {
         group: GroupId,
         /// The event types and limits of the service in this process.
         declaration: Declaration,
-        /// Returned in [`Output::Reply`](crate::Output::Reply) once the process has joined. Then its workers may start.
+        /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply) once the process has joined. Then
+        /// its workers may start.
         reply: R,
     },
     /// Adds or removes replicas. Only the leader accepts this.
     ChangeReplicas {
         change: MembershipChange,
-        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },
     /// Sets or removes the state of a key in a stateful group. Only the leader accepts this.
     EditState {
         group: GroupId,
         edit: StateEdit,
-        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },
     /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
@@ -66,7 +67,7 @@ pub enum Input<R> {
     TaskDone(TaskResult),
     /// An [`Output::Compress`](crate::Output::Compress) has finished.
     Compressed(CompressedBatch),
-    /// From the services and workers of this process.
+    /// An input from the services and workers of this process.
     Member(member::Input),
     /// The handlers of a group cannot run in this process. It leaves the group without waiting for
     /// its running events, whose outcomes then do not count. Other members get these events.
@@ -76,7 +77,7 @@ pub enum Input<R> {
     /// Stops delivery to a group until it is released, a seek is applied, or a new term starts.
     HoldDelivery {
         group: GroupId,
-        /// `false` releases the group.
+        /// Whether delivery stops; `false` releases the group.
         is_on_hold: bool,
     },
     /// Stops the delivery, the timers and the scheduled events of keys, until they are released or a new term starts.

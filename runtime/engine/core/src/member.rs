@@ -44,7 +44,7 @@ use tidings_types::limits::{
 use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
 use crate::member::resume_parts::{ResumeParts, split_report};
-use crate::member::worker_pool::WorkerPool;
+use crate::member::worker_pool::{Assignment, WorkerPool};
 use crate::output::{Note, Output};
 use crate::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
@@ -97,7 +97,7 @@ pub(crate) struct Member {
 
 #[derive(Debug, Default)]
 struct Service {
-    /// `None` until the service is up.
+    /// The declaration of the service; `None` until the service is up.
     declaration: Option<Declaration>,
     /// Since when the service gets no more events.
     drains_since: Option<Duration>,
@@ -106,7 +106,7 @@ struct Service {
     /// The workers whose batches no longer count.
     void_workers: BTreeSet<WorkerId>,
     uses_read_models: bool,
-    /// It waits for the read models of this process. The leader is told that it has no workers.
+    /// Whether it waits for the read models of this process. The leader is told that it has no workers.
     is_on_hold: bool,
 }
 
@@ -164,7 +164,7 @@ impl Member {
     /// Whether a stopping service has settled all of its events, and can get no more: the leader has
     /// replied to a ping that followed the news.
     pub(crate) fn is_drained(&self, group: GroupId) -> bool {
-        let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| *since < sent);
+        let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| sent > *since);
         self.groups.get(&group).is_none_or(|service| {
             service.batches.is_empty() && service.drains_since.as_ref().is_some_and(knows_leader)
         })
@@ -193,7 +193,7 @@ impl Member {
         self.ping_if_due(now);
     }
 
-    /// A service has started, or has resumed after a drain. Comes after the reply to the command
+    /// Tells the leader that a service has started, or has resumed after a drain. Comes after the reply to the command
     /// that makes this process a member of the group.
     pub(crate) fn service_up<R>(
         &mut self,
@@ -236,19 +236,17 @@ impl Member {
             }
             Input::WorkerUp { group, worker } => {
                 out.push(Output::WorkerReady { group, worker });
-                self.remove_worker(now, (group, worker), out);
+                self.remove_worker(now, group, worker, out);
                 self.groups.entry(group).or_default().pool.add_worker(worker);
                 self.send_workers(group);
                 self.start_batches(now, group, out);
             }
-            Input::WorkerDown { group, worker } => self.remove_worker(now, (group, worker), out),
-            Input::Report { group, worker, report } => {
-                self.report(now, (group, worker), report, out)
-            }
+            Input::WorkerDown { group, worker } => self.remove_worker(now, group, worker, out),
+            Input::Report { group, worker, report } => self.report(now, group, worker, report, out),
         }
     }
 
-    /// The service takes no more events, and gives up the events that it has not started.
+    /// Drains a service, which takes no more events and gives up the events that it has not started.
     fn drain<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         self.groups.entry(group).or_default().drains_since = Some(now);
         self.send(ToLeader::ServiceDraining { group });
@@ -290,13 +288,13 @@ impl Member {
         self.wake_at = Some(self.wake_at.map_or(at, |earliest| earliest.min(at)));
     }
 
-    /// The connection to the leader is closed. Further messages would be lost.
+    /// Ends the session, because the connection to the leader is closed. Further messages would be lost.
     pub(crate) const fn end_session(&mut self) {
         self.session = None;
     }
 
-    /// The process is connected to a leader. Opens a new session, also if the same node leads again
-    /// in a new term.
+    /// Starts a session with the leader to which the process has connected. Opens a new session, also if the same node
+    /// leads again in a new term.
     pub(crate) fn start_session(&mut self, now: Duration) {
         self.n_sessions += 1;
         let incarnation = self.incarnation;
@@ -353,7 +351,7 @@ impl Member {
         if due <= now { self.ping(now) } else { self.wake_before(due) }
     }
 
-    /// The reply confirms that the leader has received everything sent before.
+    /// Makes the next ping due now. The reply confirms that the leader has received everything sent before.
     fn ping_soon(&mut self, now: Duration) {
         if self.timeout_factor.is_some() {
             self.next_ping_at = now;
@@ -397,7 +395,7 @@ impl Member {
                         .into_iter()
                         .map(|(topic, name)| Output::Note(Note::TopicNamed(topic, name))),
                 );
-                self.receive(now, (group, batch), (deliveries, redriven), out);
+                self.receive(now, group, batch, deliveries, redriven, out);
             }
             ToMember::Confirmed { group, batches } => {
                 let service = self.groups.get_mut(&group)?;
@@ -410,17 +408,17 @@ impl Member {
                 }
             }
             ToMember::Recall { group, batch } => {
-                self.recall(now, (group, batch), Recall::Always, out)
+                self.recall(now, group, batch, Recall::Always, out)
             }
             ToMember::Removed { group, n_removals } => {
-                self.removed(now, (group, n_removals), out);
+                self.removed(now, group, n_removals, out);
                 return Some((group, n_removals));
             }
             ToMember::Decided { group, batch, is_kept: true } => {
                 self.held(group, batch)?.is_in_doubt = false;
             }
             ToMember::Decided { group, batch, is_kept: false } => {
-                self.void(now, (group, batch), out);
+                self.void(now, group, batch, out);
             }
             // A reply to a ping from the future is ignored: this process has not sent it.
             ToMember::Pong { sent } if sent <= now => {
@@ -431,12 +429,13 @@ impl Member {
         None
     }
 
-    /// This process was removed from a group for the n-th time; 0 if the group is deleted. It starts none of the
-    /// events that it holds.
+    /// Notes that this process was removed from a group for the n-th time; 0 if the group is deleted. It starts none of
+    /// the events that it holds.
     pub(crate) fn removed<R>(
         &mut self,
         now: Duration,
-        (group, n_removals): (GroupId, u32),
+        group: GroupId,
+        n_removals: u32,
         out: &mut Vec<Output<R>>,
     ) {
         let service = self.groups.entry(group).or_default();
@@ -448,7 +447,7 @@ impl Member {
         }
     }
 
-    /// The chosen batches of a group no longer count. Returns whether there were any.
+    /// Voids the chosen batches of a group, so that they no longer count. Returns whether there were any.
     fn void_all<R>(
         &mut self,
         now: Duration,
@@ -459,16 +458,11 @@ impl Member {
         let batches = self.groups.get(&group).into_iter().flat_map(|service| &service.batches);
         let chosen: Vec<_> =
             batches.filter(|(_, held)| is_chosen(held)).map(|(&id, _)| id).collect();
-        chosen.iter().for_each(|&batch| self.void(now, (group, batch), out));
+        chosen.iter().for_each(|&batch| self.void(now, group, batch, out));
         !chosen.is_empty()
     }
 
-    fn void<R>(
-        &mut self,
-        now: Duration,
-        (group, batch): (GroupId, BatchId),
-        out: &mut Vec<Output<R>>,
-    ) {
+    fn void<R>(&mut self, now: Duration, group: GroupId, batch: BatchId, out: &mut Vec<Output<R>>) {
         let Some(service) = self.groups.get_mut(&group) else { return };
         let Some(held) = service.batches.get_mut(&batch) else { return };
         held.void();
@@ -476,7 +470,7 @@ impl Member {
             service.batches.remove(&batch);
         } else {
             service.void_workers.extend(held.worker);
-            self.recall(now, (group, batch), Recall::Always, out);
+            self.recall(now, group, batch, Recall::Always, out);
             self.send_workers(group);
         }
     }
@@ -484,7 +478,8 @@ impl Member {
     fn remove_worker<R>(
         &mut self,
         now: Duration,
-        (group, worker): (GroupId, WorkerId),
+        group: GroupId,
+        worker: WorkerId,
         out: &mut Vec<Output<R>>,
     ) {
         let Some(service) = self.groups.get_mut(&group) else { return };
@@ -494,15 +489,17 @@ impl Member {
             self.send_workers(group);
         }
         // The batch has reached the worker after its end.
-        batch.into_iter().for_each(|batch| self.return_rest(now, (group, batch), out));
+        batch.into_iter().for_each(|batch| self.return_rest(now, group, batch, out));
     }
 
-    /// A batch has arrived from the leader.
+    /// Takes a batch that has arrived from the leader.
     fn receive<R>(
         &mut self,
         now: Duration,
-        (group, batch): (GroupId, BatchId),
-        (deliveries, redriven): (Vec<Delivery>, Vec<(u32, u64)>),
+        group: GroupId,
+        batch: BatchId,
+        deliveries: Vec<Delivery>,
+        redriven: Vec<(u32, u64)>,
         out: &mut Vec<Output<R>>,
     ) {
         self.newest_batch = self.newest_batch.max(batch);
@@ -510,24 +507,24 @@ impl Member {
         service.batches.insert(batch, HeldBatch::new(&deliveries, redriven));
         service.pool.push(batch, deliveries);
         if service.drains_since.is_some() || service.is_on_hold {
-            return self.recall(now, (group, batch), Recall::Always, out);
+            return self.recall(now, group, batch, Recall::Always, out);
         }
         self.start_batches(now, group, out);
         if self.held(group, batch).is_some_and(|held| held.worker.is_none()) {
-            self.start_timer(now, (group, batch));
+            self.start_timer(now, group, batch);
         }
     }
 
     /// Gives waiting batches to idle workers.
     fn start_batches<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
-        while let Some((worker, batch, deliveries)) =
+        while let Some(Assignment { worker, batch, deliveries }) =
             self.groups.get_mut(&group).filter(|it| !it.is_on_hold).and_then(|it| it.pool.assign())
         {
             let held = self.held(group, batch).expect("a batch in the queue is held");
             held.worker = Some(worker);
             held.return_at = None;
             if deliveries.len() > 1 {
-                self.start_timer(now, (group, batch));
+                self.start_timer(now, group, batch);
             }
             out.push(Output::Deliver { group, worker, batch, deliveries });
         }
@@ -537,7 +534,7 @@ impl Member {
     fn recall_all<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         let batches = self.groups.get(&group).into_iter().flat_map(|it| it.batches.keys());
         for batch in batches.copied().collect::<Vec<_>>() {
-            self.recall(now, (group, batch), Recall::Always, out);
+            self.recall(now, group, batch, Recall::Always, out);
         }
     }
 
@@ -545,14 +542,15 @@ impl Member {
     fn recall<R>(
         &mut self,
         now: Duration,
-        (group, batch): (GroupId, BatchId),
+        group: GroupId,
+        batch: BatchId,
         when: Recall,
         out: &mut Vec<Output<R>>,
     ) {
         let Some(held) = self.held(group, batch).filter(|held| held.is_running()) else { return };
         match held.worker {
             Some(worker) => out.push(Output::Recall { group, worker, batch, when }),
-            None => self.return_rest(now, (group, batch), out),
+            None => self.return_rest(now, group, batch, out),
         }
     }
 
@@ -560,7 +558,8 @@ impl Member {
     fn return_rest<R>(
         &mut self,
         now: Duration,
-        (group, batch): (GroupId, BatchId),
+        group: GroupId,
+        batch: BatchId,
         out: &mut Vec<Output<R>>,
     ) {
         let Some(service) = self.groups.get_mut(&group) else { return };
@@ -571,7 +570,7 @@ impl Member {
         let outcomes = Vec::new();
         let duration = Duration::ZERO;
         let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
-        self.report(now, (group, worker), report, out);
+        self.report(now, group, worker, report, out);
     }
 
     /// Returns the unstarted events of the batches that have taken too long.
@@ -584,8 +583,8 @@ impl Member {
             self.timers.pop_front();
             if is_current {
                 // Until there is a report, the worker may not have started the batch.
-                self.start_timer(now, (group, batch));
-                self.recall(now, (group, batch), Recall::IfStarted, out);
+                self.start_timer(now, group, batch);
+                self.recall(now, group, batch, Recall::IfStarted, out);
             }
         }
     }
@@ -594,7 +593,8 @@ impl Member {
     fn report<R>(
         &mut self,
         now: Duration,
-        (group, worker): (GroupId, WorkerId),
+        group: GroupId,
+        worker: WorkerId,
         report: BatchReport,
         out: &mut Vec<Output<R>>,
     ) {
@@ -622,7 +622,7 @@ impl Member {
         self.start_batches(now, group, out);
     }
 
-    fn start_timer(&mut self, now: Duration, (group, batch): (GroupId, BatchId)) {
+    fn start_timer(&mut self, now: Duration, group: GroupId, batch: BatchId) {
         let at = now + RETURN_AFTER;
         self.held(group, batch).into_iter().for_each(|held| held.return_at = Some(at));
         if self.timers.is_empty() {

@@ -28,7 +28,7 @@ use crate::session::{SessionId, ToLeader, ToMember};
 /// A message from one process to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// From replica to replica.
+    /// A message from replica to replica.
     Raft(#[serde(deserialize_with = "shared_bytes")] Bytes),
     /// Asks whether the receiver leads, and has the entries that the sender has committed. If so, the
     /// sender is connected to it from then on.
@@ -44,7 +44,7 @@ pub enum Message {
     Disconnect,
     /// A batch for the log.
     Propose {
-        /// Returned in a refusal.
+        /// The token of the proposal, which is returned in a refusal.
         id: Token,
         /// The producer of the batch. Its later results go to the sender, too.
         producer: ProducerId,
@@ -60,15 +60,15 @@ pub enum Message {
     BatchUnknown { id: Token },
     /// A command for the log.
     Command {
-        /// Returned in the reply.
+        /// The token of the command, which is returned in the reply.
         id: Token,
         command: Command,
     },
     /// The result of a command.
     CommandReply { id: Token, result: CommandResult },
-    /// From a group member to the dispatcher.
+    /// A message from a group member to the dispatcher.
     ToLeader { session: SessionId, message: ToLeader },
-    /// From the dispatcher to a group member.
+    /// A message from the dispatcher to a group member.
     ToMember { session: SessionId, message: ToMember },
     /// The sender has a replica and is not a member of the cluster yet. The leader adds it. From
     /// version 2 on.

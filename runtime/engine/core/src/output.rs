@@ -46,7 +46,7 @@ pub enum Output<R> {
         worker: WorkerId,
         /// Identifies the batch in reports.
         batch: BatchId,
-        /// At least one event.
+        /// The events of the batch; at least one.
         deliveries: Vec<Delivery>,
     },
     /// Call [`WorkerBatches::recall`] for a worker, without waiting for its thread. A report that
@@ -77,7 +77,7 @@ pub struct PublishedBatch {
     pub permit: Permit,
 }
 
-/// For logs, metrics and checks.
+/// Something that has happened in the process, for logs, metrics and checks.
 #[derive(Debug)]
 pub enum Note {
     /// The replica has started or stopped leading.
@@ -92,7 +92,7 @@ pub enum Note {
     SnapshotInstalled,
     /// The name of a topic. Comes before the first delivery of one of its events.
     TopicNamed(TopicId, TopicName),
-    /// From the dispatcher.
+    /// A notice from the dispatcher.
     Delivery(Notice),
     /// This process was removed from a group. It joins again.
     RemovedFromGroup(GroupId),

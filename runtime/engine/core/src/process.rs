@@ -134,7 +134,7 @@ pub struct Parts {
     pub rng: SplitMix,
 }
 
-/// After this time, all services of this process have had the time to join their groups.
+/// The time after which all services of this process have had the chance to join their groups.
 const FORMER_GROUPS_AFTER: Duration = Duration::from_secs(10);
 
 /// One process of the cluster. `R` is the value that its driver needs to reply to a caller.
@@ -155,12 +155,12 @@ pub struct Process<R> {
     screened_batches: ScreenedBatches,
     memberships: GroupMemberships<R>,
     drain: Drain,
-    /// Until the log has them, no group is joined: a possible poison event must not be delivered
-    /// with other events.
+    /// The events that the last process of this node was handling when it crashed. Until the log has them, no group is
+    /// joined: a possible poison event must not be delivered with other events.
     poison_events: Vec<PoisonEvent>,
     /// When they are reported again, unless there is a reply.
     report_crash_at: Duration,
-    /// No higher cluster version is proposed before this time.
+    /// The time before which no higher cluster version is proposed.
     raise_version_at: Duration,
     releaser: Releaser,
     ticker: Ticker,
@@ -168,7 +168,7 @@ pub struct Process<R> {
     /// joined. `None` if that is done, or if the failure detector does it.
     leave_former_at: Option<Duration>,
     dispatcher: Dispatcher,
-    /// `None` if there are no other processes.
+    /// The failure detector; `None` if there are no other processes.
     detector: Option<FailureDetector>,
     member: Member,
     /// Pending delivery work, in order.
@@ -237,7 +237,8 @@ impl Work {
 /// hundred times as much, and heartbeats and writes must not wait for that.
 const PIECE_MAX: usize = 1_000;
 
-/// The parts of a process exchange a few messages per step. More than this is an endless loop.
+/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per step.
+/// More than this is an endless loop.
 const ROUNDS_MAX: usize = 10_000;
 
 impl<R> Process<R> {
@@ -352,13 +353,13 @@ impl<R> Process<R> {
             Input::Compressed(batch) => self.producer.batch_compressed(now.mono, batch),
             Input::Command { command, reply } => self.command(now, command, reply, out),
             Input::JoinGroup { group, declaration, reply } => {
-                self.join_group(now, group, (declaration, reply), out);
+                self.join_group(now, group, declaration, reply, out);
             }
             Input::ChangeReplicas { change, reply } => {
                 self.change_replicas(now, change, reply, out)
             }
             Input::EditState { group, edit, reply } => {
-                self.edit_state(now, (group, edit), reply, out)
+                self.edit_state(now, group, edit, reply, out)
             }
             Input::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
             Input::TransferLeadership { to } => {
@@ -410,7 +411,7 @@ impl<R> Process<R> {
     /// Does everything that is due.
     fn wake(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let replica_at = self.replica.as_deref().and_then(Replica::wake_at);
-        if self.tick_at <= now.mono {
+        if now.mono >= self.tick_at {
             self.tick_at = now.mono + TICK;
             self.step_replica(now, ReplicaInput::Tick, out);
             self.find_leader(now, out);
@@ -431,7 +432,7 @@ impl<R> Process<R> {
         if self.producer.wake_at().is_some_and(|at| at <= now.mono) {
             self.producer.advance(now.mono);
         }
-        if self.wake_at <= now.mono {
+        if now.mono >= self.wake_at {
             // Each part requests its next wake-up again.
             self.wake_at = Duration::MAX;
             self.work.push_back(Work::Wake);
@@ -553,7 +554,8 @@ impl<R> Process<R> {
         }
     }
 
-    /// Producers get their results at once. Delivery handles the effects later, in pieces.
+    /// Passes on the effects of applied entries. Producers get their results at once. Delivery handles the effects
+    /// later, in pieces.
     fn applied(&mut self, now: StepTime, effects: Vec<Effect>, out: &mut Vec<Output<R>>) {
         let effects = Arc::new(effects);
         out.push(Output::Note(Note::Applied(Arc::clone(&effects))));
@@ -573,7 +575,7 @@ impl<R> Process<R> {
         self.work.push_back(Work::Effects(effects, 0));
     }
 
-    /// A proposal was refused, or leadership ended before its result was known.
+    /// Tells its proposer that a proposal was refused, or that leadership ended before its result was known.
     fn lost(
         &mut self,
         now: StepTime,
@@ -644,7 +646,7 @@ impl<R> Process<R> {
         self.invite_instances(out);
     }
 
-    /// This process can reach the leader.
+    /// Resumes all parts, now that this process can reach the leader.
     fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
         self.search.found(leader);
         self.producer.set_has_leader(now.mono, true);
@@ -658,7 +660,7 @@ impl<R> Process<R> {
         self.join_due_groups(now, out);
     }
 
-    /// This process can no longer reach the leader, or no longer leads.
+    /// Tells all parts that this process can no longer reach the leader, or no longer leads.
     fn leader_lost(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.search.lost(now.mono);
         self.producer.set_has_leader(now.mono, false);

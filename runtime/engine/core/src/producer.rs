@@ -56,7 +56,7 @@ use crate::stored::StoredBatch;
 pub(crate) use open_batches::BatchSender;
 pub use open_batches::{OpenBatches, refuse};
 
-/// Tokens of proposals start here. Other tokens of the driver must be smaller.
+/// The first token of proposals. Other tokens of the driver must be smaller.
 const PROPOSAL_TOKEN_MIN: u64 = 1 << 63;
 
 /// How long a possibly stored batch is resent after its deadline. Resending keeps it ahead of later batches, and no
@@ -78,10 +78,10 @@ pub struct Producer<R> {
     rng: R,
     producer: ProducerId,
     next_number: Sequence,
-    /// The log has replied to a batch of this producer id.
+    /// Whether the log has replied to a batch of this producer id.
     is_known: bool,
-    /// The log has forgotten the producer id, or a batch was given up. The id is replaced when all of its batches
-    /// have ended.
+    /// Whether the log has forgotten the producer id, or a batch was given up. The id is replaced when all of its
+    /// batches have ended.
     is_renewing: bool,
     /// Sent batches without a reply: numbered batches first, each in the order of sending.
     in_flight: VecDeque<ProducerBatch>,
@@ -89,7 +89,7 @@ pub struct Producer<R> {
     sent_at: Duration,
     has_leader: bool,
     n_proposals: u64,
-    /// After a refusal nothing is proposed before this time.
+    /// The time before which nothing is proposed after a refusal.
     paused_until: Duration,
     /// When everything is resent, unless there is a reply before.
     resend_at: Option<Duration>,
@@ -179,7 +179,7 @@ impl<R: Rng> Producer<R> {
         assert!(batch.builder.n_events() > 0, "a batch has an event");
         let mut batch = ProducerBatch::new(topic, batch);
         assert!(
-            self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || batch.deadline <= now,
+            self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || now >= batch.deadline,
             "a batch is sent only when `send_at` allows it"
         );
         if batch.n_bytes >= COMPRESSED_BATCH_BYTES_MIN && now < batch.deadline {
@@ -191,7 +191,7 @@ impl<R: Rng> Producer<R> {
         self.advance(now);
     }
 
-    /// A job has ended. Its batch may have failed meanwhile.
+    /// Takes the result of a compression job. Its batch may have failed meanwhile.
     pub fn batch_compressed(
         &mut self,
         now: Duration,
@@ -206,13 +206,13 @@ impl<R: Rng> Producer<R> {
         self.advance(now);
     }
 
-    /// The log has replied to a batch, of any producer.
+    /// Takes the log's reply to a batch, of any producer.
     pub fn batch_replied(&mut self, now: Duration, reply: BatchReply) {
         self.apply_reply(reply);
         self.advance(now);
     }
 
-    /// A proposal was certainly not made.
+    /// Notes that a proposal was certainly not made.
     pub(crate) fn proposal_refused(&mut self, now: Duration, proposal: Token, reason: NotProposed) {
         if let Some(batch) = self.proposed_with(proposal) {
             batch.proposal = None;
@@ -226,7 +226,7 @@ impl<R: Rng> Producer<R> {
         self.advance(now);
     }
 
-    /// There will be no reply to a proposal.
+    /// Notes that there will be no reply to a proposal.
     pub(crate) fn proposal_unknown(&mut self, now: Duration, proposal: Token) {
         if let Some(batch) = self.proposed_with(proposal) {
             batch.lose_proposal();
@@ -259,7 +259,7 @@ impl<R: Rng> Producer<R> {
     pub(crate) fn advance(&mut self, now: Duration) {
         self.resend_if_due(now);
         let is_old = |batch: &ProducerBatch| {
-            batch.is_possibly_stored && batch.deadline + GIVE_UP_AFTER <= now
+            batch.is_possibly_stored && now >= batch.deadline + GIVE_UP_AFTER
         };
         self.is_renewing |= self.in_flight.iter().any(is_old);
         self.release_numbers();
@@ -270,6 +270,24 @@ impl<R: Rng> Producer<R> {
             self.resend_at.get_or_insert(now + self.resend_backoff.delay());
         }
         self.wake_at = self.next_wake(now);
+        self.check_invariants();
+    }
+
+    fn check_invariants(&self) {
+        let numbers = || self.in_flight.iter().map(|batch| batch.number);
+        debug_assert!(numbers().is_sorted_by_key(|it| it.is_none()), "numbered batches come first");
+        debug_assert!(
+            numbers().flatten().chain([self.next_number]).is_sorted_by(|a, b| a < b),
+            "the numbers in flight ascend, up to the next number"
+        );
+        debug_assert!(
+            self.in_flight.iter().all(|it| it.number.is_some() || it.is_not_stored()),
+            "a batch that may reach the log keeps its number"
+        );
+        assert!(
+            self.n_open_numbers() <= PRODUCER_BATCHES_IN_FLIGHT_MAX as u64,
+            "the log keeps the result of each batch in flight"
+        );
     }
 
     fn apply_reply(&mut self, reply: BatchReply) {
@@ -313,13 +331,13 @@ impl<R: Rng> Producer<R> {
         self.published.extend(batch.finish(result));
     }
 
-    /// The batch at `idx` reached the log before the batch with the `expected` number. So earlier
-    /// batches that were proposed before it are lost. Batches that were proposed later are still on
-    /// their way, and resending them for each gap would multiply them.
+    /// Handles a gap: the batch at `idx` reached the log before the batch with the `expected` number. So earlier
+    /// batches that were proposed before it are lost. Batches that were proposed later are still on their way, and
+    /// resending them for each gap would multiply them.
     fn on_gap(&mut self, idx: usize, expected: Sequence) {
         let Some(gap) = self.in_flight.get(idx).and_then(|batch| batch.proposal) else { return };
         for batch in self.in_flight.iter_mut().take(idx + 1) {
-            let is_awaited = batch.number.is_some_and(|number| expected <= number);
+            let is_awaited = batch.number.is_some_and(|number| number >= expected);
             if is_awaited && batch.proposal.is_some_and(|proposal| proposal <= gap) {
                 // The reply can be a repeat, so it need not belong to the latest proposal.
                 batch.lose_proposal();
@@ -384,7 +402,7 @@ impl<R: Rng> Producer<R> {
     /// there is a reply.
     fn fail_overdue(&mut self, now: Duration) {
         self.in_flight.retain_mut(|batch| {
-            let is_over = batch.has_callers() && (batch.refusal.is_some() || batch.deadline <= now);
+            let is_over = batch.has_callers() && (batch.refusal.is_some() || now >= batch.deadline);
             if batch.number.is_some() || !is_over {
                 return true;
             }
@@ -393,7 +411,7 @@ impl<R: Rng> Producer<R> {
             false
         });
         for batch in &mut self.in_flight {
-            if batch.has_callers() && batch.deadline <= now {
+            if batch.has_callers() && now >= batch.deadline {
                 self.published.extend(batch.finish(Err(PublishError::Unknown)));
                 batch.withdraw_if_it_has_ids();
             }
@@ -426,14 +444,19 @@ impl<R: Rng> Producer<R> {
     }
 
     fn can_propose(&self, now: Duration) -> bool {
-        self.has_leader && !self.is_renewing && self.paused_until <= now
+        self.has_leader && !self.is_renewing && now >= self.paused_until
     }
 
     /// Whether the log would keep the result of the first batch in flight beside one more.
     fn has_free_number(&self) -> bool {
+        self.n_open_numbers() < PRODUCER_BATCHES_IN_FLIGHT_MAX as u64
+    }
+
+    /// How many numbers are given out, from the number of the first batch in flight on.
+    fn n_open_numbers(&self) -> u64 {
         let first =
             self.in_flight.front().and_then(|batch| batch.number).unwrap_or(self.next_number);
-        self.next_number.get() - first.get() < PRODUCER_BATCHES_IN_FLIGHT_MAX as u64
+        self.next_number.get() - first.get()
     }
 
     fn next_wake(&self, now: Duration) -> Option<Duration> {
@@ -465,15 +488,15 @@ fn new_producer(rng: &mut impl Rng) -> ProducerId {
 struct ProducerBatch {
     topic: TopicId,
     n_bytes: usize,
-    /// `None` once the callers have their result.
+    /// The waiting publishers; `None` once they have their result.
     callers: Option<Callers>,
-    /// The batch's callers get a result by then.
+    /// The time by which the batch's callers get a result.
     deadline: Duration,
     /// The batch's number in the producer's order, from the first proposal on.
     number: Option<Sequence>,
     /// The proposal that has no reply yet.
     proposal: Option<Token>,
-    /// An earlier proposal may be in the log, or on its way there.
+    /// Whether an earlier proposal may be in the log, or on its way there.
     is_possibly_stored: bool,
     /// The refusal of the last proposal, if the callers get it without waiting for their deadline.
     refusal: Option<PublishError>,
@@ -494,7 +517,7 @@ enum Content {
     /// The [`CompressionJob`] with this id has the events.
     Compressing(u64),
     Sealed(Bytes, (ProducerId, Sequence)),
-    /// Only during a change.
+    /// A placeholder, only during a change.
     Taken,
 }
 
@@ -548,8 +571,7 @@ impl ProducerBatch {
         self.proposal.is_none() && !self.is_possibly_stored
     }
 
-    /// There will be no reply to the current proposal, if there is one. It may still have reached
-    /// the log.
+    /// Gives up waiting for the reply to the current proposal, if there is one. It may still have reached the log.
     fn lose_proposal(&mut self) {
         self.is_possibly_stored |= self.proposal.take().is_some();
     }

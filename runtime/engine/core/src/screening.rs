@@ -20,7 +20,8 @@ use crate::message::Message;
 use crate::session::{BadMessage, ToLeader};
 use crate::worker_batches::{DeliveryResult, StateChange};
 
-/// A waiting message counts with its compressed size, so events that are larger than this multiple are not kept.
+/// The highest ratio of compression at which decompressed events are kept. A waiting message counts with its compressed
+/// size, so events that are larger than this multiple are not kept.
 const KEPT_RATIO_MAX: usize = 4;
 
 /// A message of an instance, with the results of its screening.
@@ -146,7 +147,7 @@ impl Claims {
         self.add_caller(address.caller?)
     }
 
-    /// `None` if the events name two credentials.
+    /// Notes the credential that an event names; `None` if the events name two credentials.
     fn add_caller(&mut self, caller: &str) -> Option<()> {
         (self.caller.get_or_insert_with(|| caller.to_owned()) == caller).then_some(())
     }

@@ -82,7 +82,7 @@ pub enum ToMember {
         group: GroupId,
         /// Identifies the batch in reports.
         batch: BatchId,
-        /// At least one event.
+        /// The events of the batch; at least one.
         deliveries: Vec<Delivery>,
         /// Position and redrive number of each event that was a dead letter before.
         redriven: Vec<(u32, u64)>,
@@ -142,13 +142,13 @@ pub struct Positions(Vec<u64>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumeBatch {
     pub group: GroupId,
-    /// Shown in the delivery history. Arbitrary while the batch waits for a worker.
+    /// The worker that has got the batch, for the delivery history. Arbitrary while the batch waits for a worker.
     pub worker: WorkerId,
     pub batch: BatchId,
     pub n_events: u32,
-    /// The first `n_reported` events have an outcome. The other events are in flight.
+    /// The number of events at the start of the batch that have an outcome. The other events are in flight.
     pub n_reported: u32,
-    /// The member was removed while it held the batch, so another member may have got its events.
+    /// Whether the member was removed while it held the batch, so that another member may have got its events.
     pub is_in_doubt: bool,
     /// Events in flight and events with an unconfirmed outcome, by position.
     pub events: Vec<ResumeEvent>,
@@ -166,7 +166,7 @@ pub struct ResumeEvent {
     pub attempt: u32,
     /// The number of the redrive, if the event was a dead letter before.
     pub redrive: Option<u64>,
-    /// `None` while the event is in flight.
+    /// The result of the event; `None` while the event is in flight.
     pub result: Option<DeliveryResult>,
     /// See [`Outcome::change`](crate::worker_batches::Outcome::change).
     pub change: Option<Box<StateChange>>,

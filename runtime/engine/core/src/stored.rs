@@ -19,12 +19,12 @@ pub struct StoredBatch {
 pub struct StoredEvent {
     /// For a duplicate, the position of the original.
     pub position: EventPosition,
-    /// The event was stored before, and was not stored again.
+    /// Whether the event was stored before, and was not stored again.
     pub is_duplicate: bool,
 }
 
 impl StoredBatch {
-    /// `duplicates` are in the order of the batch.
+    /// The result of a batch with these offsets and duplicates. `duplicates` are in the order of the batch.
     pub fn new(offset_range: OffsetRange, duplicates: Vec<Duplicate>) -> Self {
         Self { offset_range, duplicates: (!duplicates.is_empty()).then(|| duplicates.into()) }
     }

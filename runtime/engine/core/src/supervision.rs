@@ -69,7 +69,7 @@ pub enum SupervisorAction {
     Start {
         idx: usize,
         after: Duration,
-        /// For [`Supervision::starts`].
+        /// The ticket of this start, for [`Supervision::starts`].
         ticket: u64,
     },
     /// The process must end because of this child. The other children are asked to stop.
@@ -124,7 +124,7 @@ struct Child {
     crashes: CrashHistory,
     /// When its last incarnation started.
     started: Duration,
-    /// It was up, and has not crashed since by its own fault. It may be restarting because of an event.
+    /// Whether it was up, and has not crashed since by its own fault. It may be restarting because of an event.
     works: bool,
     phase: ChildPhase,
 }
@@ -198,7 +198,7 @@ impl Supervision {
         self.children.get(idx).map_or(Duration::ZERO, |child| child.crashes.probation())
     }
 
-    /// The running incarnation of a child has shown that it works.
+    /// Notes that the running incarnation of a child has shown that it works.
     pub fn came_up(&mut self, idx: usize) {
         if let Some(child) = self.children.get_mut(idx).filter(|it| it.phase == ChildPhase::Running)
         {
@@ -221,7 +221,7 @@ impl Supervision {
         }
     }
 
-    /// A child has exited, or could not be started.
+    /// Decides what follows after a child has exited, or could not be started.
     ///
     /// # Panics
     /// If there is no child with this number.

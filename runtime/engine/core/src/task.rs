@@ -36,7 +36,7 @@ pub struct EventRead {
     pub topic: TopicId,
     /// The first event.
     pub from: Offset,
-    /// The read stops after about this many bytes.
+    /// The approximate size after which the read stops.
     pub max_bytes: usize,
 }
 
@@ -60,7 +60,7 @@ pub(crate) enum Done {
     Replica(replica::Input, Option<Written>),
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
-    /// `None`: the read has failed.
+    /// The result of a read of scheduled events. `None`: the read has failed.
     ScheduledRead(Option<Found>),
 }
 

@@ -56,9 +56,9 @@ pub struct BatchReport {
     pub batch: BatchId,
     /// Outcomes of the next events, in the order of delivery.
     pub outcomes: Vec<Outcome>,
-    /// This many events at the end of the batch were not started. They leave the batch.
+    /// The number of events at the end of the batch that were not started. They leave the batch.
     pub n_returned: u32,
-    /// Every event that is left in the batch has an outcome now.
+    /// Whether every event that is left in the batch has an outcome now.
     pub is_last: bool,
     /// Time since the batch has started.
     pub duration: Duration,
@@ -86,7 +86,8 @@ pub struct WorkerBatches {
     batch: Option<BatchId>,
     /// Events that have not started.
     rest: VecDeque<Delivery>,
-    /// Oldest first. More than one only if a handler takes several events at once.
+    /// The events whose handlers are running, oldest first. More than one only if a handler takes several events at
+    /// once.
     running: VecDeque<RunningEvent>,
     /// Outcomes that are not reported yet.
     outcomes: Vec<Outcome>,
@@ -94,7 +95,7 @@ pub struct WorkerBatches {
     run: KeyRun,
     /// When the batch started, if it has.
     started_at: Option<Duration>,
-    /// [`WorkerBatches::take_started`] has returned the batch.
+    /// Whether [`WorkerBatches::take_started`] has returned the batch.
     is_taken: bool,
     is_closed: bool,
 }
@@ -184,12 +185,12 @@ impl WorkerBatches {
         self.rest.iter()
     }
 
-    /// In a stateful group: the running event leaves this row, if it succeeds.
+    /// Sets the row that the running event of a stateful group leaves if it succeeds.
     pub fn change_row(&mut self, row: Bytes) {
         self.run.change_row(row);
     }
 
-    /// The event that has run longest has ended.
+    /// Takes the result of the event that has run longest.
     ///
     /// If an earlier event of its key failed while both were running, it counts as not started,
     /// whatever its result is. Otherwise it would overtake the retry of the earlier event.
@@ -201,7 +202,7 @@ impl WorkerBatches {
             self.running.pop_front().expect("the caller has started an event");
         self.failed_keys.keep_order(delivery.event.key_hash, &mut result);
         let mut outcome = Outcome::new(&delivery, result, now.saturating_sub(since));
-        self.run.finish(&delivery, (self.outcomes.last_mut(), &mut outcome));
+        self.run.finish(&delivery, self.outcomes.last_mut(), &mut outcome);
         self.outcomes.push(outcome);
     }
 

@@ -43,7 +43,7 @@ pub(crate) struct Acceptor {
 #[derive(Default)]
 struct Strangers {
     tasks: JoinSet<()>,
-    /// Oldest first.
+    /// The running handshakes, oldest first.
     handshakes: VecDeque<AbortHandle>,
 }
 
@@ -53,8 +53,9 @@ impl Strangers {
         self.handshakes.retain(|handshake| !handshake.is_finished());
     }
 
-    /// A real node finishes its handshake long before its connection is the oldest, so silent
-    /// connections cannot keep it out. Returns when a connection is closed, so that its file descriptor is free.
+    /// Closes the connection whose handshake has begun first. A real node finishes its handshake long before its
+    /// connection is the oldest, so silent connections cannot keep it out. Returns when a connection is closed, so that
+    /// its file descriptor is free.
     async fn close_oldest(&mut self) {
         self.handshakes.pop_front().iter().for_each(AbortHandle::abort);
         self.tasks.join_next().await;

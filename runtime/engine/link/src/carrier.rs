@@ -13,13 +13,13 @@ use crate::body::Body;
 /// first message and `Down` after its last. There is one link per peer at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkEvent {
-    /// Messages can be sent.
+    /// The link to this peer is up, so messages can be sent.
     Up(NodeId),
     Message {
         from: NodeId,
         body: Bytes,
     },
-    /// Messages that were sent lately may be lost.
+    /// The link to this peer has ended. Messages that were sent lately may be lost.
     Down(NodeId),
 }
 
@@ -34,7 +34,7 @@ pub trait Carrier: Send + Sync + 'static {
     /// connect again.
     fn close(&self, peer: NodeId, reason: &str);
 
-    /// The peer was removed from the cluster: it is not connected again, and refused if it tries.
+    /// Forgets a peer that was removed from the cluster: it is not connected again, and refused if it tries.
     fn forget(&self, peer: NodeId);
 
     /// Takes a frame that another node sent to the PubSub actor. Returns `None` if there is nothing
@@ -84,7 +84,7 @@ pub struct LinkInfo {
     pub down_for: Option<Duration>,
     /// The round-trip time of the newest ping that was answered.
     pub round_trip: Option<Duration>,
-    /// Sent and not yet confirmed by the peer.
+    /// The bytes that were sent, and that the peer has not confirmed yet.
     pub bytes_in_flight: u64,
     /// Why there is no link now, or why the last link ended.
     pub last_error: Option<String>,

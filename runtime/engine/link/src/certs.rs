@@ -120,8 +120,9 @@ pub fn cluster_id(dir: &Path) -> Result<ClusterId, CertsError> {
     Ok(ClusterId::new(hash_start(&certificate)))
 }
 
-/// The parameters are the same for each call with this key, because issuing needs them again. The
-/// name has the key's hash, so that a certificate of another authority is recognised as such.
+/// The parameters of the certificate of the authority with this key. The parameters are the same for each call with
+/// this key, because issuing needs them again. The name has the key's hash, so that a certificate of another authority
+/// is recognised as such.
 fn authority_params(key: &KeyPair) -> CertificateParams {
     let mut params = valid_from_now(CertificateParams::default());
     let id = ClusterId::new(hash_start(key.der_bytes()));

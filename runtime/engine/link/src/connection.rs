@@ -17,8 +17,8 @@ use tokio_rustls::TlsStream;
 
 use crate::hello::Hello;
 
-/// rustls reads 4 KiB at a time. With a buffer below it, a busy link needs far fewer system calls.
-/// A node has such a buffer for each instance.
+/// The size of the buffer between the socket and TLS. rustls reads 4 KiB at a time. With a buffer below it, a busy link
+/// needs far fewer system calls. A node has such a buffer for each instance.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
@@ -47,12 +47,13 @@ pub(crate) fn prepare(stream: TcpStream) -> io::Result<BufReader<TcpStream>> {
 #[derive(Debug)]
 pub(crate) struct ShutdownOnDrop {
     socket: std::net::TcpStream,
-    /// Dropped after the socket.
+    /// Refills the spare file descriptors when it is dropped, which happens after the socket.
     _refill: Refill,
 }
 
 impl ShutdownOnDrop {
-    /// Takes a second file descriptor, so it is only for connections that have shown a certificate.
+    /// Creates the guard of a stream. It takes a second file descriptor, so it is only for connections that have shown
+    /// a certificate.
     pub(crate) fn of(stream: &Stream) -> io::Result<Self> {
         let socket = LINKS.open(|| stream.get_ref().0.get_ref().as_fd().try_clone_to_owned())?;
         Ok(Self { socket: socket.into(), _refill: LINKS.refill_on_drop() })

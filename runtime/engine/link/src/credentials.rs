@@ -19,7 +19,7 @@ use crate::certs::{AUTHORITY, CLUSTER_LABEL, CertsError, cluster_id};
 use crate::tls::Tls;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// Anybody who can reach the port can make handshakes fail.
+/// The shortest time between two readings of the files. Anybody who can reach the port can make handshakes fail.
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Credentials {
@@ -38,6 +38,8 @@ struct State {
 }
 
 impl Credentials {
+    /// Reads the certificates of a node from a directory.
+    ///
     /// # Errors
     /// If a file is missing or invalid, or if peers would refuse the certificate.
     pub(crate) fn load(node: NodeId, cluster: ClusterId, dir: &Path) -> Result<Self, CertsError> {
@@ -59,12 +61,13 @@ impl Credentials {
         }
     }
 
-    /// The files may have been replaced by files that work.
+    /// Asks for a new reading of the files after a failed handshake. The files may have been replaced by files that
+    /// work.
     pub(crate) fn handshake_failed(&self) {
         self.has_failed_handshake.notify_one();
     }
 
-    /// Never returns.
+    /// Reads the files again at intervals, and after failed handshakes. It never returns.
     pub(crate) async fn keep_fresh(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -79,7 +82,7 @@ impl Credentials {
         }
     }
 
-    /// Files that cannot be used leave the earlier certificates in place.
+    /// Reads the files again. Files that cannot be used leave the earlier certificates in place.
     fn reload(&self) {
         let loaded = Tls::load(self.node, &self.dir);
         let wrong_cluster = loaded.is_ok().then(|| self.check_cluster().err()).flatten();
@@ -98,7 +101,8 @@ impl Credentials {
         }
     }
 
-    /// A new authority works at once, but the next start takes the id of the cluster from it.
+    /// Checks that the files still stand for the cluster of this node. A new authority works at once, but the next
+    /// start takes the id of the cluster from it.
     fn check_cluster(&self) -> Result<(), CertsError> {
         let found = cluster_id(&self.dir)?;
         let own = self.cluster;
@@ -150,7 +154,8 @@ mod tests {
     #[test]
     fn the_status_follows_the_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, authority) = (dir.path(), dir.path().join(AUTHORITY));
+        let dir = dir.path();
+        let authority = dir.join(AUTHORITY);
         write(dir, 2100, 2200);
         let cluster = cluster_id(dir).unwrap();
         let first = fs::read_to_string(&authority).unwrap();

@@ -45,7 +45,7 @@ impl Frame<Body> {
 }
 
 impl Frame {
-    /// `None` if the bytes are no frame.
+    /// Decodes a frame; `None` if the bytes are no frame.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let (rest, &[kind]) = bytes.split_last_chunk()?;
         let (rest, &token) = rest.split_last_chunk()?;

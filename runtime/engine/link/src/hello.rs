@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
@@ -19,7 +20,7 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
-/// Further addresses are left out, so that every version can read the message.
+/// The most bytes of addresses in a hello. Further addresses are left out, so that every version can read the message.
 const ADDRESSES_BYTES_MAX: usize = 900;
 const KIND_HELLO: u8 = 0;
 const KIND_REFUSED: u8 = 1;
@@ -38,8 +39,8 @@ pub(crate) struct Hello {
 /// The identity of a process. It is the same for all links of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The lowest and the highest cluster version that the process supports.
-    pub(crate) versions: (u16, u16),
+    /// The cluster versions that the process supports.
+    pub(crate) versions: RangeInclusive<u16>,
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
@@ -72,15 +73,18 @@ pub(crate) enum Refusal {
 impl Identity {
     /// Whether this node can be linked to `peer`.
     pub(crate) fn check(&self, peer: &Self) -> Result<(), Refusal> {
-        let nodes = (self.node.min(peer.node), self.node.max(peer.node));
+        let lower = self.node.min(peer.node);
+        let higher = self.node.max(peer.node);
         if self.cluster != peer.cluster {
-            return Err(Refusal::OtherCluster(nodes.0, nodes.1));
+            return Err(Refusal::OtherCluster(lower, higher));
         }
-        if self.versions.1 < peer.versions.0 || peer.versions.1 < self.versions.0 {
-            return Err(Refusal::NoCommonVersion(nodes.0, nodes.1));
+        if self.versions.end() < peer.versions.start()
+            || peer.versions.end() < self.versions.start()
+        {
+            return Err(Refusal::NoCommonVersion(lower, higher));
         }
         if self.is_relaxed != peer.is_relaxed {
-            return Err(Refusal::OtherTimeouts(nodes.0, nodes.1));
+            return Err(Refusal::OtherTimeouts(lower, higher));
         }
         Ok(())
     }
@@ -94,7 +98,7 @@ impl Identity {
     /// has a higher incarnation, so an equal incarnation in another process comes from a copied
     /// directory.
     pub(crate) fn supersedes(&self, newest: &Self) -> bool {
-        newest.incarnation < self.incarnation
+        self.incarnation > newest.incarnation
             || newest.incarnation == self.incarnation && newest.process == self.process
     }
 }
@@ -103,8 +107,8 @@ impl Hello {
     fn encode(&self) -> Vec<u8> {
         let Identity { versions, cluster, node, incarnation, process, is_relaxed } = &self.identity;
         let mut bytes = Vec::with_capacity(64);
-        bytes.extend_from_slice(&versions.0.to_le_bytes());
-        bytes.extend_from_slice(&versions.1.to_le_bytes());
+        bytes.extend_from_slice(&versions.start().to_le_bytes());
+        bytes.extend_from_slice(&versions.end().to_le_bytes());
         bytes.extend_from_slice(&cluster.get());
         bytes.extend_from_slice(&node.get().to_le_bytes());
         bytes.extend_from_slice(&incarnation.get().to_le_bytes());
@@ -133,7 +137,7 @@ impl Hello {
     fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("hello", bytes);
         let identity = Identity {
-            versions: (reader.u16()?, reader.u16()?),
+            versions: reader.u16()?..=reader.u16()?,
             cluster: ClusterId::new(reader.array()?),
             node: NodeId::new(reader.u32()?),
             incarnation: Incarnation::new(reader.u64()?),
@@ -217,7 +221,7 @@ mod tests {
 
     fn hello() -> Hello {
         let identity = Identity {
-            versions: (1, 2),
+            versions: 1..=2,
             cluster: ClusterId::new([3; 16]),
             node: NodeId::new(4),
             incarnation: Incarnation::new(5),
@@ -258,7 +262,7 @@ mod tests {
         let other = Identity { node: peer, ..hello().identity };
         let cases = [
             (Identity { is_relaxed: false, ..other.clone() }, Refusal::OtherTimeouts(node, peer)),
-            (Identity { versions: (3, 4), ..other.clone() }, Refusal::NoCommonVersion(node, peer)),
+            (Identity { versions: 3..=4, ..other.clone() }, Refusal::NoCommonVersion(node, peer)),
             (
                 Identity { cluster: ClusterId::new([0; 16]), ..other },
                 Refusal::OtherCluster(node, peer),

@@ -92,7 +92,7 @@ async fn run<T>(
     let stream = ClusterStream { stream, label, has_received: Arc::clone(&has_received) };
     let mut session = network.sessions.open(stream, is_server);
     let newer = tokio::select! {
-        () = watch(network, peer, &mut session, (hello.actor, deadline), &has_received) => None,
+        () = watch(network, peer, &mut session, hello.actor, deadline, &has_received) => None,
         newer = newer => {
             peer.end("the peer has connected again");
             Some(newer)
@@ -109,7 +109,8 @@ async fn watch(
     network: &Network,
     peer: &Peer,
     session: &mut Session,
-    (actor, deadline): (u64, Instant),
+    actor: u64,
+    deadline: Instant,
     has_received: &AtomicBool,
 ) {
     match timeout_at(deadline, session.find(actor)).await {

@@ -17,15 +17,15 @@ use crate::frame::{Frame, Kind, TRAILER_BYTES};
 /// Queues a frame for the peer. Returns false if the connection is gone.
 pub(crate) type Outlet = Box<dyn Fn(Frame<Body>) -> bool + Send>;
 
-/// Even a link with traffic is pinged after this many ticks, to measure the round trip.
+/// The most ticks between two pings. Even a link with traffic is pinged, to measure the round trip.
 const TICKS_BETWEEN_PINGS_MAX: u32 = 10;
 
 pub(crate) struct Link {
-    /// Ends each frame that is sent.
+    /// The number that ends each frame that is sent.
     token: u64,
     /// The end of each frame that the peer sends.
     peer_token: u64,
-    /// `None` until frames can be sent.
+    /// The way to the peer; `None` until frames can be sent.
     outlet: Option<Outlet>,
     is_peer_up: bool,
     /// Why the link ends. From then on, nothing is sent or received.
@@ -38,8 +38,8 @@ pub(crate) struct Link {
     bytes_received: u64,
     round_trip: Option<Duration>,
 
-    /// Silence is counted in ticks: a process that is suspended does not tick, so that afterwards
-    /// it does not take that time for the silence of all other nodes.
+    /// The ticks since the last byte has arrived. Silence is counted in ticks: a process that is suspended does not
+    /// tick, so that afterwards it does not take that time for the silence of all other nodes.
     n_silent_ticks: u32,
     n_silent_ticks_max: u32,
     n_ticks_since_ping: u32,
@@ -99,8 +99,8 @@ impl Link {
         self.round_trip
     }
 
-    /// The peer can be reached from now on. If this makes the link [up](Self::is_up), `on_up` is
-    /// called before the peer learns of it, and so before its first message.
+    /// Gives the link its outlet, through which the peer can be reached from now on. If this makes the link
+    /// [up](Self::is_up), `on_up` is called before the peer learns of it, and so before its first message.
     pub(crate) fn open(&mut self, outlet: Outlet, on_up: impl FnOnce()) {
         if self.end_reason.is_some() {
             return;
@@ -150,7 +150,8 @@ impl Link {
         }
     }
 
-    /// To be called every [`LINK_PING_INTERVAL`], with whether any byte has arrived in between.
+    /// Ends a silent link, and pings the peer if that is due. It must be called every [`LINK_PING_INTERVAL`], with
+    /// whether any byte has arrived in between.
     pub(crate) fn tick(&mut self, now: Duration, has_received: bool) {
         self.n_silent_ticks = if has_received { 0 } else { self.n_silent_ticks + 1 };
         self.n_ticks_since_ping += 1;
@@ -165,7 +166,7 @@ impl Link {
         self.has_sent = false;
     }
 
-    /// The first reason counts.
+    /// Gives the link a reason to end. The first reason counts.
     pub(crate) fn end(&mut self, reason: &str) {
         self.end_reason.get_or_insert_with(|| reason.to_owned());
     }

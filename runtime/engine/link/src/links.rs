@@ -41,8 +41,8 @@ pub struct Links {
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
     proxies: Addresses,
-    /// The socket is bound at once, so that a wrong address stops the start early. It listens when
-    /// messages can be handled.
+    /// The socket of the cluster port. It is bound at once, so that a wrong address stops the start early. It listens
+    /// when messages can be handled.
     socket: Mutex<Option<TcpSocket>>,
     running: Mutex<Option<Running>>,
 }
@@ -65,8 +65,8 @@ impl Links {
         let socket = bind(&address)
             .await
             .map_err(|problem| LinkError::Listen { address: address.clone(), problem })?;
-        let peers = Peers::new((node, address.clone()), peers, peers_file);
-        let versions = (ClusterVersion::FIRST.get(), options.version_max.get());
+        let peers = Peers::new(node, address.clone(), peers, peers_file);
+        let versions = ClusterVersion::FIRST.get()..=options.version_max.get();
         let process = random();
         Ok(Arc::new(Self {
             own: Identity { versions, cluster, node, incarnation, process, is_relaxed },

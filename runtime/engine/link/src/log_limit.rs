@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The same line is logged again after this time.
+/// The time after which the same line is logged again.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
-/// Different lines within this time.
+/// The most different lines that are logged within that time.
 const LINES_MAX: usize = 32;
 
 /// Remembers which lines were logged lately.

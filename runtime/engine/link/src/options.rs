@@ -13,9 +13,10 @@ use crate::certs::CertsError;
 pub struct LinkOptions {
     /// The name in this node's certificate.
     pub node: NodeId,
-    /// If two processes claim to be the same node, peers accept the process that started later.
+    /// The incarnation of this process. If two processes claim to be the same node, peers accept the process that
+    /// started later.
     pub incarnation: Incarnation,
-    /// Nodes of other clusters are refused.
+    /// The cluster of this node. Nodes of other clusters are refused.
     pub cluster: ClusterId,
     /// Whether this node runs with relaxed timeouts. All nodes must agree, or leases would be wrong.
     pub is_relaxed: bool,

@@ -22,21 +22,21 @@ use crate::problem::Problem;
 /// Tells the PubSub actor about an event of a link. It must not call back.
 pub(crate) type Report = Box<dyn Fn(LinkEvent) + Send + Sync>;
 
-/// An unreachable peer is reported after this time: nodes that start together need a moment.
+/// The time after which an unreachable peer is reported. Nodes that start together need a moment.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
-/// The same problem is reported again after this time.
+/// The time after which the same problem is reported again.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) struct Peer {
     id: NodeId,
     created: Instant,
-    /// The link has an end reason.
+    /// Is notified when the link has a reason to end.
     has_ended: Notify,
     state: Mutex<State>,
 }
 
 struct State {
-    /// `host:port`.
+    /// The address of the peer, as `host:port`.
     address: String,
     link: Option<Link>,
     /// Since when there is no link.
@@ -105,7 +105,7 @@ impl Peer {
             version: state
                 .newest_process
                 .as_ref()
-                .map(|(process, _)| ClusterVersion::new(process.versions.1)),
+                .map(|(process, _)| ClusterVersion::new(*process.versions.end())),
             is_up: link.is_some(),
             down_for: link.is_none().then(|| state.down_since.elapsed()),
             round_trip: link.and_then(Link::round_trip),
@@ -139,12 +139,12 @@ impl Peer {
         assert!(earlier.is_none(), "an earlier link must end first");
     }
 
-    /// Frames can be sent from now on.
+    /// Gives the link its outlet, so that frames can be sent from now on.
     pub(crate) fn open(&self, outlet: Outlet, report: &Report) {
         self.on_link(|link, _| link.open(outlet, || report(self.went_up())));
     }
 
-    /// To be called every [`tidings_types::limits::LINK_PING_INTERVAL`]. Returns whether the link
+    /// Ticks the link, which must happen every [`tidings_types::limits::LINK_PING_INTERVAL`]. Returns whether the link
     /// is up.
     pub(crate) fn tick(&self, has_received: bool) -> bool {
         let tick = |link: &mut Link, now| {
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn an_older_process_waits_while_the_newest_one_connects() {
         let process = |incarnation| Identity {
-            versions: (1, 1),
+            versions: 1..=1,
             cluster: ClusterId::new([1; 16]),
             node: NodeId::new(2),
             incarnation: Incarnation::new(incarnation),

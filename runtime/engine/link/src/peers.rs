@@ -19,11 +19,12 @@ use crate::peer::Peer;
 /// Where nodes listen: `host:port`.
 pub(crate) type Addresses = BTreeMap<NodeId, String>;
 
-/// No cluster has this many nodes; a peer that names more is wrong.
+/// The most peers that a node remembers. No cluster has this many nodes; a peer that names more is wrong.
 const PEERS_MAX: usize = 100;
 
 pub(crate) struct Peers {
-    own: (NodeId, String),
+    own_node: NodeId,
+    own_address: String,
     /// Keeps the addresses for the next start.
     file: Option<PathBuf>,
     known: RwLock<BTreeMap<NodeId, Known>>,
@@ -47,7 +48,8 @@ pub(crate) struct NewPeer {
     pub(crate) arrivals: mpsc::Receiver<Connection>,
 }
 
-/// A node can start without the file, but then knows only the addresses in its settings.
+/// Reads the file with the addresses of other nodes. A node can start without the file, but then knows only the
+/// addresses in its settings.
 fn read_addresses(path: &Path) -> Option<String> {
     match fs::read_to_string(path) {
         Ok(text) => Some(text),
@@ -61,10 +63,16 @@ fn read_addresses(path: &Path) -> Option<String> {
 
 impl Peers {
     /// Knows the nodes of the settings and the nodes in the file, which other nodes have announced.
-    pub(crate) fn new(own: (NodeId, String), settings: Addresses, file: Option<PathBuf>) -> Self {
+    pub(crate) fn new(
+        own_node: NodeId,
+        own_address: String,
+        settings: Addresses,
+        file: Option<PathBuf>,
+    ) -> Self {
         let text = file.as_deref().and_then(read_addresses);
         let peers = Self {
-            own,
+            own_node,
+            own_address,
             file,
             known: RwLock::default(),
             removed: Mutex::default(),
@@ -83,14 +91,14 @@ impl Peers {
     /// All known addresses, including the address of this node.
     pub(crate) fn addresses(&self) -> Addresses {
         let peers = self.all().into_iter().map(|peer| (peer.id(), peer.address()));
-        peers.chain([self.own.clone()]).collect()
+        peers.chain([(self.own_node, self.own_address.clone())]).collect()
     }
 
     /// Adds the nodes that are not known yet. Only `from` itself can change its address.
     pub(crate) fn learn(&self, from: Option<NodeId>, addresses: Addresses) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         for (node, address) in addresses {
-            if node == self.own.0 || known.len() >= PEERS_MAX || self.is_removed(node) {
+            if node == self.own_node || known.len() >= PEERS_MAX || self.is_removed(node) {
                 continue;
             }
             if let Some(found) = known.get(&node) {
@@ -112,7 +120,7 @@ impl Peers {
         }
     }
 
-    /// The node was removed from the cluster.
+    /// Forgets a node that was removed from the cluster.
     pub(crate) fn remove(&self, node: NodeId) {
         self.removed.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
         self.known.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
@@ -195,14 +203,17 @@ mod tests {
     async fn addresses_are_learnt_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let file = Some(dir.path().join("peers"));
-        let own = (NodeId::new(4), "d:1".to_owned());
-        let peers = Peers::new(own.clone(), addresses(&[(1, "a:1")]), file.clone());
+        let own = NodeId::new(4);
+        let peers = Peers::new(own, "d:1".to_owned(), addresses(&[(1, "a:1")]), file.clone());
         peers.learn(Some(NodeId::new(1)), addresses(&[(1, "a:2"), (2, "b:1"), (4, "x:9")]));
         peers.learn(Some(NodeId::new(2)), addresses(&[(1, "y:9"), (2, "b:1")]));
         let all = addresses(&[(1, "a:2"), (2, "b:1"), (4, "d:1")]);
         assert_eq!(peers.addresses(), all);
         assert_eq!(peers.take_new().len(), 2);
         peers.save().await;
-        assert_eq!(Peers::new(own, addresses(&[(1, "a:2")]), file).addresses(), all);
+        assert_eq!(
+            Peers::new(own, "d:1".to_owned(), addresses(&[(1, "a:2")]), file).addresses(),
+            all
+        );
     }
 }

@@ -23,7 +23,7 @@ pub(crate) enum Problem {
 }
 
 impl Problem {
-    /// The other side went away without a reason.
+    /// Whether the other side went away without a reason.
     pub(crate) fn is_disconnect(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         let kinds = [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof];

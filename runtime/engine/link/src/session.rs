@@ -47,6 +47,8 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
+    /// Starts the server that runs the sessions of ractor_cluster.
+    ///
     /// # Errors
     /// If no port on the loopback interface is free.
     pub(crate) async fn start(node: NodeId, cluster: ClusterId) -> std::io::Result<Self> {
@@ -143,7 +145,7 @@ impl Session {
         }
     }
 
-    /// The connection must be closed already, or a blocked writer stays behind.
+    /// Stops the session. The connection must be closed already, or a blocked writer stays behind.
     pub(crate) async fn stop(mut self) {
         let mut is_killed = false;
         while !self.has_ended {

@@ -45,6 +45,8 @@ pub(crate) struct Expiry {
 }
 
 impl Tls {
+    /// Reads and checks the certificate files of a node.
+    ///
     /// # Errors
     /// If a file is missing or invalid, or if peers would refuse the certificate.
     pub(crate) fn load(node: NodeId, dir: &Path) -> Result<Self, CertsError> {
@@ -167,7 +169,8 @@ fn explain_certificate(error: &CertificateError) -> String {
     }
 }
 
-/// Peers would refuse a certificate that fails here. It is better to say so at the start.
+/// Checks the certificate of this node as its peers would. Peers would refuse a certificate that fails here. It is
+/// better to say so at the start.
 fn check_own(
     node: NodeId,
     chain: &[CertificateDer<'static>],
@@ -187,7 +190,8 @@ fn check_own(
     })
 }
 
-/// While the authority changes, `ca.crt` has several certificates. Only an issuer of the chain counts.
+/// Finds out when the chain and its authority expire. While the authority changes, `ca.crt` has several certificates.
+/// Only an issuer of the chain counts.
 fn expiry(chain: &[X509Certificate<'_>], authorities: &[X509Certificate<'_>]) -> Expiry {
     let end_ms = |certificate: &X509Certificate<'_>| {
         u64::try_from(certificate.validity().not_after.timestamp()).map_or(0, |end| end * 1_000)

@@ -68,7 +68,8 @@ use crate::shared::{RequestHandler, Shared};
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node with a full disk waits until it has caught up.
 const FULL_DISK_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The leader may need one call to answer an HTTP request, and its own refusal must arrive.
+/// The timeout of a forwarded HTTP request. The leader may need one call to answer an HTTP request, and its own refusal
+/// must arrive.
 const HTTP_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
 
 /// Access to a running node. Cheap to clone.
@@ -206,13 +207,14 @@ impl NodeHandle {
             match self.ask_leader(PeerRequest::CommitIndex(CommitMark::default())).await {
                 Ok(PeerReply::CommitIndex(index)) => return self.wait_until_applied(index).await,
                 Err(CommandError::Call(error)) => return Err(error.into()),
-                _ if deadline <= self.shared.clock.now() => return Err(CommandError::NotProposed),
+                _ if self.shared.clock.now() >= deadline => return Err(CommandError::NotProposed),
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    /// A node with a full disk may take no entries for a long time. Its callers had better ask another node.
+    /// Waits until this node has applied an entry. A node with a full disk may take no entries for a long time. Its
+    /// callers had better ask another node.
     async fn wait_until_applied(&self, index: LogIndex) -> Result<(), CommandError> {
         let applied = call(&self.commands.pubsub, |port| ToPubSub::WaitUntilApplied(index, port));
         if self.shared.storage().reader.spare_bytes() > 0 {
@@ -260,7 +262,12 @@ impl NodeHandle {
         let wall_ms = self.wall_ms();
         let query = move |replica: &Replica| {
             let continues = since.is_some_and(|mark| replica.contains(mark));
-            (replica.state().clone(), replica.commit_mark(), continues, replica.store().newest().0)
+            (
+                replica.state().clone(),
+                replica.commit_mark(),
+                continues,
+                replica.store().newest().index,
+            )
         };
         let (state, mark, continues, last_write) = self.commands.inspect_replica(query).await?;
         self.shared.backups.begin(state.applied(), self.shared.clock.now());

@@ -61,7 +61,8 @@ type Tasks = BTreeMap<GroupName, Vec<Task>>;
 struct Task {
     id: u64,
     consumer: Arc<Consumer>,
-    /// The consumers of one client share it, and it ends with the last of them.
+    /// The instance that the node hosts for the client. The consumers of one client share it, and it ends with the last
+    /// of them.
     instance: Arc<OnceCell<HostedInstance>>,
     queue: Sender<Request>,
 }
@@ -79,8 +80,10 @@ impl Leases {
     /// No event was leased.
     pub async fn lease(
         &self,
-        (consumer, crash): (&Consumer, Option<&CrashRequest>),
-        (terms, hosting): (LeaseTerms, Hosting),
+        consumer: &Consumer,
+        crash: Option<&CrashRequest>,
+        terms: LeaseTerms,
+        hosting: Hosting,
         holder: Option<&Secret>,
     ) -> Result<Grant, LeaseError> {
         let group = &consumer.group;
@@ -97,7 +100,7 @@ impl Leases {
                 holder: holder.cloned(),
                 reply,
             };
-            let asked = ask((self.queue_of(consumer, hosting), group), request);
+            let asked = ask(self.queue_of(consumer, hosting), group, request);
             // Only a consumer that cannot join its group needs longer.
             match timeout_at(until + CALL_TIMEOUT, asked)
                 .await
@@ -129,7 +132,7 @@ impl Leases {
     /// [`LeaseError::Ended`] if this node has no such lease.
     pub async fn find(&self, lease: &LeaseId) -> Result<Arc<Lease>, LeaseError> {
         let request = |reply| Request::Find { number: lease.number, reply };
-        ask((self.queue_of_lease(lease)?, &lease.group), request).await
+        ask(self.queue_of_lease(lease)?, &lease.group, request).await
     }
 
     /// Takes outcomes, and extends a lease of this node. It returns before the outcomes are committed: the node
@@ -146,7 +149,7 @@ impl Leases {
         let number = lease.number;
         let holder = holder.cloned();
         let request = |reply| Request::Report { number, outcomes, holder, reply };
-        ask((self.queue_of_lease(lease)?, &lease.group), request).await
+        ask(self.queue_of_lease(lease)?, &lease.group, request).await
     }
 
     /// Tells the consumers of a client at this node that it stops. Returns the other nodes that host it.
@@ -155,7 +158,8 @@ impl Leases {
     /// If the node has stopped.
     pub async fn stop_client(
         &self,
-        (credential, id): (Option<CredentialName>, u64),
+        credential: Option<CredentialName>,
+        id: u64,
         state: ClientState,
     ) -> Result<Vec<NodeId>, CommandError> {
         for Task { consumer, queue, .. } in self.tasks.borrow().values().flatten() {
@@ -174,7 +178,9 @@ impl Leases {
         let LeaseId { node, group, .. } = lease.clone();
         let has_left = move |state: &StateMachine| {
             let members = state.group(&group).into_iter().flat_map(|group| group.members);
-            members.filter_map(|(id, _)| state.instance(id)?.host).all(|host| host.node != node)
+            members
+                .filter_map(|member| state.instance(member.node)?.host)
+                .all(|host| host.node != node)
         };
         self.node.catch_up().await.is_ok() && self.node.read_state(has_left).await == Ok(true)
     }
@@ -193,7 +199,7 @@ impl Leases {
         task.map(|task| task.queue.clone()).ok_or(LeaseError::Ended)
     }
 
-    /// Starts the task of the consumer if it has none.
+    /// The queue of the consumer's task, which is started if the consumer has none.
     fn queue_of(&self, consumer: &Consumer, hosting: Hosting) -> Sender<Request> {
         let mut queue = None;
         self.tasks.send_if_modified(|tasks| {
@@ -203,16 +209,18 @@ impl Leases {
                 .flatten()
                 .find(|it| *it.consumer == *consumer);
             let found = found.map(|task| task.queue.clone());
-            queue = found.or_else(|| Some(self.start_task((consumer, hosting), tasks)));
+            queue = found.or_else(|| Some(self.start_task(consumer, hosting, tasks)));
             false
         });
         queue.expect("the closure has run")
     }
 
-    /// An instance has one plan for each group, so a client gets a further instance for a further plan.
+    /// Starts the task of a consumer, and returns its queue. An instance has one plan for each group, so a client gets
+    /// a further instance for a further plan.
     fn start_task(
         &self,
-        (consumer, hosting): (&Consumer, Hosting),
+        consumer: &Consumer,
+        hosting: Hosting,
         tasks: &mut Tasks,
     ) -> Sender<Request> {
         let of_group = tasks.get(&consumer.group).into_iter().flatten();
@@ -244,7 +252,7 @@ impl Leases {
         let opened =
             instance.get_or_try_init(|| joining::open(node, &consumer.client, hosting)).await;
         if let Ok(hosted) = opened {
-            service_task::run((node, hosted), (*id, consumer), &mut requests).await;
+            service_task::run(node, hosted, *id, consumer, &mut requests).await;
         }
         self.tasks.send_modify(|tasks| {
             let of_group = tasks.entry(consumer.group.clone()).or_default();
@@ -263,9 +271,10 @@ impl Leases {
     }
 }
 
-/// [`LeaseError::Ended`] if the task ends before it replies.
+/// Sends a request to a task, and waits for the reply; [`LeaseError::Ended`] if the task ends before it replies.
 async fn ask<T>(
-    (queue, group): (Sender<Request>, &GroupName),
+    queue: Sender<Request>,
+    group: &GroupName,
     request: impl FnOnce(Reply<T>) -> Request,
 ) -> Result<T, LeaseError> {
     let (reply, result) = oneshot::channel();

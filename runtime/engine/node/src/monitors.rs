@@ -27,7 +27,8 @@ use crate::shared::suspensions::RUNNING_INTERVAL;
 
 /// How often the process decides whether to leave or join groups.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that needs longer to name its groups cannot be relied on to serve them.
+/// How long another node may take to name the groups that it serves. A node that needs longer to name its groups cannot
+/// be relied on to serve them.
 const SERVED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a process that hangs waits for the log to take its report.
 const HANG_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,10 +111,10 @@ async fn served_elsewhere(
     let served: BTreeMap<NodeId, Vec<GroupName>> =
         node.control().ask_peers(&PeerRequest::ServedGroups, SERVED_TIMEOUT).await;
     groups.retain(|group| {
-        let mut of_members = group.members.iter().filter_map(|(member, _)| served.get(member));
+        let mut of_members = group.members.iter().filter_map(|member| served.get(&member.node));
         // An instance whose handlers block too stays in the group, because this node has left.
         of_members.any(|names| names.contains(&group.name))
-            || group.members.iter().any(|(member, _)| member.is_instance())
+            || group.members.iter().any(|member| member.node.is_instance())
     });
     Ok(groups.into_iter().map(|group| (group.id, group.name)).collect())
 }

@@ -81,14 +81,14 @@ use crate::time::cluster_time::ClusterTime;
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) name: String,
-    /// Its name ends the names of the groups of broadcast services.
+    /// The owner of this process's own groups. Its name ends the names of the groups of broadcast services.
     pub(crate) owner: GroupOwner,
     pub(crate) data: PathBuf,
-    /// This clock's wall time is the time on which the nodes agree.
+    /// The clock whose wall time is the time on which the nodes agree.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) clock_status: Mutex<ClockStatus>,
     pub(crate) started: Duration,
-    /// `None` in an instance.
+    /// The log and the store; `None` in an instance.
     pub(crate) storage: Option<Storage>,
     /// Runtime for HTTP, reads and everything else but the PubSub actor and services.
     pub(crate) core: Handle,
@@ -167,7 +167,7 @@ pub(crate) struct Shared {
     pub(crate) retention: Retention,
     pub(crate) wipe_within: Duration,
     pub(crate) is_draining: AtomicBool,
-    /// All events of its services are settled, and it has handed over.
+    /// Whether all events of its services are settled, and it has handed over.
     pub(crate) is_drained: AtomicBool,
     pub(crate) read_models: ReadModels,
     /// The result of the last check for blocked handlers.
@@ -192,6 +192,8 @@ impl Shared {
         self.identity.node.is_instance()
     }
 
+    /// The log and the store of this node.
+    ///
     /// # Panics
     /// In an instance. The crate for authors gives its services no way to read or administer a log.
     pub(crate) const fn storage(&self) -> &Storage {
@@ -214,7 +216,7 @@ impl Shared {
         self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns whether the message differs from the last one.
+    /// Keeps the latest error of an instance, and returns whether the message differs from the last one.
     pub(crate) fn note_error(&self, message: String) -> bool {
         let mut last = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = last.as_ref().is_none_or(|last| last.message != message);

@@ -37,7 +37,7 @@ use crate::time::clock_agreement::difference_ms;
 pub use instance::TestInstanceCore;
 pub use network::TestNetwork;
 
-/// Small, so that tests use several segments.
+/// The size of a segment, which is small, so that tests use several segments.
 const SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Disk of a node in memory.

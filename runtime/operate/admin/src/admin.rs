@@ -108,7 +108,8 @@ impl fmt::Debug for Admin {
     }
 }
 
-/// `tidings up` keeps the settings, output and data of a node in one directory.
+/// Whether this is the data directory of a node of `tidings up`, which keeps the settings, output and data of a node in
+/// one directory.
 fn is_launched(data: &Path) -> bool {
     ["node.toml", "log.txt"].iter().all(|name| data.with_file_name(name).exists())
 }

@@ -6,7 +6,8 @@ use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 
-/// Each change has two records. More of them would push the other incidents off the page.
+/// The most audit records that are read for the list of incidents. Each change has two records. More of them would push
+/// the other incidents off the page.
 const RECORDS_MAX: usize = 40;
 
 impl Admin {

@@ -31,7 +31,7 @@ impl Admin {
 /// The readiness check of a bridge of this node. A node is ready without other brokers.
 ///
 /// Everybody may read the checks, so they leave out the error, which can quote a payload.
-pub(crate) fn bridge_check((group, bridge): (GroupName, BridgeInfo)) -> CheckInfo {
+pub(crate) fn bridge_check(group: &GroupName, bridge: BridgeInfo) -> CheckInfo {
     let is_degraded = bridge.state == "failing";
     CheckInfo { check: group.to_string(), ok: true, is_degraded, detail: bridge.state }
 }
@@ -110,7 +110,8 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
     }
 }
 
-/// A bridge out is a group that reads its topic. Both directions can be paused as groups.
+/// Adds the state of its group to a bridge. A bridge out is a group that reads its topic. Both directions can be paused
+/// as groups.
 fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     let name = bridge_group(&bridge.name);
     let Some(group) = groups.iter().find(|group| group.name == name) else { return bridge };

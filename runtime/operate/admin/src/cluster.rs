@@ -23,12 +23,12 @@ use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
 use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, role_text, space_text};
 
-/// A transfer of leadership takes a few round trips.
+/// Time limit of a transfer of leadership, which takes a few round trips.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that is linked answers from memory.
+/// Time limit of a question to another node. A node that is linked answers from memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A linked node that has sent no view for this long does not respond.
+/// The time without a view after which a linked node counts as not responding.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 
 /// The state of this node's replica at one moment.
@@ -39,7 +39,7 @@ struct ReplicaReport {
     members: Vec<MemberStatus>,
     /// The groups within the scope.
     groups: BTreeSet<GroupId>,
-    /// Only a view of everything has the problems of the node.
+    /// The facts from which the problems of the node are found. Only a view of everything has the problems of the node.
     findings: Option<ReplicaFindings>,
 }
 
@@ -182,7 +182,7 @@ impl Admin {
         let wanted = scope.clone();
         let reporting = reports.instances_within(scope);
         let open = self.node.read_state(move |state| {
-            OpenInstance::within(state, (&wanted, reporting), |id| reports.instance(id))
+            OpenInstance::within(state, &wanted, reporting, |id| reports.instance(id))
         });
         Ok(open.await?.into_iter().map(|instance| instance.view(scope)).collect())
     }
@@ -222,11 +222,15 @@ impl Admin {
             node.halt_reason = halted.get(&link.peer).cloned();
             node.bytes_in_flight = link.bytes_in_flight;
             node.round_trip_us = link.round_trip.map(|time| time.as_micros() as u64);
-            (node.state, node.state_since) = match link.is_up {
-                false => ("unreachable".to_owned(), link.down_for.and_then(ago)),
-                true if silent > SILENT_MAX => ("not_responding".to_owned(), ago(silent)),
-                true => ("up".to_owned(), node.state_since.take()),
-            };
+            if !link.is_up {
+                node.state = "unreachable".to_owned();
+                node.state_since = link.down_for.and_then(ago);
+            } else if silent > SILENT_MAX {
+                node.state = "not_responding".to_owned();
+                node.state_since = ago(silent);
+            } else {
+                node.state = "up".to_owned();
+            }
             // An old view may name an earlier leader.
             let is_leader = leader == Some(link.peer);
             if is_leader || node.role == "leader" {

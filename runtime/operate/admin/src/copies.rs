@@ -16,7 +16,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::name::{GroupName, TopicName, TopicSource};
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_types::offset::{EventPosition, Offset, TopicOffset};
 
 use crate::admin::Admin;
 use crate::error::FindError;
@@ -91,7 +91,8 @@ impl Admin {
         if let Some(offset) = self.reader.shown_offset(topic, position.offset) {
             return Ok((position.partition == 0).then_some(offset));
         }
-        if let Some((_, offset)) = self.retrying_at(group, [(topic, position)].into()).await?.pop()
+        if let Some(TopicOffset { offset, .. }) =
+            self.retrying_at(group, [(topic, position)].into()).await?.pop()
         {
             return Ok(Some(offset));
         }
@@ -100,7 +101,7 @@ impl Admin {
         };
         let matches = |event: &Event| event.origin().is_some_and(|it| it.position == position);
         let page = self.search_back(span, matches, 1, self.node.now() + LOOKUP_MAX).await?;
-        if page.events.is_empty() && span.start < page.searched_to {
+        if page.events.is_empty() && page.searched_to > span.start {
             let what = format!("event {}@{position}", self.reader.topic_text(topic));
             return Err(FindError::Incomplete { what, limit: LOOKUP_MAX });
         }

@@ -116,7 +116,7 @@ impl Admin {
         Ok(info)
     }
 
-    /// Every change leaves a line in the node's log, for audits.
+    /// Commits a change of a credential. Every change leaves a line in the node's log, for audits.
     async fn change_credential(
         &self,
         name: &CredentialName,

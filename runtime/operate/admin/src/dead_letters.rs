@@ -29,6 +29,14 @@ use crate::dead_letters::rows::{CONFLICTS_MAX, Scope, too_many_conflicts};
 use crate::error::{EditError, FindError};
 use crate::topics::topic_of;
 
+/// A dead letter as it was read from the store.
+struct FoundDeadLetter {
+    group: GroupId,
+    /// The entry after which the row was read.
+    read_at: LogIndex,
+    row: DeadLetterRow,
+}
+
 impl Admin {
     /// One dead letter.
     ///
@@ -40,24 +48,25 @@ impl Admin {
         topic: &TopicName,
         position: EventPosition,
     ) -> Result<DeadLetterInfo, FindError> {
-        let (id, _, row) = self.find_dead_letter(group, topic, position).await?;
-        self.info_with_attempts((id, group), row)
+        let FoundDeadLetter { group: id, row, .. } =
+            self.find_dead_letter(group, topic, position).await?;
+        self.info_with_attempts(id, group, row)
             .ok_or_else(|| no_dead_letter(group, topic, position))
     }
 
-    /// A dead letter with its group, and the entry after which it was read. An event at a broker can be a
-    /// dead letter twice, if it was read twice; its position then refers to the older dead letter.
+    /// Reads the dead letter at a position. An event at a broker can be a dead letter twice, if it was read twice;
+    /// its position then refers to the older dead letter.
     async fn find_dead_letter(
         &self,
         group: &GroupName,
         topic: &TopicName,
         position: EventPosition,
-    ) -> Result<(GroupId, LogIndex, DeadLetterRow), FindError> {
+    ) -> Result<FoundDeadLetter, FindError> {
         let id = self.find_group(group).await?.id;
         let positions = self.with_topic_ids(id, vec![(topic.clone(), position)]).await?;
         let mut chunk = self.read_chunk(id, &Scope::Positions(positions.into()), None).await?;
         let row = chunk.rows.pop().ok_or_else(|| no_dead_letter(group, topic, position))?;
-        Ok((id, chunk.read_at, row))
+        Ok(FoundDeadLetter { group: id, read_at: chunk.read_at, row })
     }
 
     /// Replaces the payload for the next redrive. The original is kept; id, type, key, time and
@@ -75,7 +84,8 @@ impl Admin {
     ) -> Result<DeadLetterInfo, EditError> {
         let missing = || no_dead_letter(group, topic, position);
         for _ in 0..CONFLICTS_MAX {
-            let (id, read_at, row) = self.find_dead_letter(group, topic, position).await?;
+            let FoundDeadLetter { group: id, read_at, row } =
+                self.find_dead_letter(group, topic, position).await?;
             let event = only_event(row.records.clone()).ok_or_else(missing)?;
             let event = NewEvent { payload, ..event.as_new() };
             event.check()?;
@@ -91,7 +101,7 @@ impl Admin {
                 Command::EditDeadLetter { group: id, read_at, n_bytes_before, edited: row.clone() };
             if self.run_unless_changed(edit).await?.is_some() {
                 // It may have been redriven since, so it is not read again.
-                return Ok(self.info_with_attempts((id, group), row).ok_or_else(missing)?);
+                return Ok(self.info_with_attempts(id, group, row).ok_or_else(missing)?);
             }
         }
         Err(too_many_conflicts().into())
@@ -170,7 +180,8 @@ impl Admin {
 
     fn info_with_attempts(
         &self,
-        (id, group): (GroupId, &GroupName),
+        id: GroupId,
+        group: &GroupName,
         row: DeadLetterRow,
     ) -> Option<DeadLetterInfo> {
         let attempt_history = self.recent_attempts(id, row.topic, row.offset);

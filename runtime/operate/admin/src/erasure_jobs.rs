@@ -12,7 +12,7 @@ use crate::error::EraseError;
 
 #[derive(Default)]
 pub(crate) struct Jobs {
-    /// By their cursors.
+    /// The open jobs, by their cursors.
     pub(crate) open: BTreeMap<String, Job>,
     pub(crate) n_started: u64,
 }

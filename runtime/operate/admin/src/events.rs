@@ -101,7 +101,7 @@ impl Admin {
         });
         let topics: BTreeMap<_, _> = topics.await?;
         let n_all: u64 = topics.values().map(|totals| totals.n_events).sum();
-        let events = self.reader.scheduled(topics.into_keys(), (max, PAGE_BYTES_MAX)).await?;
+        let events = self.reader.scheduled(topics.into_keys(), max, PAGE_BYTES_MAX).await?;
         let info =
             |(scheduled, event): &(ScheduledRef, _)| self.scheduled_info(scheduled.topic, event);
         // The store can have events that are newer than the totals.

@@ -157,7 +157,8 @@ impl Admin {
     ) -> Result<SubscriptionInfo, FindError> {
         let found = self.find_group(name).await?;
         let topic_id = self.find_topic(topic).await?.id;
-        let (group, view) = (found.id, self.view_of(Scope::group(&found.name)).await?);
+        let group = found.id;
+        let view = self.view_of(Scope::group(&found.name)).await?;
         let is_in_use =
             !view.members_with(&found, |it| it.topic.includes(topic.as_str())).is_empty();
         let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
@@ -271,7 +272,7 @@ impl Admin {
             name: group.name.to_string(),
             service: service.to_owned(),
             node: node.map(str::to_owned),
-            members: group.members.iter().map(|(node, _)| node.to_string()).collect(),
+            members: group.members.iter().map(|member| member.node.to_string()).collect(),
             lag: sum(|subscription| subscription.lag),
             retrying: sum(|subscription| subscription.n_failed as u64),
             paused_events: sum(|subscription| subscription.n_paused as u64),

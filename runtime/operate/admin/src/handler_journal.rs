@@ -28,7 +28,7 @@ use tidings_types::id::TopicId;
 /// Exit code of a node whose journal is not read any more: it must not handle events unnoticed.
 const EXIT_UNREAD: i32 = 3;
 
-/// One line.
+/// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JournalLine {
     /// A service reads its topics from the beginning at each start. This precedes its handlers.
@@ -52,7 +52,7 @@ pub enum JournalLine {
 /// One step of a worker with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalEntry {
-    /// By the clock of [`now_us`].
+    /// The time of the step, by the clock of [`now_us`].
     pub at_us: u64,
     /// Group of the service.
     pub group: String,
@@ -160,7 +160,7 @@ pub fn now_us() -> u64 {
     seconds * 1_000_000 + u64::try_from(time.tv_nsec).unwrap_or_default() / 1_000
 }
 
-/// The writing end.
+/// The writing end of the journal.
 #[derive(Debug)]
 pub struct HandlerJournal {
     stream: Mutex<UnixStream>,
@@ -202,14 +202,19 @@ impl HandlerJournal {
     }
 }
 
-/// Group, number of the worker, and topic.
-pub type Place<'a> = (&'a str, u64, &'a str);
+/// The worker that has an event, and the topic of that event.
+#[derive(Clone, Copy, Debug)]
+pub struct Place<'a> {
+    /// The group of the service.
+    pub group: &'a str,
+    /// The number that [`HandlerJournal::add_worker`] has given the worker.
+    pub worker: u64,
+    /// The name of the topic.
+    pub topic: &'a str,
+}
 
-fn entry(
-    (group, worker, topic): Place<'_>,
-    delivery: &Delivery,
-    step: HandlerStep,
-) -> JournalEntry {
+fn entry(place: Place<'_>, delivery: &Delivery, step: HandlerStep) -> JournalEntry {
+    let Place { group, worker, topic } = place;
     let (_, offset) = place_of(delivery);
     let group = group.to_owned();
     let topic = topic.to_owned();
@@ -230,7 +235,7 @@ fn id_word(delivery: &Delivery) -> String {
 #[derive(Debug)]
 pub struct RunningHandler {
     journal: Arc<HandlerJournal>,
-    /// Written at the end.
+    /// The entry that is written when the handler ends.
     entry: JournalEntry,
 }
 
@@ -266,7 +271,7 @@ impl Drop for RunningHandler {
 /// only at the end of the whole batch.
 #[derive(Debug)]
 pub struct RunningBatch {
-    /// By the topic and position of each event. Empty without a journal.
+    /// The handlers, by the topic and position of their events. Empty without a journal.
     handlers: BTreeMap<(TopicId, u64), RunningHandler>,
     has_several: bool,
 }

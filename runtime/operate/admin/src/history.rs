@@ -87,7 +87,7 @@ impl History {
     /// Adds a sample, if one is due.
     pub(crate) fn add(&mut self, sample: &Arc<Sample>) {
         let is_due = |samples: &VecDeque<Arc<Sample>>, interval| {
-            samples.back().is_none_or(|newest| newest.at + interval <= sample.at)
+            samples.back().is_none_or(|newest| sample.at >= newest.at + interval)
         };
         // Half a step early, because timers are never exact.
         if is_due(&self.hour, SAMPLE_INTERVAL - RATE_STEP) {
@@ -100,7 +100,7 @@ impl History {
             self.recent.push_back(Arc::clone(sample));
         }
         // One sample before the window is kept, so that rates are known at once after a pause.
-        while self.recent.get(1).is_some_and(|second| second.at + RATE_WINDOW <= sample.at) {
+        while self.recent.get(1).is_some_and(|second| sample.at >= second.at + RATE_WINDOW) {
             self.recent.pop_front();
         }
     }

@@ -20,7 +20,7 @@ use crate::error::{FindError, StateError};
 
 /// How long a read waits until the group has settled an event.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A page ends with the row that passes this size.
+/// The target size of a page. A page ends with the row that passes this size.
 const PAGE_BYTES: usize = 1 << 20;
 /// Timers that one page searches for a prefix.
 const SEARCHED_TIMERS_MAX: usize = 10_000;
@@ -50,8 +50,8 @@ impl Admin {
     ) -> Result<KeyStateInfo, StateError> {
         let bytes = checked_key(key)?;
         let group = self.find_owner(name, key).await?;
-        if let Some(event) = after {
-            self.wait_until_settled(&group, event).await?;
+        if let Some((topic, offset)) = after {
+            self.wait_until_settled(&group, topic, offset).await?;
         }
         let row = self.state_row(group.id, bytes).await?.ok_or_else(|| no_state(name, key))?;
         Ok(KeyStateInfo::new(key.as_bytes(), row))
@@ -124,7 +124,8 @@ impl Admin {
         &self,
         name: &GroupName,
         key: &str,
-        (state, version): (&str, Option<u32>),
+        state: &str,
+        version: Option<u32>,
     ) -> Result<StateEditInfo, StateError> {
         let bytes = checked_key(key)?;
         if state.len() > STATE_BYTES_MAX {
@@ -173,7 +174,8 @@ impl Admin {
     async fn wait_until_settled(
         &self,
         group: &GroupView,
-        (topic, offset): (TopicName, Offset),
+        topic: TopicName,
+        offset: Offset,
     ) -> Result<(), StateError> {
         let id = group.id;
         let name = &group.name;
@@ -188,7 +190,7 @@ impl Admin {
             return Err(FindError::NotFound { what }.into());
         }
         let waited_max = SETTLE_TIMEOUT;
-        let settled = self.node.wait_until_settled(name, (topic, offset), waited_max).await;
+        let settled = self.node.wait_until_settled(name, topic, offset, waited_max).await;
         settled.map_err(|_| StateError::NotSettled { group: name.to_string(), event, waited_max })
     }
 

@@ -47,17 +47,25 @@ impl TestNode {
     }
 }
 
+/// The start of an event by a handler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Start {
+    key: String,
+    offset: u64,
+    attempt: u32,
+}
+
 /// Records each start of an event by a handler, in order and across restarts of the node.
 #[derive(Clone, Debug, Default)]
-struct Journal(Arc<Mutex<Vec<(String, u64, u32)>>>);
+struct Journal(Arc<Mutex<Vec<Start>>>);
 
 impl Journal {
     fn note(&self, key: &[u8], offset: Offset, attempt: u32) {
         let key = String::from_utf8_lossy(key).into_owned();
-        self.0.lock().unwrap().push((key, offset.get(), attempt));
+        self.0.lock().unwrap().push(Start { key, offset: offset.get(), attempt });
     }
 
-    fn entries(&self) -> Vec<(String, u64, u32)> {
+    fn entries(&self) -> Vec<Start> {
         self.0.lock().unwrap().clone()
     }
 }
@@ -189,7 +197,7 @@ async fn events_are_handled_once_and_in_order_per_key() {
     wait_until_settled(&node).await;
 
     let mut by_key: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for (key, offset, attempt) in journal.entries() {
+    for Start { key, offset, attempt } in journal.entries() {
         assert_eq!(attempt, 1);
         by_key.entry(key).or_default().push(offset);
     }
@@ -218,7 +226,7 @@ async fn failing_events_block_only_their_own_key() {
 
     let attempts = |offset: u64| {
         let entries = journal.entries();
-        entries.iter().filter(|(_, o, _)| *o == offset).map(|(.., n)| *n).collect::<Vec<_>>()
+        entries.iter().filter(|it| it.offset == offset).map(|it| it.attempt).collect::<Vec<_>>()
     };
     assert_eq!(attempts(0), [1, 2, 3, 4]);
     assert_eq!(attempts(2), [1, 2, 3, 4]);
@@ -228,9 +236,10 @@ async fn failing_events_block_only_their_own_key() {
         assert_eq!(attempts(follower), [1], "follower {follower}");
     }
     let entries = journal.entries();
-    for (key, offset, _) in entries.iter().filter(|(_, offset, _)| offset % 2 == 1) {
-        let last = entries.iter().rposition(|(k, o, _)| k == key && o + 1 == *offset).unwrap();
-        let followed = entries.iter().position(|(_, o, _)| o == offset).unwrap();
+    for Start { key, offset, .. } in entries.iter().filter(|it| it.offset % 2 == 1) {
+        let last =
+            entries.iter().rposition(|it| it.key == *key && it.offset + 1 == *offset).unwrap();
+        let followed = entries.iter().position(|it| it.offset == *offset).unwrap();
         assert!(last < followed, "{key} was overtaken");
     }
 
@@ -268,7 +277,7 @@ async fn acknowledged_events_survive_power_failures() {
 
     let node = start_on(disk, &journal, 2).await;
     wait_until_settled(&node).await;
-    let last: Vec<_> = journal.entries().into_iter().filter(|(_, o, _)| *o == 20).collect();
+    let last: Vec<_> = journal.entries().into_iter().filter(|it| it.offset == 20).collect();
     assert!(!last.is_empty(), "an acknowledged event was lost");
     assert_eq!(node.admin.topic(&topic()).await.unwrap().end, 21);
 }
@@ -286,7 +295,7 @@ async fn drained_node_redelivers_nothing() {
 
     let node = start_on(disk, &journal, 2).await;
     wait_until_settled(&node).await;
-    let mut offsets: Vec<_> = journal.entries().into_iter().map(|(_, o, _)| o).collect();
+    let mut offsets: Vec<_> = journal.entries().into_iter().map(|it| it.offset).collect();
     assert!(handled <= 50);
     offsets.sort_unstable();
     assert_eq!(offsets, (0..50).collect::<Vec<_>>());
@@ -336,7 +345,7 @@ async fn a_failing_task_is_named_until_it_recovers() {
     assert!(error.is_some_and(|error| error.contains("the port is in use")), "{error:?}");
     publish(&node, "ada", "fine").await;
     wait_until_settled(&node).await;
-    assert_eq!(journal.entries(), [("ada".to_owned(), 0, 1)]);
+    assert_eq!(journal.entries(), [Start { key: "ada".to_owned(), offset: 0, attempt: 1 }]);
     has_port.store(true, Ordering::Relaxed);
     wait_for_problem(&node, None).await;
 

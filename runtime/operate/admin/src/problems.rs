@@ -98,7 +98,7 @@ pub(crate) fn is_failing(group: &GroupInfo) -> bool {
     group.state == "running" && GroupProblems { group, backlog, lag: group.lag }.failing().is_some()
 }
 
-/// That a group has no consumer is no problem of its own if another problem says why its service handles nothing.
+/// Drops the problem that a group has no consumer if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
     let causes = problems.iter().filter(|problem| problem.severity == 4);
     let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
@@ -156,7 +156,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
 /// How many of the voters are up. Learners are no part of a majority.
 struct Majority {
     n_up: usize,
-    /// 0 on a node that has not joined yet.
+    /// The number of voters, which is 0 on a node that has not joined yet.
     n_voters: usize,
     n_needed: usize,
 }
@@ -214,7 +214,8 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
     }
 }
 
-/// On machines of their own, nodes are started by systemd, Kubernetes or by hand.
+/// The command that helps to start these nodes again. On machines of their own, nodes are started by systemd,
+/// Kubernetes or by hand.
 fn start_command(nodes: &[&NodeInfo]) -> String {
     if !nodes.iter().all(|node| node.can_revive) {
         return "tidings node ls".to_owned();
@@ -297,7 +298,8 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
     }
 }
 
-/// A webhook also pauses itself, and the error of its waiting event then says why.
+/// Rewrites the problem of a paused group if that group is a bridge. A webhook also pauses itself, and the error of its
+/// waiting event then says why.
 fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridges: &[BridgeInfo]) {
     let group = groups.iter().find(|group| problem.group.as_ref() == Some(&group.name));
     let Some(group) = group.filter(|it| it.paused_by.as_deref() == Some("operator")) else {
@@ -327,7 +329,8 @@ fn is_outbox(bridge: &BridgeInfo) -> bool {
 
 /// Outboxes and inbound bridges whose settings are gone. No lag shows that, because their events wait elsewhere.
 pub(crate) fn unread_sources(
-    (leader, of_leader): (&str, &[BridgeInfo]),
+    leader: &str,
+    of_leader: &[BridgeInfo],
     groups: &[GroupInfo],
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {

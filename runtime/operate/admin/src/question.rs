@@ -8,7 +8,8 @@ use tracing::warn;
 
 use crate::admin::Admin;
 
-/// Questions and answers are sent as JSON, so that different versions understand each other.
+/// A question that one node asks another node. Questions and answers are sent as JSON, so that different versions
+/// understand each other.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     /// How the node and its services are doing. The answer is a [`LocalView`](crate::view::LocalView).
@@ -23,7 +24,7 @@ pub(crate) enum Question {
     Drain,
     /// Stops waiting for these nodes after a cut of the log. The answer says whether the node has waited.
     ContinueWithout(Vec<NodeId>),
-    /// Keys were erased. The node answers once it has forgotten them.
+    /// Tells the node that keys were erased. The node answers once it has forgotten them.
     ForgetErased,
 }
 

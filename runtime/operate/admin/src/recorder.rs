@@ -54,7 +54,7 @@ impl Observer for Recorder {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
             Note::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
-                self.record_attempts(*group, (*member, *worker), outcomes, clock);
+                self.record_attempts(*group, *member, *worker, outcomes, clock);
                 let name = group_text(*group);
                 self.count_outcomes(&name, outcomes);
                 lock(&self.deliveries).of(*group).metric_label = name;
@@ -78,10 +78,11 @@ impl Observer for Recorder {
     }
 
     fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
-        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), (message, key_hashes));
+        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), message, key_hashes);
     }
 
-    /// The recent attempts stay, because they are shown only with their event.
+    /// Forgets the recorded texts that may quote erased keys. The recent attempts stay, because they are shown only
+    /// with their event.
     fn erased(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.incidents.forget_error_texts(is_erased);
         for record in lock(&self.deliveries).all() {
@@ -150,7 +151,8 @@ impl Recorder {
     fn record_attempts(
         &self,
         group: GroupId,
-        (node, worker): (NodeId, WorkerId),
+        node: NodeId,
+        worker: WorkerId,
         outcomes: &[Outcome],
         clock: &dyn Clock,
     ) {
@@ -211,7 +213,8 @@ impl Recorder {
     }
 }
 
-/// A handler that asks for a later attempt is not failing, and no handler has run for an unreadable state.
+/// Whether a retry is a wait and no failure. A handler that asks for a later attempt is not failing, and no handler has
+/// run for an unreadable state.
 const fn asks_to_wait(result: &DeliveryResult) -> bool {
     matches!(
         result,
@@ -235,7 +238,8 @@ fn outcome_text(result: &DeliveryResult) -> Option<(&'static str, Option<&str>)>
     }
 }
 
-/// The other reasons hold back only some events, and the backlog shows them.
+/// The cause of a pause, if this reason pauses the whole group. The other reasons hold back only some events, and the
+/// backlog shows them.
 const fn pause_cause(reason: &PauseReason) -> Option<PauseCause> {
     match *reason {
         PauseReason::ReadFailed { topic, .. } => Some(PauseCause::ReadFailed(topic)),

@@ -31,7 +31,8 @@ struct FoundSchedule {
 impl FoundSchedule {
     fn new(
         state: &StateMachine,
-        (name, schedule): (&ScheduleName, &CronSchedule),
+        name: &ScheduleName,
+        schedule: &CronSchedule,
         wall_ms: u64,
     ) -> Self {
         let group = schedule.definition.group.and_then(|group| state.group_topics(group));
@@ -54,7 +55,9 @@ impl Admin {
         let wall_ms = self.node.wall_ms();
         let all = self.node.read_state(move |state| {
             let schedules = state.cron_schedules().iter();
-            schedules.map(|it| FoundSchedule::new(state, it, wall_ms)).collect::<Vec<_>>()
+            schedules
+                .map(|(name, schedule)| FoundSchedule::new(state, name, schedule, wall_ms))
+                .collect::<Vec<_>>()
         });
         Ok(all.await?.into_iter().map(|found| self.schedule_info(found, 0)).collect())
     }
@@ -67,7 +70,8 @@ impl Admin {
         let wanted = name.clone();
         let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| {
-            Some(FoundSchedule::new(state, state.cron_schedules().get_key_value(&wanted)?, wall_ms))
+            let (name, schedule) = state.cron_schedules().get_key_value(&wanted)?;
+            Some(FoundSchedule::new(state, name, schedule, wall_ms))
         });
         let missing = || FindError::NotFound { what: format!("schedule {name}") };
         Ok(self.schedule_info(found.await?.ok_or_else(missing)?, LATER_TIMES))

@@ -82,7 +82,8 @@ impl Admin {
     /// If the topic does not exist, or the command fails.
     pub async fn remove_schemas(
         &self,
-        (topic, event_type): (&TopicName, String),
+        topic: &TopicName,
+        event_type: String,
         owner: Option<String>,
         keeps_newest: bool,
     ) -> Result<RemovedSchemasInfo, FindError> {
@@ -109,7 +110,7 @@ impl Admin {
     }
 }
 
-/// A topic at a broker may exist only as copies.
+/// The name and the event types of a topic. A topic at a broker may exist only as copies.
 fn types_of(state: &StateMachine, topic: &str) -> Option<(String, TopicTypes)> {
     let id = state.topics_shown_as(topic).next()?;
     Some((topic.to_owned(), state.topic_types(id)))

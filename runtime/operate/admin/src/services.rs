@@ -14,8 +14,8 @@ use crate::error::FindError;
 use crate::question::Question;
 use crate::view::instance::InstanceView;
 
-/// A node shows or restarts its services at once, so a node that needs longer is suspended or
-/// stuck.
+/// Time limit of a question about a service. A node shows or restarts its services at once, so a node that needs longer
+/// is suspended or stuck.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Admin {

@@ -81,7 +81,8 @@ impl Admin {
             services,
             check("handlers", node.blocked_threads.is_none(), handlers),
         ];
-        checks.into_iter().chain(node.bridges.into_iter().map(bridge_check)).collect()
+        let bridges = node.bridges.into_iter().map(|(group, bridge)| bridge_check(&group, bridge));
+        checks.into_iter().chain(bridges).collect()
     }
 
     /// The status of this node and its replica, with the nodes and problems of the cluster.
@@ -143,8 +144,8 @@ impl Admin {
         let instances = view.instances();
         let found = problems(&nodes, &instances, &groups, &bridges);
         let mut problems = self.node.read_state(move |state| with_own_errors(state, found)).await?;
-        if let Some(leader) = view.bridges_of_leader() {
-            problems.extend(unread_sources(leader, &groups, &bridges));
+        if let Some((leader, of_leader)) = view.bridges_of_leader() {
+            problems.extend(unread_sources(leader, of_leader, &groups, &bridges));
         }
         problems.extend(self.retention_problems(&groups).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
@@ -160,8 +161,10 @@ impl Admin {
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         let cell = self.node.read_state(|state| state.cell_settings()).await?;
-        if let Some((settings, leader)) = cell.as_ref().zip(view.bridges_of_leader()) {
-            problems.extend(unlisted_topics(settings, leader));
+        if let Some(settings) = &cell
+            && let Some((leader, of_leader)) = view.bridges_of_leader()
+        {
+            problems.extend(unlisted_topics(settings, leader, of_leader));
             problems.extend(self.node.read_state(divided_states).await?);
         }
         problems.extend(self.check_wipes().await?);

@@ -73,7 +73,7 @@ impl Admin {
             if retention.drops && state.is_timer_topic(topic) {
                 Err(CommandError::Refused(Refused::DropsTimers))
             } else {
-                Ok(state.expired_with((topic, retention), &cluster, now_ms))
+                Ok(state.expired_with(topic, retention, &cluster, now_ms))
             }
         };
         let expired = self.node.read_state(query).await??;

@@ -23,7 +23,7 @@ use crate::view::instance::{InstanceView, copy};
 pub(crate) mod instance;
 pub(crate) mod leader;
 
-/// A node that needs longer is shown with its last known state.
+/// Time limit of the request for the view of a node. A node that needs longer is shown with its last known state.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A node's description of itself, and of the groups and topics within a [`Scope`].
@@ -66,7 +66,7 @@ pub(crate) struct ClusterView {
 
 /// The service of a group on one node or instance.
 struct Place<'a> {
-    /// Such as `n2` or `i7`.
+    /// The name of the node or the instance, such as `n2` or `i7`.
     name: &'a str,
     /// The state of the process if it is not up. Then `service` is only its last known state.
     absence: Option<&'a str>,
@@ -239,7 +239,7 @@ impl ClusterView {
                 .and_then(|it| it.service.handled.as_ref())
                 .is_none_or(|own| own.iter().any(&is_it))
         };
-        group.members.iter().map(|(member, _)| member.to_string()).filter(may_have).collect()
+        group.members.iter().map(|member| member.node.to_string()).filter(may_have).collect()
     }
 
     /// Adds the workers of a group on all nodes and instances, and the state that follows from them.

@@ -31,7 +31,7 @@ use crate::routes::Matched;
 pub(crate) struct Token(String);
 
 impl Token {
-    /// `None` if it is too short or cannot be sent in a header.
+    /// Checks a token, and returns `None` if it is too short or cannot be sent in a header.
     pub(crate) fn new(token: String) -> Option<Self> {
         let is_good = token.len() >= TOKEN_BYTES_MIN && token.bytes().all(|b| b.is_ascii_graphic());
         is_good.then_some(Self(token))

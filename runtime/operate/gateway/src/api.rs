@@ -130,7 +130,8 @@ impl Api {
         Ok(self.hold_json(request, n_bytes_max).await?.0)
     }
 
-    /// Also returns the body. A request that may wait keeps it, so that its memory still counts.
+    /// Reads and parses a JSON body, and also returns the body. A request that may wait keeps it, so that its memory
+    /// still counts.
     async fn hold_json<T: DeserializeOwned>(
         &self,
         request: Incoming<impl HasBody<T>>,
@@ -158,7 +159,8 @@ struct Incoming<E> {
 }
 
 impl<E: Endpoint<Query: DeserializeOwned>> Call<E> {
-    /// `params` are the names and the decoded values of the parameters in the path.
+    /// Parses the path and the query of a request. `params` are the names and the decoded values of the parameters in
+    /// the path.
     pub(crate) fn new(
         route: Route,
         mut params: Vec<(String, String)>,

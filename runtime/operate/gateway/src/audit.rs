@@ -39,7 +39,7 @@ const RECORDED: &str = "age all bytes compact consume cron dead_letter_bytes del
     publish_rate role since state_bytes successor to topic topics type until where zone";
 /// The bytes of all arguments in one record.
 const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
-/// Parsers refuse deeply nested JSON, so readers would skip the record.
+/// The deepest nesting of a recorded argument. Parsers refuse deeply nested JSON, so readers would skip the record.
 const ARGUMENT_DEPTH_MAX: usize = 8;
 const TARGET_CHARS_MAX: usize = 600;
 /// About the bytes that the event of a record takes besides its payload.
@@ -47,7 +47,8 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 /// How long a request waits for a record that is no condition for its change.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A backup takes thousands of requests. One record stands for the pages that its caller reads within this time.
+/// The time for which the record of a backup lasts. A backup takes thousands of requests. One record stands for the
+/// pages that its caller reads within this time.
 const BACKUP_PAGES_RECORDED_FOR: Duration = Duration::from_secs(600);
 
 type Arguments = BTreeMap<String, Value>;
@@ -166,7 +167,8 @@ fn is_recorded(field: &str) -> bool {
     RECORDED.split(' ').any(|name| name == field)
 }
 
-/// A `dry_run` counts only where the handler reads it. Otherwise it would hide a real change.
+/// Whether a request is a dry run. A `dry_run` counts only where the handler reads it. Otherwise it would hide a real
+/// change.
 fn is_dry_run(route: Route, arguments: &Arguments) -> bool {
     let Some(flag) = arguments.get("dry_run") else { return false };
     match route {
@@ -251,7 +253,7 @@ fn depth(value: &Value) -> usize {
     1 + items.chain(fields).map(depth).max().unwrap_or(0)
 }
 
-/// `pause group` for `PauseGroup`.
+/// The name of a route in words: `pause group` for `PauseGroup`.
 fn in_words(route: Route) -> String {
     let spaced = |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
     format!("{route:?}").chars().flat_map(spaced).skip(1).collect()
@@ -267,13 +269,15 @@ async fn store(node: &NodeHandle, record: &AuditRecord) -> Result<(), CommandErr
     stored.inspect_err(|error| warn!(%error, record = json, "the audit topic may lack this record"))
 }
 
-/// The attempt goes on after the wait, and after the client has gone.
+/// Tries to store a record, and waits for a limited time. The attempt goes on after the wait, and after the client has
+/// gone.
 async fn try_to_store(node: &NodeHandle, record: AuditRecord) {
     let owned = node.clone();
     let _ = timeout(WAIT_MAX, node.core().spawn(async move { store(&owned, &record).await })).await;
 }
 
-/// A backup is needed most when the cluster can store nothing. So it goes ahead, and a missing record is an incident.
+/// Tries to store the record of a backup. A backup is needed most when the cluster can store nothing. So it goes ahead,
+/// and a missing record is an incident.
 async fn try_to_store_backup(node: &NodeHandle, record: AuditRecord) {
     let owned = node.clone();
     let storing = node.core().spawn(async move {

@@ -112,8 +112,8 @@ impl BodyBudget {
     }
 }
 
-/// A body may exceed the size of its events only to leave room for their encoding. So the error names the limit of the
-/// events, which is the limit that the sender has to keep.
+/// The error for a body that exceeds its limit. A body may exceed the size of its events only to leave room for their
+/// encoding. So the error names the limit of the events, which is the limit that the sender has to keep.
 fn too_large(n_bytes: u64, bytes_max: usize) -> Problem {
     let detail = if bytes_max > EVENT_BYTES_MAX {
         format!(

@@ -17,7 +17,7 @@ use crate::identity::Identity;
 use crate::limits::{BRIEF_PARSE_BYTES_MAX, CHECK_TIMEOUT};
 use crate::problem::Problem;
 
-/// The name of a program is stored with each event that it publishes.
+/// The longest name of a program, which is stored with each event that the program publishes.
 const PROGRAM_BYTES_MAX: usize = 64;
 
 /// The sender of a request.
@@ -120,7 +120,7 @@ impl Caller {
         if n_bytes <= BRIEF_PARSE_BYTES_MAX { parser() } else { self.in_turn(node, parser).await }
     }
 
-    /// See [`NodeHandle::count_published`].
+    /// Counts events against the publish rate of the caller's credential; see [`NodeHandle::count_published`].
     pub(crate) async fn count_published(
         &self,
         node: &NodeHandle,
@@ -217,7 +217,8 @@ impl Caller {
     }
 }
 
-/// Only the holder of the right secret learns that its credential has expired.
+/// The error for a secret that is not valid. Only the holder of the right secret learns that its credential has
+/// expired.
 pub(crate) fn invalid_secret(node: &NodeHandle, secret: &Secret) -> Problem {
     let detail = match node.expiry_of(secret).filter(|expiry| expiry.at_ms <= node.wall_ms()) {
         Some(expiry) => format!(

@@ -28,7 +28,8 @@ enum Item<'a> {
     Whole(&'a RawValue),
 }
 
-/// Both texts are JSON objects, whose lists contain objects. The result has the fields of `newer`.
+/// The JSON of `newer`, with its lists written as changes to the lists of `older`. Both texts are JSON objects, whose
+/// lists contain objects. The result has the fields of `newer`.
 pub(crate) fn changes(older: &str, newer: &str) -> String {
     let [older, newer] = [older, newer].map(|it| parse::<Fields<'_>>(it).unwrap_or_default());
     let fields = newer.into_iter().map(|(name, value)| {
@@ -61,7 +62,7 @@ fn changed_rows<'a>(older: &[&RawValue], newer: Vec<&'a RawValue>) -> Vec<Item<'
     items
 }
 
-/// `None` unless both rows have the same fields.
+/// The fields of `newer` that differ from `older`; `None` unless both rows have the same fields.
 fn changed_fields<'a>(older: &RawValue, newer: &'a RawValue) -> Option<Fields<'a>> {
     let older: Fields<'_> = parse(older.get())?;
     let newer: Fields<'a> = parse(newer.get())?;

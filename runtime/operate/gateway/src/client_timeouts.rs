@@ -82,8 +82,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         Pin::new(&mut self.get_mut().inner).poll_flush(ctx)
     }
 
-    /// Closing while the client still sends would reset the connection, and the client would lose
-    /// the error response. So we read and discard for a little longer.
+    /// Ends the stream, and lingers after an error response. Closing while the client still sends would reset the
+    /// connection, and the client would lose the error response. So we read and discard for a little longer.
     fn poll_shutdown(self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.linger.is_none() {

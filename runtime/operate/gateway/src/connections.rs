@@ -59,7 +59,8 @@ struct Table {
 struct Client {
     id: u64,
     address: IpAddr,
-    /// Each client has its own lock, so that requests on different connections share no lock.
+    /// The state of the connection. Each client has its own lock, so that requests on different connections share no
+    /// lock.
     state: Mutex<State>,
     must_close: Notify,
 }
@@ -143,7 +144,7 @@ fn evict<'a>(
 ) -> Option<Arc<Client>> {
     let now = Instant::now();
     let idle_since =
-        |state: &State| state.idle_since.filter(|at| *at + grace <= now && !state.is_evicted);
+        |state: &State| state.idle_since.filter(|at| now >= *at + grace && !state.is_evicted);
     let idle = clients.filter_map(|client| Some((idle_since(&lock(&client.state))?, client)));
     let (_, client) = idle.min_by_key(|(since, _)| *since)?;
     let mut state = lock(&client.state);
@@ -230,7 +231,7 @@ impl Connection {
         let mut table = lock(&self.shared.table);
         // Loopback has no share of its own, because a proxy there serves many clients.
         let n_of_address = table.by_address.get(&address).map_or(0, BTreeSet::len);
-        let has_share = !address.is_loopback() && (n_max / ADDRESS_SHARE).max(1) <= n_of_address;
+        let has_share = !address.is_loopback() && n_of_address >= (n_max / ADDRESS_SHARE).max(1);
         let is_full = has_share || table.permitted.len() >= n_max;
         // Without free descriptors, half of the reserve remains for guests.
         let lacks_descriptors = n_spares + table.guests.len() <= reserve_size / 2;

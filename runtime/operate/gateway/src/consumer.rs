@@ -46,12 +46,13 @@ const PROPAGATED_MAX: u64 = 64;
 pub(crate) fn consumer(
     name: GroupName,
     body: &LeaseRequest,
-    (caller, user_agent): (&Caller, &str),
+    caller: &Caller,
+    user_agent: &str,
 ) -> Result<Consumer, Problem> {
     if name.owner().is_some() {
         return Err(LeaseError::GroupOfService { group: name }.into());
     }
-    let client = client(body.client.as_ref(), (caller, user_agent))?;
+    let client = client(body.client.as_ref(), caller, user_agent)?;
     let plan = plan(&name, body)?;
     if plan.state_version.is_some() {
         name.timer_topic()
@@ -108,7 +109,8 @@ pub(crate) fn wrong(detail: impl Into<String>) -> Problem {
 
 fn client(
     body: Option<&ClientRequest>,
-    (caller, user_agent): (&Caller, &str),
+    caller: &Caller,
+    user_agent: &str,
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
     let credential = caller.credential().cloned();
@@ -167,7 +169,8 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
     Ok(plan)
 }
 
-/// The expressions are checked when the client joins, and not for each lease.
+/// The cron schedules that the handlers of a plan declare. The expressions are checked when the client joins, and not
+/// for each lease.
 fn schedules(
     group: &GroupName,
     options: &PlanRequest,

@@ -19,6 +19,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::TopicOffset;
 
 use crate::caller::{Action, Caller};
 use crate::error_codes;
@@ -33,7 +34,7 @@ pub(crate) struct Emitted {
     sections: BTreeMap<(TopicName, EventTiming), RecordsBuilder>,
     /// The section of the reply.
     reply: Option<Bytes>,
-    /// Set by the first event.
+    /// The source of the ids of emitted events, which the first event sets.
     ids: Option<DerivedIds>,
     pub(crate) warnings: BTreeSet<String>,
 }
@@ -48,11 +49,12 @@ impl Emitted {
     pub(crate) fn reply(
         &mut self,
         json: &RawValue,
-        (consumer, request): (&Consumer, &LeasedEvent),
+        consumer: &Consumer,
+        request: &LeasedEvent,
     ) -> Result<(), Problem> {
         let LeasedEvent { topic, delivery, .. } = request;
         if wants_reply(delivery, &consumer.group) {
-            let position = (delivery.topic, delivery.offset);
+            let position = TopicOffset::new(delivery.topic, delivery.offset);
             let json = json.get().as_bytes();
             self.reply =
                 Some(reply::section(&delivery.event, position, json).map_err(|error| {
@@ -67,9 +69,12 @@ impl Emitted {
     pub(crate) async fn push(
         &mut self,
         json: &RawValue,
-        (Consumer { group, plan, .. }, cause): (&Consumer, &LeasedEvent),
-        (node, caller): (&NodeHandle, &Caller),
+        consumer: &Consumer,
+        cause: &LeasedEvent,
+        node: &NodeHandle,
+        caller: &Caller,
     ) -> Result<(), Problem> {
+        let Consumer { group, plan, .. } = consumer;
         let EmittedEvent { topic } =
             serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
         // The errors of a schema are only for callers that may publish to its topic.
@@ -91,7 +96,7 @@ impl Emitted {
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
             Some(topic) => {
-                check_events((node, caller), (topic, &[event]), |_, problem| problem).await?
+                check_events(node, caller, topic, &[event], |_, problem| problem).await?
             }
             None => CheckedEvents::default(),
         };
@@ -99,7 +104,7 @@ impl Emitted {
         self.warnings.extend(warnings(&checked));
         // The inherited headers depend on the key, which may come from the schema.
         let propagated: Vec<_> = plan.propagated.iter().map(String::as_str).collect();
-        let headers = of_emitted(&event, delay_ms, &cause.delivery, (group.as_str(), &propagated))
+        let headers = of_emitted(&event, delay_ms, &cause.delivery, group.as_str(), &propagated)
             .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
         let event = NewEvent { headers: &headers, ..event };
         event.check()?;
@@ -132,8 +137,10 @@ impl Emitted {
     /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
     pub(crate) async fn seal(
         self,
-        (group, cause): (&GroupName, &LeasedEvent),
-        (publisher, caller): (&RawPublisher, &Caller),
+        group: &GroupName,
+        cause: &LeasedEvent,
+        publisher: &RawPublisher,
+        caller: &Caller,
     ) -> Result<Vec<Bytes>, Problem> {
         let n_bytes = self.sections.values().map(RecordsBuilder::n_bytes).sum();
         let emission = cause.delivery.emission(group.as_str(), n_bytes);

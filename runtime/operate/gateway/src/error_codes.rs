@@ -8,7 +8,7 @@ use tidings_types::retry::RetryClass;
 /// One kind of error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ErrorCode {
-    /// Such as `T0201`.
+    /// The stable code, such as `T0201`.
     pub code: &'static str,
     pub status: u16,
     /// The problem's title.

@@ -14,8 +14,10 @@ use crate::problem::Problem;
 ///
 /// The caller must give the events their keys with [`CheckedEvents::set_keys`].
 pub(crate) async fn check_events(
-    (node, caller): (&NodeHandle, &Caller),
-    (topic, events): (TopicId, &[NewEvent<'_>]),
+    node: &NodeHandle,
+    caller: &Caller,
+    topic: TopicId,
+    events: &[NewEvent<'_>],
     blame: impl Fn(usize, Problem) -> Problem,
 ) -> Result<CheckedEvents, Problem> {
     let checking = pin!(node.check_events(topic, events, 1, caller.credential()));

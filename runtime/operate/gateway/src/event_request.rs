@@ -30,7 +30,7 @@ use crate::time_spec::TimeSpec;
 pub(crate) struct EventRequest<'a> {
     /// Line in the body or place in a batch of CloudEvents, from 1; 0 if the body is one event.
     pub(crate) line: usize,
-    /// Absent if the client sent none.
+    /// The id of the event; absent if the client sent none.
     pub(crate) id: Option<Text<'a>>,
     kind: Text<'a>,
     key: Text<'a>,

@@ -33,7 +33,7 @@ pub(crate) struct IsForwarded;
 pub(crate) struct Forwardable(RequestHead);
 
 impl Forwardable {
-    /// `None` if the request comes from another node.
+    /// Copies the head of a request; `None` if the request comes from another node.
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let head = || {
             RequestHead::new(
@@ -46,7 +46,7 @@ impl Forwardable {
         request.extensions().get::<IsForwarded>().is_none().then(head).map(Self)
     }
 
-    /// `None` if that node cannot be reached, or is unavailable.
+    /// Sends the request to a node, and returns its response; `None` if that node cannot be reached, or is unavailable.
     pub(crate) async fn send(
         &self,
         node: &NodeHandle,
@@ -103,7 +103,8 @@ struct RequestHead {
     content_type: Option<String>,
     /// The secret of the caller's credential, so that the other node can check the actions in the body.
     credential: Option<String>,
-    /// The node that got the request has checked its role. The other node conceals the data in the response.
+    /// The identity of the caller. The node that got the request has checked its role. The other node conceals the data
+    /// in the response.
     identity: Identity,
 }
 

@@ -8,10 +8,11 @@ use tidings_types::name::{CredentialName, GroupName, TopicName};
 use crate::error_codes;
 use crate::problem::Problem;
 
-/// The default may read nothing, so a request that has lost its identity reveals nothing.
+/// Who a caller is, and what it may read. The default may read nothing, so a request that has lost its identity reveals
+/// nothing.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// `None` without a credential.
+    /// The name of its credential; `None` without a credential.
     pub(crate) name: Option<CredentialName>,
     pub(crate) permissions: Permissions,
 }

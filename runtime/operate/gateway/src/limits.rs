@@ -19,13 +19,15 @@ pub const COMMAND_BYTES_MAX: usize = MIB;
 pub const FORWARDED_BYTES_MAX: usize = 16 * MIB;
 /// Bytes that the bodies of all requests may take together.
 pub const BODIES_BYTES_MAX: usize = 64 * MIB;
-/// A larger body is parsed in a turn of its caller, apart from the threads of links and probes.
+/// Largest body that is parsed at once. A larger body is parsed in a turn of its caller, apart from the threads of
+/// links and probes.
 pub const BRIEF_PARSE_BYTES_MAX: usize = 32 * KIB;
 /// How long a request may take turns to be parsed, and again to be checked against its schemas.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest encoded size of one publish: one section of records.
 pub const REQUEST_ENCODED_BYTES_MAX: usize = EVENT_BYTES_MAX;
-/// A longer `traceparent` or `tracestate` of a request is ignored, as W3C Trace Context allows.
+/// Longest trace header that is used. A longer `traceparent` or `tracestate` of a request is ignored, as W3C Trace
+/// Context allows.
 pub const TRACE_HEADER_BYTES_MAX: usize = 512;
 
 const _: () = assert!(
@@ -69,7 +71,7 @@ pub const PAGE_KEYS_MAX: usize = 1_000;
 pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
-/// Each worker that a waiting request needs counts as this many bytes of its credential's requests.
+/// The bytes of its credential's requests that a waiting request uses for each worker that it needs.
 pub const WORKER_BYTES: usize = 512;
 /// The longest wait of a batch, as for Rust services.
 pub const BATCH_WAIT_MS: RangeInclusive<u64> = 0..=3_600_000;
@@ -126,11 +128,12 @@ pub const USER_ANSWER_BYTES_MAX: usize = MIB;
 pub const LIVE_VIEWERS_MAX: usize = 64;
 /// Most connections, if the process may open enough files.
 pub const CONNECTIONS_MAX: usize = 4_096;
-/// At most 1/2 of the process's open files are connections.
+/// Open files for each connection: at most 1/2 of the process's open files are connections.
 pub const FILES_PER_CONNECTION: usize = 2;
-/// One address other than loopback may hold 1/4 of all permits for connections without a credential.
+/// The divisor of the share of one address: an address other than loopback may hold 1/4 of all permits for connections
+/// without a credential.
 pub const ADDRESS_SHARE: usize = 4;
-/// 1/4 of all connections are kept for guests: new clients and probes.
+/// The divisor of the share of guests, which are new clients and probes: 1/4 of all connections are kept for them.
 pub const GUEST_SHARE: usize = 4;
 /// Most connections that are kept for guests.
 pub const GUESTS_KEPT_MAX: usize = 64;

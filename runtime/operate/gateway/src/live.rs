@@ -29,7 +29,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The streams that other roles cannot use up.
 const KEPT_FOR_ADMINS: usize = LIVE_VIEWERS_MAX / 8;
 
-/// Cheap to clone.
+/// The live stream of the overview, for all its viewers. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Live {
     shared: Arc<Shared>,
@@ -170,7 +170,7 @@ async fn send_ticks(shared: Arc<Shared>) {
 }
 
 impl Tick {
-    /// `previous` is the JSON of the last tick, and is replaced.
+    /// Encodes an overview, whole and as changes. `previous` is the JSON of the last tick, and is replaced.
     fn new(number: u64, overview: &OverviewInfo, previous: &mut String) -> Self {
         let json = serde_json::to_string(overview).expect("what a node shows is always JSON");
         let whole = format!("event: tick\ndata: {json}\n\n").into();

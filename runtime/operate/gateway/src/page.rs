@@ -67,16 +67,18 @@ impl Page {
         self.next
     }
 
-    /// The offsets up to `end` have no events, so the next page need not start before it.
+    /// Moves the start of the next page to `end`, because the offsets before it have no events.
     pub(crate) fn skip_to(&mut self, end: Offset) {
         self.next = self.next.max(end);
     }
 
+    /// Adds an event to the page.
+    ///
     /// # Panics
     /// If the page is full, or the event precedes the last event.
     pub(crate) fn push(&mut self, offset: Offset, event: &Event) {
         assert!(!self.is_full(), "a full page takes no event");
-        assert!(self.next <= offset, "events come in order");
+        assert!(offset >= self.next, "events come in order");
         if self.format != Format::Lines && self.n_events > 0 {
             self.bytes.push(b',');
         }
@@ -93,7 +95,7 @@ impl Page {
         self.next = offset.next();
     }
 
-    /// `cluster` is the id of the cluster to which the offsets belong.
+    /// Ends the page, and returns its bytes. `cluster` is the id of the cluster to which the offsets belong.
     pub(crate) fn finish(mut self, cluster: &str) -> Bytes {
         match self.format {
             Format::Json => {

@@ -40,7 +40,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// `detail` names the cause and the limit.
+    /// An error with the status and the retry advice of its code. `detail` names the cause and the limit.
     pub fn new(code: &'static ErrorCode, detail: impl Into<String>) -> Self {
         let status = code.status;
         let retry = code.retry;

@@ -55,7 +55,7 @@ pub(crate) enum Audience {
 /// Handles every request of the gateway.
 #[derive(Debug)]
 pub(crate) struct RequestHandler {
-    /// `None` in an instance, whose probes and routes are open to everybody who reaches the port.
+    /// The API of a node. `None` in an instance, whose probes and routes are open to everybody who reaches the port.
     api: Option<NodeApi>,
     ours: TowerToHyperService<Router>,
     users: UserRoutes,
@@ -154,12 +154,13 @@ impl RequestHandler {
         }
     }
 
-    /// Always gives a response. On a connection without a permit, only monitoring is served.
+    /// Answers a request, and always gives a response. On a connection without a permit, only monitoring is served.
     pub(crate) async fn answer(
         &self,
         request: hyper::Request<Incoming>,
         audience: Audience,
-        (connection, has_permit): (&Connection, bool),
+        connection: &Connection,
+        has_permit: bool,
     ) -> Response {
         let began = Instant::now();
         let (mut head, body) = request.into_parts();
@@ -221,7 +222,7 @@ async fn answer_ours(ours: &TowerToHyperService<Router>, request: Request) -> Re
     }
 }
 
-/// `None` if the future panics. It is not polled again, so its inconsistent state is never seen.
+/// Awaits a future, and returns `None` if it panics. It is not polled again, so its inconsistent state is never seen.
 async fn unless_panic<T>(
     future: impl Future<Output = Result<T, Infallible>>,
 ) -> Option<Result<T, Infallible>> {

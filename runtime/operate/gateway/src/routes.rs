@@ -26,11 +26,12 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
 
-/// All handlers have this one type, so that the generic code of axum is compiled once.
+/// The handler of a route. All handlers have this one type, so that the generic code of axum is compiled once.
 type Handler = fn(Api, Vec<(String, String)>, Request) -> Answer;
 type Answer = Pin<Box<dyn Future<Output = Result<Response, Problem>> + Send>>;
 
-/// It compiles only if each route has a handler, with the request and the response of that route.
+/// Assigns each route its handler, and the node that answers it. It compiles only if each route has a handler, with the
+/// request and the response of that route.
 macro_rules! handlers {
     ($($route:ident: $by:ident, $handler:path;)*) => {
         fn handler_of(route: Route) -> (AnsweredBy, Handler) {
@@ -168,9 +169,9 @@ pub(crate) fn is_reserved(path: &str) -> bool {
 /// The facts that the route table has about a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Matched {
-    /// `None` for an unknown path or method.
+    /// The route; `None` for an unknown path or method.
     pub(crate) route: Option<Route>,
-    /// It is also the label in metrics, because paths would make unbounded labels.
+    /// The pattern of the path. It is also the label in metrics, because paths would make unbounded labels.
     pub(crate) pattern: &'static str,
     pub(crate) permission: Permission,
 }

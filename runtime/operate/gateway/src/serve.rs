@@ -50,11 +50,11 @@ pub use crate::tls::TlsFiles;
 /// Where to listen, and the token to require.
 #[derive(Clone)]
 pub struct GatewayOptions {
-    /// Port 0 takes a free port.
+    /// The address to listen on. Port 0 takes a free port.
     pub listen: SocketAddr,
-    /// Required of every request. Without a token only loopback addresses are allowed.
+    /// The token that every request must send. Without a token only loopback addresses are allowed.
     pub token: Option<String>,
-    /// If it is set, `listen` serves HTTPS.
+    /// The certificate and the key with which `listen` serves HTTPS, if they are set.
     pub tls: Option<TlsFiles>,
     /// Another address, which serves only users' routes: without a token, for every host name.
     pub routes_listen: Option<SocketAddr>,
@@ -226,13 +226,20 @@ fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
 /// The open ports. Both share the limits on connections.
 struct Listeners {
     node: TcpListener,
-    /// Applies only to `node`.
+    /// The certificate, which applies only to `node`.
     tls: Option<Tls>,
     routes: Option<TcpListener>,
 }
 
+/// A connection that one of the ports has accepted.
+struct Accepted {
+    stream: TcpStream,
+    peer: SocketAddr,
+    audience: Audience,
+}
+
 impl Listeners {
-    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, Audience)> {
+    async fn accept(&self) -> io::Result<Accepted> {
         let accept_for_all = async {
             match &self.routes {
                 Some(routes) => accept_one(routes).await,
@@ -241,10 +248,10 @@ impl Listeners {
         };
         tokio::select! {
             accepted = accept_one(&self.node) => {
-                accepted.map(|(stream, peer)| (stream, peer, Audience::Operators))
+                accepted.map(|(stream, peer)| Accepted { stream, peer, audience: Audience::Operators })
             }
             accepted = accept_for_all => {
-                accepted.map(|(stream, peer)| (stream, peer, Audience::Everybody))
+                accepted.map(|(stream, peer)| Accepted { stream, peer, audience: Audience::Everybody })
             }
         }
     }
@@ -293,7 +300,7 @@ async fn accept(
     loop {
         connections.wait_for_room().await;
         match listeners.accept().await {
-            Ok((stream, peer, audience)) => {
+            Ok(Accepted { stream, peer, audience }) => {
                 backoff.reset();
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
@@ -301,8 +308,10 @@ async fn accept(
                 let handler = Arc::clone(handler);
                 let tls = listeners.tls.as_ref().filter(|_| audience == Audience::Operators);
                 tasks.spawn(serve_client(
-                    (stream, tls.map(Tls::acceptor)),
-                    (handler, audience),
+                    stream,
+                    tls.map(Tls::acceptor),
+                    handler,
+                    audience,
                     graceful.watcher(),
                     connection,
                 ));
@@ -332,8 +341,10 @@ fn is_of_one_client(error: &io::Error) -> bool {
 
 /// Serves one connection until it ends or is evicted.
 async fn serve_client(
-    (stream, tls): (TcpStream, Option<TlsAcceptor>),
-    (handler, audience): (Arc<RequestHandler>, Audience),
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    handler: Arc<RequestHandler>,
+    audience: Audience,
     watcher: Watcher,
     connection: Connection,
 ) {
@@ -345,7 +356,7 @@ async fn serve_client(
     let connection = &connection;
     let answer = |request| async move {
         let has_permit = connection.begin_request().await;
-        let mut response = handler.answer(request, audience, (connection, has_permit)).await;
+        let mut response = handler.answer(request, audience, connection, has_permit).await;
         if !has_permit {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }

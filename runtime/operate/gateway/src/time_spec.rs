@@ -10,7 +10,7 @@ use tidings_types::seam::millis;
 pub(crate) enum TimeSpec {
     /// Milliseconds since 1970.
     At(u64),
-    /// In milliseconds.
+    /// A duration in milliseconds.
     Duration(u64),
 }
 
@@ -23,7 +23,7 @@ impl TimeSpec {
         }
     }
 
-    /// The same, but a duration counts forward from now.
+    /// As [`Self::past_ms`], but a duration counts forward from now.
     pub(crate) const fn future_ms(self, now_ms: u64) -> u64 {
         match self {
             Self::At(at_ms) => at_ms,

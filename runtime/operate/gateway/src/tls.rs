@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
 
-/// The files are read again for the first connection after this time.
+/// The time after which the next connection reads the files again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The PEM files with which the gateway serves HTTPS.
@@ -28,11 +28,13 @@ pub struct TlsFiles {
 /// The current certificate of the gateway.
 pub(crate) struct Tls {
     files: TlsFiles,
-    /// With the time at which the files were last read.
+    /// The acceptor, and the time at which the files were last read.
     current: Mutex<(TlsAcceptor, Instant)>,
 }
 
 impl Tls {
+    /// Reads the certificate and its key.
+    ///
     /// # Errors
     /// The reason, with the names of the files.
     pub(crate) fn load(files: TlsFiles) -> Result<Self, String> {

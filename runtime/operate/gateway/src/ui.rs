@@ -20,8 +20,8 @@ use crate::problem::Problem;
 const HOME: &str = "ui/";
 pub(crate) const INDEX: &str = "index.html";
 
-/// The page may load only its own files, and may not turn text into HTML or code. So markup in an
-/// event stays text, even if the page has a defect.
+/// The content security policy of the dashboard. The page may load only its own files, and may not turn text into HTML
+/// or code. So markup in an event stays text, even if the page has a defect.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     font-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
@@ -30,7 +30,7 @@ struct UiFile {
     name: &'static str,
     content_type: &'static str,
     bytes: &'static [u8],
-    /// Compressed, unless that saves nothing.
+    /// The compressed content, unless compression saves nothing.
     gzip: Option<Bytes>,
     etag: HeaderValue,
 }

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// An attempt that lasted this long counts as stable, so the next delay is short again.
+/// How long an attempt must last to count as stable, so that the next delay is short again.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Waits between attempts to reach a server, and backs off unless the last attempt was stable.
@@ -33,7 +33,7 @@ impl Backoff {
     }
 
     fn next_delay(&mut self, now: Instant) -> Duration {
-        if self.retried_at.is_some_and(|at| at + STABLE_AFTER <= now) {
+        if self.retried_at.is_some_and(|at| now >= at + STABLE_AFTER) {
             self.delays.reset();
         }
         let delay = self.delays.next_delay();

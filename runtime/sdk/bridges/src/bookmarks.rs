@@ -22,9 +22,9 @@ pub(crate) struct Extent {
     pub(crate) oldest: u64,
     /// The offset that the next message will get.
     pub(crate) end: u64,
-    /// The broker deletes messages on purpose, as in a work queue.
+    /// Whether the broker deletes messages on purpose, as in a work queue.
     pub(crate) has_gaps: bool,
-    /// The reader has got all messages before the end that are meant for it.
+    /// Whether the reader has got all messages before the end that are meant for it.
     pub(crate) is_drained: bool,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Extent {
 pub(crate) struct Bookmarks {
     /// The name of the stream or topic at the broker.
     remote: String,
-    /// The broker gives each message the time at which it has stored it.
+    /// Whether the broker gives each message the time at which it has stored it.
     has_ordered_times: bool,
     is_first_read: bool,
     by_partition: BTreeMap<u32, Bookmark>,
@@ -44,14 +44,14 @@ pub(crate) struct Bookmarks {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Bookmark {
-    /// Messages below this offset are repeats.
+    /// The offset below which messages are repeats.
     next: u64,
-    /// Deletions below this offset are no loss, or were reported. `None` until the oldest message is known.
+    /// The offset below which deletions are no loss, or were reported. `None` until the oldest message is known.
     accounted: Option<u64>,
     last: Option<LastMessage>,
     /// The offset of a message whose events need several commits, and the number of them that are stored.
     partly_stored: Option<(u64, usize)>,
-    /// After a rewind, messages up to this time are repeats.
+    /// The time up to which messages are repeats after a rewind.
     known_through_ms: Option<u64>,
     stamps: SeenStamps,
 }
@@ -179,12 +179,12 @@ impl Bookmarks {
     pub(crate) fn pass(&mut self, message: &Message, stamp: Option<&Stamp>) {
         let bookmark = self.change(message.at.partition);
         let next = message.at.offset.next().get();
-        if bookmark.next < next {
+        if next > bookmark.next {
             bookmark.next = next;
             bookmark.accounted = bookmark.accounted.max(Some(next));
             bookmark.last = Some(LastMessage::of(message));
             bookmark.partly_stored = None;
-            bookmark.known_through_ms.take_if(|known_ms| *known_ms < message.time_ms);
+            bookmark.known_through_ms.take_if(|known_ms| message.time_ms > *known_ms);
             stamp.into_iter().for_each(|stamp| bookmark.stamps.insert(stamp));
         }
     }

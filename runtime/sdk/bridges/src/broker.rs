@@ -21,8 +21,8 @@ use crate::claim::Claim;
 use crate::message::Message;
 use crate::properties::BrokerProperties;
 
-/// No more messages of a batch are sent after this time. With the last confirmation, this is less than the
-/// time that a handler may take.
+/// The time after which no more messages of a batch are sent. With the last confirmation, this is less than the time
+/// that a handler may take.
 const SEND_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A bridge of the configuration.
@@ -36,7 +36,7 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) n_partitions: u16,
-    /// Set if it writes the dead letters of this topic at the broker. Their place gets as many replicas as that topic.
+    /// The topic at the broker whose dead letters it writes, if any. Their place gets as many replicas as that topic.
     #[cfg_attr(
         not(any(feature = "nats", feature = "kafka")),
         allow(dead_code, reason = "RabbitMQ stores no topics")
@@ -45,8 +45,8 @@ pub(crate) struct Bridge {
     /// Set if this is the sender or the reader of a cell.
     pub(crate) cell: Option<Cell>,
     pub(crate) catch_up: SharedCatchUp,
-    /// The broker has refused a whole batch as too large, or has sent a batch with a message that
-    /// cannot be read.
+    /// Whether the broker has refused a whole batch as too large, or has sent a batch with a message that cannot be
+    /// read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
     /// The highest sequence that this process has read. It outlives a position that the broker forgets.
     #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
@@ -202,8 +202,8 @@ pub(crate) trait Reader: Sized + Send + 'static {
     /// Acknowledges a message.
     type Receipt: Send + 'static;
 
-    /// Without `resume`, the broker chooses one reader of the bridge, which begins with the first message that is not
-    /// acknowledged. `has_failed`: the last connection has brought no messages.
+    /// Connects to the broker. Without `resume`, the broker chooses one reader of the bridge, which begins with the
+    /// first message that is not acknowledged. `has_failed`: the last connection has brought no messages.
     fn connect(
         bridge: &Bridge,
         resume: Option<Resume<'_>>,
@@ -235,16 +235,16 @@ pub(crate) trait Reader: Sized + Send + 'static {
 pub(crate) struct Stored {
     /// As in [`Message::position`]; `None` if the broker does not say.
     pub(crate) position: Option<String>,
-    /// The same as numbers.
+    /// The same position as numbers.
     pub(crate) at: EventPosition,
-    /// The broker has recognized the message, and stored nothing.
+    /// Whether the broker has recognized the message, and stored nothing.
     pub(crate) is_repeated: bool,
 }
 
 /// Sends messages and waits until they are stored.
 pub(crate) trait Writer: Sized + Send + Sync + 'static {
     const BINDING: Binding;
-    /// Each sends up to 64 events at a time.
+    /// The number of workers. Each sends up to 64 events at a time.
     const WORKERS: usize = 4;
     /// Whether all workers use one client.
     const IS_SHARED: bool = false;

@@ -19,7 +19,7 @@ impl SharedCatchUp {
         let called = Instant::now();
         let mut last = self.0.lock().await;
         match &*last {
-            Some((began, result)) if called < *began => result.clone(),
+            Some((began, result)) if *began > called => result.clone(),
             _ => last.insert((Instant::now(), request.await)).1.clone(),
         }
     }

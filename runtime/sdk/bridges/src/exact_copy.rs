@@ -13,7 +13,7 @@ use tidings_types::layout::records::{only_event, single_event};
 
 use crate::message::{Message, ORIGINAL};
 
-/// Headers whose names begin like this have a meaning to the mapping, or to a broker.
+/// The starts of the names of headers that have a meaning to the mapping, or to a broker.
 const INTERPRETED: [&str; 6] = ["ce-", "ce_", "content-type", "kafka-", "nats-", "tidings"];
 
 /// The message for an event of a shared topic.
@@ -67,7 +67,7 @@ pub(crate) fn restore(fields: &mut Fields, message: &Message, topic: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::Received;
+    use crate::message::{Defaults, Received};
 
     #[test]
     fn the_owner_gets_the_event_as_it_was_published() {
@@ -87,7 +87,11 @@ mod tests {
                 let event =
                     NewEvent { id, kind: "a.v1", key: b"k", time_ms: 7, headers, payload: b"text" };
                 let message = message_of(&event, "orders", &binding);
-                let mut received = Received::one(&message, &binding, ("orders.v1", "bridge"));
+                let mut received = Received::one(
+                    &message,
+                    &binding,
+                    Defaults { kind: "orders.v1", source: "bridge" },
+                );
                 restore(&mut received.fields, &message, "orders");
                 assert_eq!(format!("{:?}", received.event()), format!("{event:?}"), "{pairs:?}");
             }

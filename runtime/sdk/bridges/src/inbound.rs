@@ -53,12 +53,13 @@ pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
     ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }
 }
 
-/// Events that go to a topic at a broker do not pass through the log.
+/// Whether the reader keeps its positions in the log. Events that go to a topic at a broker do not pass through the
+/// log.
 fn has_bookmarks<R: Reader>(bridge: &Bridge, node: &NodeHandle) -> bool {
     R::HAS_POSITIONS && node.reader().address_of(&bridge.topic()).is_none()
 }
 
-/// Reconnects by itself, however long the broker is away.
+/// Copies messages until the task is stopped. It reconnects by itself, however long the broker is away.
 async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
     let mut backoff = Backoff::new();
     loop {
@@ -81,7 +82,7 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
     }
 }
 
-/// Returns without an error if an operator pauses the bridge.
+/// Connects once, and copies messages. Returns without an error if an operator pauses the bridge.
 async fn copy<R: Reader>(
     bridge: &Bridge,
     node: &NodeHandle,
@@ -92,7 +93,7 @@ async fn copy<R: Reader>(
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
     let mut appender = if has_bookmarks::<R>(bridge, node) {
-        Some(Appender::open::<R>((bridge, node), topic).await?)
+        Some(Appender::open::<R>(bridge, node, topic).await?)
     } else {
         None
     };
@@ -116,7 +117,7 @@ async fn copy<R: Reader>(
             Some(appender) => {
                 appender.append(&messages, R::BINDING, reader.extent().await?).await?
             }
-            None => publish::<R>((bridge, node), topic, &messages, keeps_messages).await?,
+            None => publish::<R>(bridge, node, topic, &messages, keeps_messages).await?,
         }
         if !messages.is_empty() {
             reader.acknowledge(receipts).await?;

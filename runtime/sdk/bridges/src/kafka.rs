@@ -148,13 +148,13 @@ async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
 
 /// Where a topic is stored.
 struct Placement {
-    /// Of the partition with the fewest.
+    /// The replicas of the partition with the fewest.
     n_replicas: usize,
-    /// In the whole cluster.
+    /// The brokers in the whole cluster.
     n_brokers: usize,
 }
 
-/// `None` if the topic does not exist.
+/// Where a topic is stored; `None` if it does not exist.
 async fn find_topic(bridge: &Bridge, name: &str) -> Result<Option<Placement>, BrokerError> {
     let reports = Reports::new(bridge);
     let client = client_config(&bridge.config, &[]).create_with_context(reports.clone());

@@ -171,7 +171,8 @@ fn connect<R: topics::feed::Rebalancing, W: broker::Writer>(
     }
 }
 
-/// Cells have the same settings, and each of them would publish all events of an outbox or an inbound bridge.
+/// Makes the tasks of a source do nothing, because only the first cell reads it. Cells have the same settings, and each
+/// of them would publish all events of an outbox or an inbound bridge.
 fn leave_to_first_cell(source: &mut ServiceSpec) {
     source.bridge.iter().for_each(|status| status.set_note("Only cell 1 reads this source."));
     source.tasks.iter_mut().for_each(|task| task.run = Arc::new(|_| Box::pin(pending())));

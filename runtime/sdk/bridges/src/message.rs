@@ -36,9 +36,9 @@ pub(crate) struct Message {
     pub(crate) partition: Option<u32>,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
-    /// The attribute `id` does not identify this message, as in the firings of a repeating schedule.
+    /// Whether the attribute `id` does not identify this message, as in the firings of a repeating schedule.
     pub(crate) is_id_shared: bool,
-    /// In a message that is sent: the source within which its id is unique.
+    /// The source within which the id of a message that is sent is unique.
     pub(crate) source: String,
     /// The type that the broker's own property names.
     pub(crate) kind: Option<String>,
@@ -46,16 +46,15 @@ pub(crate) struct Message {
     pub(crate) key: String,
     /// When the broker stored it, in milliseconds since 1970.
     pub(crate) time_ms: u64,
-    /// The broker does not say that time, so `time_ms` is the time of reading.
+    /// Whether `time_ms` is only the time of reading, because the broker does not say when it stored the message.
     pub(crate) is_time_unknown: bool,
     pub(crate) headers: Vec<Header>,
     pub(crate) payload: Bytes,
-    /// The broker has delivered the message before, so it may have been copied before.
+    /// Whether the broker has delivered the message before, so that it may have been copied before.
     pub(crate) is_repeated: bool,
     /// Why the message cannot become an event, if the client has found a reason.
     pub(crate) error: Option<String>,
-    /// The message is meant for the broker, such as a schedule. It is acknowledged, and becomes no
-    /// event.
+    /// Whether the message is meant for the broker, such as a schedule. It is acknowledged, and becomes no event.
     pub(crate) is_instruction: bool,
 }
 
@@ -79,7 +78,11 @@ impl Message {
 
 /// The type and the source for a message that names none. The id of such a message is only unique among
 /// the messages that come from the same place.
-pub(crate) type Defaults<'a> = (&'a str, &'a str);
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Defaults<'a> {
+    pub(crate) kind: &'a str,
+    pub(crate) source: &'a str,
+}
 
 /// An event that a message has brought. [`NewEvent`] borrows from it.
 #[derive(Debug, PartialEq, Eq)]
@@ -88,7 +91,7 @@ pub(crate) struct Received {
     pub(crate) position: String,
     error: Option<String>,
     pub(crate) fields: Fields,
-    /// The key is the subject, key or routing key of the message. It need not agree with the payload.
+    /// Whether the key is the subject, key or routing key of the message. It need not agree with the payload.
     pub(crate) has_key_of_broker: bool,
     /// As in [`Message::time_ms`].
     time_ms: u64,
@@ -173,8 +176,9 @@ impl Received {
         }
     }
 
-    /// An equal id is not enough: senders reuse ids, and positions repeat in a stream that was created
-    /// again. Headers are not compared, because a broker may add some when it delivers again.
+    /// The check by which the log recognizes a repeat of this event. An equal id is not enough: senders reuse ids, and
+    /// positions repeat in a stream that was created again. Headers are not compared, because a broker may add some
+    /// when it delivers again.
     pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
         if self.is_time_unknown { DuplicateCheck::Content } else { DuplicateCheck::ContentAndTime }
     }
@@ -193,7 +197,7 @@ impl Received {
 /// Gives an event the attributes that it lacks. Where an attribute overrules the broker's own key or id,
 /// a header keeps that value for the way out.
 fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaults: Defaults<'_>) {
-    let (kind, source) = defaults;
+    let Defaults { kind, source } = defaults;
     event.headers.retain(|(name, _)| !is_reserved(name));
     event.set_default(TYPE, message.kind.as_deref().unwrap_or(kind));
     event.set_default(SOURCE, source);
@@ -214,7 +218,8 @@ fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaul
 /// The message that a bridge writes for the only event of this message.
 #[cfg(test)]
 pub(crate) fn pass(message: &Message, binding: &Binding) -> Message {
-    let received = Received::one(message, binding, ("orders.v1", "bridge.in"));
+    let received =
+        Received::one(message, binding, Defaults { kind: "orders.v1", source: "bridge.in" });
     assert_eq!(received.check(), Ok(()));
     Message::of(&tests::stored(&received.event()).as_new(), "orders", binding)
 }
@@ -230,7 +235,7 @@ mod tests {
 
     const NATS: Binding = Binding::NATS;
     const KAFKA: Binding = Binding::KAFKA;
-    const DEFAULTS: (&str, &str) = ("orders.v1", "bridge.in");
+    const DEFAULTS: Defaults<'static> = Defaults { kind: "orders.v1", source: "bridge.in" };
 
     pub(super) fn stored(event: &NewEvent<'_>) -> Event {
         let mut builder = RecordsBuilder::with_capacity(0);
@@ -288,7 +293,8 @@ mod tests {
             let payload = Bytes::copy_from_slice(event.payload());
             let message =
                 Message { key: "mail.x".to_owned(), headers, payload, ..Message::default() };
-            let received = Received::one(&message, binding, ("other.v1", "other"));
+            let received =
+                Received::one(&message, binding, Defaults { kind: "other.v1", source: "other" });
             let back = stored(&received.event());
             assert_eq!(
                 (back.id(), back.kind(), back.key()),

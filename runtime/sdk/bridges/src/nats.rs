@@ -54,33 +54,32 @@ use positions::{extent_of, source_of_cell, split_subject};
 use streams::{create_stream, stream_error, stream_of};
 pub(crate) use writer::NatsWriter;
 
-/// By this header, the server recognizes duplicates.
+/// The header by which the server recognizes duplicates.
 const ID: &str = "Nats-Msg-Id";
 /// Identifies the pinned reader. It changes when another reader is pinned.
 const PIN: &str = "Nats-Pin-Id";
-/// The message asks the server to publish a copy of it later, once or repeatedly.
+/// The header by which a message asks the server to publish a copy of it later, once or repeatedly.
 const SCHEDULE: &str = "Nats-Schedule";
-/// On such a copy: when the next copy is due, or `purge` if this is the only copy.
+/// The header of such a copy that says when the next copy is due, or `purge` if this is the only copy.
 const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
-/// The server has written this empty message, because it has deleted the last message of the
-/// subject.
+/// The header of an empty message that the server has written, because it has deleted the last message of the subject.
 const MARKER: &str = "Nats-Marker-Reason";
-/// Readers that share a consumer are one group.
+/// The name of the group to which all readers of a consumer belong.
 const PRIORITY_GROUP: &str = "tidings";
-/// A reader that sends no request for this time loses its pin.
+/// The time without a request after which a reader loses its pin.
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a reader checks which reader is pinned. The server does not announce that the pinned
 /// reader has crashed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time of a request, which also renews the pin.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Messages without an acknowledgement are redelivered only after a reset. So this is far longer than a
-/// handler lets an event wait by default.
+/// How long the server waits for an acknowledgement. Messages without an acknowledgement are redelivered only after a
+/// reset. So this is far longer than a handler lets an event wait by default.
 const ACK_WAIT: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// Read and not yet acknowledged. After a crash, at most this many are read twice.
+/// The most messages that are read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: usize = 10_000;
 const PULL_MESSAGES: usize = 2_000;
-/// More than the largest message that a server can accept.
+/// The bytes that one request asks for, which is more than the largest message that a server can accept.
 const PULL_BYTES: usize = 65 << 20;
 const BATCH_MESSAGES: usize = 1_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,8 +87,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Acknowledges a message.
 #[derive(Debug)]
 pub(crate) enum Receipt {
-    /// The receipt keeps nothing else of the message, because thousands of receipts can wait for
-    /// long.
+    /// Delivered by the consumer. The receipt keeps nothing else of the message, because thousands of receipts can wait
+    /// for long.
     Read { reply: String, stream_sequence: u64, consumer_sequence: u64 },
     /// Read by its sequence in the stream, without the consumer.
     Sequence(u64),
@@ -112,8 +111,7 @@ pub(crate) struct NatsReader {
     pinned_until: Option<Instant>,
     /// Consumer sequence of the last message; 0 after a reset.
     last: u64,
-    /// Messages up to this sequence may have been copied already, by this reader or by the previous
-    /// reader.
+    /// The sequence up to which messages may have been copied already, by this reader or by the previous reader.
     delivered: u64,
     /// See [`Bridge::last_read`].
     last_read: Arc<AtomicU64>,
@@ -125,19 +123,19 @@ pub(crate) struct NatsReader {
     /// The last acknowledged message when this reader was idle, if later messages were not
     /// acknowledged.
     idle_floor: Option<u64>,
-    /// At the last check, no reader was pinned and messages were not acknowledged.
+    /// Whether the last check found no pinned reader, and messages that were not acknowledged.
     was_orphaned: bool,
     /// How long the server waits for requests of the pinned reader.
     pin_timeout: Duration,
-    /// Messages are acknowledged in any order, and some of them late.
+    /// Whether messages are acknowledged in any order, and some of them late.
     is_out_of_order: bool,
     /// Readers that wait for messages, including this reader.
     n_waiting: usize,
-    /// Its position is in the log, where bookmarks also notice deleted messages.
+    /// Whether its position is in the log, where bookmarks also notice deleted messages.
     has_bookmarks: bool,
     /// The start of the subjects, if it reads the partitions of a cell.
     shared_topic: Option<String>,
-    /// The last read has brought no message.
+    /// Whether the last read has brought no message.
     is_idle: bool,
 }
 
@@ -166,8 +164,8 @@ impl Reader for NatsReader {
         let connection = connect(bridge).await?;
         let opening = async {
             if let Some(Resume { claim: Some(claim), bookmarks }) = &resume {
-                source = source_of_cell(&connection.context, (bridge, *claim), bookmarks, source)
-                    .await?;
+                source =
+                    source_of_cell(&connection.context, bridge, *claim, bookmarks, source).await?;
             }
             Self::open(bridge, connection.clone(), source, resume, has_failed).await
         };
@@ -213,7 +211,7 @@ impl NatsReader {
         let (stream, mut consumer) = find_consumer(context, &source).await?;
         let has_bookmarks = resume.is_some();
         let floor = match resume {
-            Some(it) => positions::resume(context, (&stream, &mut consumer), it.bookmarks).await?,
+            Some(it) => positions::resume(context, &stream, &mut consumer, it.bookmarks).await?,
             None => consumer.cached_info().ack_floor.stream_sequence,
         };
         let found = consumer.cached_info();
@@ -223,7 +221,7 @@ impl NatsReader {
         bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
         bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
         let unreadable = if has_failed {
-            unreadable::read_unreadable(context, (bridge, &source), floor).await?
+            unreadable::read_unreadable(context, bridge, &source, floor).await?
         } else {
             Vec::new()
         };
@@ -400,7 +398,8 @@ impl NatsReader {
         }
     }
 
-    /// A work queue deletes a message when it is acknowledged, but not when a reset skips it.
+    /// Deletes these messages if the stream is a work queue. A work queue deletes a message when it is acknowledged,
+    /// but not when a reset skips it.
     async fn remove_from_work_queue(&self, sequences: &[u64]) -> Result<(), BrokerError> {
         let stream::Config { name, retention, deny_delete, .. } = &self.stream.cached_info().config;
         if *retention != RetentionPolicy::WorkQueue {
@@ -458,8 +457,8 @@ impl NatsReader {
         self.pin_timeout.saturating_sub(PULL_TIMEOUT)
     }
 
-    /// Messages can be older than a suspension of this process. A reset would then make the new owner
-    /// repeat its events.
+    /// Resets the consumer if this reader is still pinned. Messages can be older than a suspension of this process. A
+    /// reset would then make the new owner repeat its events.
     async fn reset_if_pinned(&mut self) -> Result<(), BrokerError> {
         self.check_pin().await?;
         if self.pinned_until.is_some() { self.reset().await } else { Ok(()) }
@@ -487,7 +486,7 @@ impl NatsReader {
         let mut asked = Instant::now();
         let mut info = self.consumer.get_info().await.map_err(unreachable)?;
         // This process may have been suspended after the server replied.
-        if self.hold_time() <= asked.elapsed() {
+        if asked.elapsed() >= self.hold_time() {
             asked = Instant::now();
             info = self.consumer.get_info().await.map_err(unreachable)?;
         }
@@ -513,11 +512,12 @@ impl NatsReader {
             debug!(consumer = self.name(), "no reader is pinned");
             self.reset().await?;
         }
-        let has_pending = match self.is_out_of_order {
+        let has_pending = if self.is_out_of_order {
             // Received messages can stay unacknowledged for long. But messages are pending if they
             // were delivered and have not arrived.
-            true => self.last < info.delivered.consumer_sequence,
-            false => info.num_ack_pending > 0,
+            info.delivered.consumer_sequence > self.last
+        } else {
+            info.num_ack_pending > 0
         };
         Ok((is_pinned && has_pending).then_some(info.ack_floor.stream_sequence))
     }
@@ -542,7 +542,7 @@ async fn pull_from(consumer: &PullConsumer) -> Result<pull::Stream, BrokerError>
         .map_err(unreachable)
 }
 
-/// Messages up to `delivered` are repeated.
+/// Converts a message of the client. Messages up to `delivered` are repeated.
 fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> Message {
     let own = message.headers.iter().flat_map(HeaderMap::iter);
     let headers = own.flat_map(|(name, values)| {
@@ -550,7 +550,8 @@ fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> 
     });
     let time_ms = info.published.unix_timestamp_nanos() / 1_000_000;
     let message = new_message(
-        (info.stream, info.stream_sequence),
+        info.stream,
+        info.stream_sequence,
         &message.subject,
         u64::try_from(time_ms).unwrap_or_default(),
         headers.collect(),
@@ -560,7 +561,8 @@ fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> 
 }
 
 fn new_message(
-    (stream, sequence): (&str, u64),
+    stream: &str,
+    sequence: u64,
     subject: &str,
     time_ms: u64,
     mut headers: Vec<(String, String)>,

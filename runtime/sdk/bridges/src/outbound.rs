@@ -34,15 +34,15 @@ use crate::shared_topic::stamps_for;
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
 /// longest pause.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// After a first attempt that took longer, there may be no time for a second attempt. It exceeds
-/// the timeout of a NATS request, because a message that makes that server close the connection
-/// only times out.
+/// The longest first attempt after which a second attempt searches for the message that has ended the connection. After
+/// a first attempt that took longer, there may be no time for a second attempt. It exceeds the timeout of a NATS
+/// request, because a message that makes that server close the connection only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 
 /// The pause of a worker whose events are all too far ahead of the ack floor.
 const WINDOW_PAUSE: Duration = Duration::from_millis(100);
 
-/// After this many refused batches in a row, only the first event of a further batch fails.
+/// The number of refused batches in a row after which only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
 
 /// The group that copies events.
@@ -108,7 +108,7 @@ impl<W: Writer> Connection<W> {
         match &*writer {
             Ok(writer) => return Ok(Arc::clone(writer)),
             // Another worker has just tried.
-            Err((error, since)) if asked < *since => return Err(error.clone()),
+            Err((error, since)) if *since > asked => return Err(error.clone()),
             Err(_) => {}
         }
         // No event has been sent yet, so none can be given up for this.
@@ -123,7 +123,7 @@ impl<W: Writer> Connection<W> {
         connected
     }
 
-    /// The next event needs a new client.
+    /// Gives up a client that has failed, so that the next event gets a new client.
     async fn close(&self, failed: &Arc<W>, error: &BrokerError) {
         let mut writer = self.writer.lock().await;
         if writer.as_ref().is_ok_and(|writer| Arc::ptr_eq(writer, failed)) {
@@ -136,7 +136,7 @@ impl<W: Writer> Connection<W> {
 pub(crate) struct Sender<W> {
     bridge: Arc<Bridge>,
     connection: Arc<Connection<W>>,
-    /// For the next batch.
+    /// How many messages of the next batch may be in flight together.
     in_flight: InFlight,
     backoff: Backoff,
     /// Whether the last batch could not be sent.
@@ -178,7 +178,7 @@ impl<W: Writer> Handler for Worker<W> {
                     continue;
                 }
                 let mut sent = match sender.bridge.cell {
-                    Some(cell) => sender.send_stamped((cell, node), &batch).await,
+                    Some(cell) => sender.send_stamped(cell, node, &batch).await,
                     None => {
                         let plain: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
                         sender.send(&plain).await
@@ -204,8 +204,8 @@ impl<W: Writer> Handler for Worker<W> {
     }
 }
 
-/// The group of a bridge keeps reading the topic that an earlier configuration has named. These events must not be sent
-/// as events of the present topic.
+/// The result for an event that is not known to come from the topic of the bridge. The group of a bridge keeps reading
+/// the topic that an earlier configuration has named. These events must not be sent as events of the present topic.
 fn result_if_foreign(
     bridge: &Bridge,
     delivery: &Delivery,
@@ -238,9 +238,10 @@ impl<W: Writer> Sender<W> {
         let stored =
             batch.iter().zip(sent).filter_map(|(it, sent)| Some((it, sent.as_ref().ok()?)));
         let Some((last, at)) = stored.clone().last() else { return };
-        let at = (at.position.clone(), Some(last.offset.get()));
+        let position = at.position.clone();
+        let offset = Some(last.offset.get());
         let status = &self.bridge.status;
-        status.copied(stored.clone().count() as u64, at, wall_ms());
+        status.copied(stored.clone().count() as u64, position, offset, wall_ms());
         let n_repeated = stored.filter(|(_, stored)| stored.is_repeated).count() as u64;
         if n_repeated > 0 {
             status.repeated(n_repeated);
@@ -290,7 +291,8 @@ impl<W: Writer> Sender<W> {
     /// Sends the events of a cell to the partitions of their keys. Events beyond the window of stamps have to wait.
     async fn send_stamped(
         &mut self,
-        (cell, node): (Cell, &NodeHandle),
+        cell: Cell,
+        node: &NodeHandle,
         batch: &[Delivery],
     ) -> Vec<Result<Stored, BrokerError>> {
         let unchecked = "the sender waits until the reader of this cell has checked the partitions at the broker";
@@ -390,7 +392,7 @@ impl<W: Writer> Sender<W> {
         sent
     }
 
-    /// For events that have no group, which would know that they are retried.
+    /// Reports in the status whether events are retried. This is for events that have no group, which would know that.
     #[cfg(any(feature = "nats", feature = "kafka"))]
     pub(crate) fn report_retry(&self, sent: &[Result<Stored, BrokerError>]) {
         let is_retried = |sent: &&Result<_, _>| matches!(sent, Err(BrokerError::Retryable(_)));

@@ -72,7 +72,7 @@ async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
     }
 }
 
-/// Reconnects by itself, however long the database is away.
+/// Relays rows until the task is stopped. It reconnects by itself, however long the database is away.
 async fn relay_for_ever(outbox: &Outbox, node: &NodeHandle) {
     let mut backoff = Backoff::new();
     loop {

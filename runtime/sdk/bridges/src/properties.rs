@@ -3,11 +3,11 @@
 /// The guarantees in which brokers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerProperties {
-    /// Several nodes read in order per key, regardless of how the source is configured.
+    /// Whether several nodes read in order per key, regardless of how the source is configured.
     pub order: bool,
-    /// A new consumer gets the messages that other consumers have acknowledged.
+    /// Whether a new consumer gets the messages that other consumers have acknowledged.
     pub replay: bool,
-    /// The broker drops a message whose id it has seen recently.
+    /// Whether the broker drops a message whose id it has seen recently.
     pub deduplication: bool,
 }
 

@@ -46,21 +46,22 @@ mod confirms;
 use confirms::{Confirm, Identity};
 use properties::{properties_of, routing_key_of, text_header, to_message};
 
-/// A reader that misses two or three heartbeats loses the queue to the next reader.
+/// The seconds between two heartbeats. A reader that misses two or three heartbeats loses the queue to the next reader.
 const HEARTBEAT_SECS: u16 = 5;
-/// Read and not yet acknowledged. After a crash, at most this many are read twice.
+/// The most messages that are read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: u16 = 2_000;
 const BATCH_MESSAGES: usize = 1_000;
 /// How often the length of the queue is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// From version 4 on, a quorum queue drops a message that was returned 20 times, unless it has
-/// another limit. -1 means no limit there, but version 3 drops each returned message then.
+/// How often a message of a queue that the bridge declares may be returned. From version 4 on, a quorum queue drops a
+/// message that was returned 20 times, unless it has another limit. -1 means no limit there, but version 3 drops each
+/// returned message then.
 const DELIVERY_LIMIT: i32 = i32::MAX;
-/// From this many returns on, the bridge warns of that limit.
+/// The number of returns from which on the bridge warns of that limit.
 const N_RETURNS_NOTED: u64 = 5;
 
-/// Whether trying again with the same connection could help.
+/// Classifies an error by whether trying again with the same connection could help.
 fn error(error: &Error) -> BrokerError {
     let reason = error.to_string();
     match error.kind() {
@@ -83,7 +84,8 @@ fn soft_error(error: &Error) -> Option<AMQPSoftError> {
     Some(soft.clone())
 }
 
-/// The broker closes the channel for one message, and all confirmations end with this error.
+/// Classifies the error of a publish. The broker closes the channel for one message, and all confirmations end with
+/// this error.
 fn publish_error(failure: &Error) -> BrokerError {
     // The precondition is a rule for each message, such as `max_message_size`.
     let is_permanent = matches!(
@@ -146,7 +148,7 @@ async fn close(connection: &Connection) {
     let _ = within(connection.close(REPLY_SUCCESS, "".into())).await;
 }
 
-/// The client has no deadlines of its own.
+/// Runs a request with a timeout. The client has no deadlines of its own.
 async fn within<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, BrokerError> {
     match timeout(REQUEST_TIMEOUT, request).await {
         Ok(done) => done.map_err(|it| error(&it)),
@@ -185,7 +187,7 @@ async fn declare_queue(connection: &Connection, name: &ShortString) -> Result<()
     Ok(())
 }
 
-/// Nothing changes if there is a queue with this name.
+/// Creates a queue, unless there is a queue with this name.
 async fn create_queue(connection: &Connection, name: &ShortString) -> Result<(), Error> {
     if has_queue(connection, name).await? { Ok(()) } else { declare_queue(connection, name).await }
 }
@@ -221,7 +223,7 @@ async fn create_exchange(connection: &Connection, name: &ShortString) -> Result<
 }
 
 pub(crate) struct RabbitReader {
-    /// `None` only while the reader is dropped.
+    /// The connection and its deliveries; `None` only while the reader is dropped.
     subscription: Option<(Connection, ReadyChunks<Consumer>)>,
     channel: Channel,
     /// Begins the position of each message. The broker only numbers them for each connection.
@@ -236,7 +238,7 @@ pub(crate) struct RabbitReader {
 impl Reader for RabbitReader {
     const BINDING: Binding = Binding::RABBITMQ;
     const HAS_POSITIONS: bool = false;
-    /// The broker waits for 30 minutes.
+    /// Less than the 30 minutes for which the broker waits.
     const HOLD_TIME: Duration = Duration::from_secs(20 * 60);
     type Receipt = u64;
 
@@ -436,7 +438,8 @@ impl RabbitWriter {
     }
 }
 
-/// The source and the id are headers, unless they are in an envelope.
+/// The parts by which this message is recognized if it is returned. The source and the id are headers, unless they are
+/// in an envelope.
 fn identity(routing_key: &ShortString, properties: &BasicProperties) -> Identity {
     let [source, id] = ["ce-source", "ce-id"].map(|name| text_header(properties, name));
     let message_id = properties.message_id().as_ref().map(ToString::to_string);

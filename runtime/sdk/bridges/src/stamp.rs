@@ -11,9 +11,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::message::{Message, STAMP};
 
-/// A sender stays within this many offsets of its floor, which limits the size of [`SeenStamps`].
+/// The offsets beyond its floor within which a sender stays, which limits the size of [`SeenStamps`].
 pub(crate) const WINDOW: u64 = 16_384;
-/// Each cell has one branch, and gets another with each restore. The branch that was silent for longest makes room.
+/// The most branches that are remembered for a partition. Each cell has one branch, and gets another with each restore.
+/// The branch that was silent for longest makes room.
 const BRANCHES_MAX: usize = 256;
 
 /// Names an event of a cell.
@@ -86,7 +87,7 @@ impl SeenStamps {
         let Some(floor) = floor else { return };
         let known = self.0.iter().rposition(|it| it.branch == branch).map(|idx| self.0.remove(idx));
         let mut seen = known.unwrap_or(SeenOffsets { branch, floor, above: Vec::new() });
-        if seen.floor < floor {
+        if floor > seen.floor {
             let offsets = seen.above.iter().map(|&it| seen.floor + u64::from(it));
             seen.above = offsets.filter_map(|offset| distance(floor, offset)).collect();
             seen.floor = floor;

@@ -98,12 +98,12 @@ fn add_feeds<W: Writer, P: Rebalancing>(
             ..writing(config, &dead, dead_there)
         });
         options.services.push(outbound::spec::<W>(Arc::clone(&dead_letters)));
-        let bridge = reading(config, (&topic, there), &service.group);
-        let target = (copy.clone(), Arc::clone(&copies));
+        let bridge = reading(config, &topic, there, &service.group);
         let feed = Arc::new(Feed::new(
             bridge,
             service,
-            target,
+            copy.clone(),
+            Arc::clone(&copies),
             dead_letters,
             emitted.clone(),
             options.drain_timeout,
@@ -118,7 +118,8 @@ fn add_feeds<W: Writer, P: Rebalancing>(
     Ok(feeds)
 }
 
-/// A key that waits for an operator would hold back its partition for days.
+/// Refuses a service that pauses keys of a topic at the broker. A key that waits for an operator would hold back its
+/// partition for days.
 fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
     if service.pausing_topics.contains(topic) {
         Err(Error::Broker {
@@ -133,7 +134,8 @@ fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
     }
 }
 
-/// A pattern follows the topics of the log, which has only the emitted events of a topic at the broker.
+/// Refuses a service with a pattern that matches a topic at the broker. A pattern follows the topics of the log, which
+/// has only the emitted events of a topic at the broker.
 fn check_patterns(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
     let mut patterns = service.declaration.handled.iter().flat_map(|it| it.patterns());
     let Some(pattern) = patterns.find(|it| it.matches(topic)) else { return Ok(()) };
@@ -167,7 +169,7 @@ fn writing(config: &BrokerConfig, topic: &TopicName, write: String) -> Bridge {
     Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
 }
 
-fn reading(config: &BrokerConfig, (topic, there): (&TopicName, &str), group: &GroupName) -> Bridge {
+fn reading(config: &BrokerConfig, topic: &TopicName, there: &str, group: &GroupName) -> Bridge {
     let name = bridge_name(&format!("{topic}.{group}"));
     let read = there.to_owned();
     let topic = topic.to_string();

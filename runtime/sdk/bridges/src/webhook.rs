@@ -43,7 +43,7 @@ use self::secrets::Secrets;
 use self::sender::{Sender, Webhook};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-/// After an outage of any length, every event is due within this time.
+/// The longest delay between two attempts. After an outage of any length, every event is due within this time.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The time that an attempt may take beside its request, to read the secrets or to pause the group.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
@@ -140,7 +140,8 @@ fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Result<Declar
     })
 }
 
-/// Attempts that last about this long. A deadline would also run during an outage, whose failures use no attempts.
+/// A policy whose attempts last about this long. A deadline would also run during an outage, whose failures use no
+/// attempts.
 fn retry_policy(retry_for: Option<Duration>) -> RetryPolicy {
     let mut left = retry_for.unwrap_or(Duration::MAX);
     let mut bound = RETRY_DELAY_MIN;

@@ -18,7 +18,7 @@ pub(crate) type KeyPath = Punctuated<Member, Token![.]>;
 pub(crate) struct Options {
     pub(crate) topic: LitStr,
     pub(crate) event_type: LitStr,
-    /// `None`: unordered.
+    /// The path to the key field; `None` if the events are unordered.
     pub(crate) key: Option<KeyPath>,
     /// The previous version of the type.
     pub(crate) upgrades: Option<Type>,

@@ -35,7 +35,7 @@ pub struct DecodeError {
 }
 
 impl EncodeError {
-    /// For manual implementations of [`Event`](crate::event::Event).
+    /// An error with this reason, for manual implementations of [`Event`](crate::event::Event).
     pub fn new(reason: impl Display) -> Self {
         Self { reason: reason.to_string() }
     }
@@ -46,7 +46,7 @@ impl EncodeError {
 }
 
 impl DecodeError {
-    /// For manual implementations of [`Event`](crate::event::Event).
+    /// An error with this reason, for manual implementations of [`Event`](crate::event::Event).
     pub fn new(reason: impl Display) -> Self {
         Self { reason: reason.to_string() }
     }

@@ -11,6 +11,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::TopicName;
+use tidings_types::offset::TopicOffset;
 
 use crate::codec::to_json;
 use crate::context::ServiceContext;
@@ -32,7 +33,7 @@ pub(crate) struct Emitted {
     /// The first event that could not be emitted. It fails the handler call, because emitted events
     /// are committed all or none.
     problem: Option<String>,
-    /// Set by the first event.
+    /// The generator of the events' ids, which the first event sets.
     ids: Option<Box<DerivedIds>>,
     /// Whether the call is a reaction to a dead letter.
     pub(crate) is_for_dead_letter: bool,
@@ -43,13 +44,13 @@ struct EmittedSection {
     /// The type of its first event.
     first_type: EventType,
     other_types: Vec<EventType>,
-    /// Its events are published later.
+    /// Whether its events are published later.
     is_scheduled: bool,
     builder: RecordsBuilder,
 }
 
 impl Emitted {
-    /// For a reaction to a dead letter.
+    /// An empty collection for a reaction to a dead letter.
     pub(crate) fn for_dead_letter() -> Self {
         Self { is_for_dead_letter: true, ..Self::default() }
     }
@@ -76,8 +77,13 @@ impl Emitted {
         let pushed =
             EncodedEvent::of(event).map_err(|error| error.to_string()).and_then(|encoded| {
                 let new = encoded.event::<E>(&id, time_ms);
-                let service = (context.group(), context.propagated());
-                let headers = headers::of_emitted(&new, delay_ms, cause, service)?;
+                let headers = headers::of_emitted(
+                    &new,
+                    delay_ms,
+                    cause,
+                    context.group(),
+                    context.propagated(),
+                )?;
                 self.try_push::<E>(NewEvent { headers: &headers, ..new }, &id, later_ms.is_some())?;
                 encoded.put_back();
                 Ok(())
@@ -112,7 +118,8 @@ impl Emitted {
         json: &[u8],
         Metadata { delivery, .. }: &Metadata,
     ) -> Result<(), String> {
-        let section = reply::section(&delivery.event, (delivery.topic, delivery.offset), json);
+        let position = TopicOffset::new(delivery.topic, delivery.offset);
+        let section = reply::section(&delivery.event, position, json);
         self.reply = Some(section.map_err(|error| error.to_string())?);
         self.check_size(0)
     }

@@ -349,7 +349,7 @@ pub struct EventId(IdText);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum IdText {
-    /// Needs no allocation.
+    /// A generated id, which needs no allocation.
     Generated([u8; ID_BYTES]),
     Chosen(Box<str>),
 }

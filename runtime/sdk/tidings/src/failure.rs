@@ -44,7 +44,7 @@ pub type Handled = Result<(), Failure>;
 /// # use tidings::prelude::*;
 /// fn check(quantity: &str) -> Handled {
 ///     let quantity: u32 = quantity.parse().fatal()?;
-///     if 100 < quantity {
+///     if quantity > 100 {
 ///         return Err(Failure::retryable_in(1.hours(), "not in stock"));
 ///     }
 ///     Ok(())
@@ -56,7 +56,7 @@ pub type Handled = Result<(), Failure>;
 pub struct Failure {
     action: FailureAction,
     message: String,
-    /// The inbox recognizes conflicts and outages by it.
+    /// The SQLSTATE of a database error, by which the inbox recognizes conflicts and outages.
     #[cfg(feature = "postgres")]
     pub(crate) sql_state: Option<SqlState>,
 }
@@ -76,18 +76,18 @@ pub(crate) enum FailureAction {
 }
 
 impl Failure {
-    /// The event is retried with back-off.
+    /// A failure after which the event is retried with back-off.
     pub fn retryable<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Retry, ..reason.into_failure() }
     }
 
-    /// The event is retried after `delay`, for example when a server sent `Retry-After`. It blocks
-    /// later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
+    /// A failure after which the event is retried after `delay`, for example when a server sent `Retry-After`. It
+    /// blocks later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), ..reason.into_failure() }
     }
 
-    /// The event waits for a system that is down: see [`FailureExt::unavailable`].
+    /// A failure after which the event waits for a system that is down: see [`FailureExt::unavailable`].
     pub fn unavailable<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Unavailable, ..reason.into_failure() }
     }
@@ -100,12 +100,12 @@ impl Failure {
         Self { action: FailureAction::Unstorable, ..Self::from(message.into()) }
     }
 
-    /// The event becomes a dead letter at once, because no retry can succeed.
+    /// A failure that makes the event a dead letter at once, because no retry can succeed.
     pub fn fatal<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Fatal, ..reason.into_failure() }
     }
 
-    /// The event is acked as if the handler had succeeded, but events that it emitted are not
+    /// A failure after which the event is acked as if the handler had succeeded, but events that it emitted are not
     /// published. The reason is logged and shown in the delivery history.
     pub fn skip<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Skip, ..reason.into_failure() }

@@ -58,7 +58,7 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// An instance has no admin.
+    /// Starts the gateway. An instance has no admin.
     pub(crate) fn start(
         config: &Config,
         process: &NodeHandle,

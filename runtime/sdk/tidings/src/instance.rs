@@ -24,7 +24,7 @@ pub(crate) fn options(
     Ok(InstanceOptions { connect, secret, data, program: program(config), services, drain_timeout })
 }
 
-/// The parts that the system does not tell stay empty.
+/// Describes the running program. The parts that the system does not tell stay empty.
 fn program(config: &Config) -> Program {
     let executable = env::current_exe().unwrap_or_default();
     let build = || {

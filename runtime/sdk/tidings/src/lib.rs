@@ -202,42 +202,42 @@ pub mod testkit;
 
 pub mod prelude;
 
-/// The tests compile and run the code of the guide.
+/// Makes the tests compile and run the code of the guide.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
 
-/// They cover the recipe for repeated events.
+/// Makes the tests cover the recipe for repeated events.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/idempotency.md")]
 struct Idempotency;
 
-/// They cover the recipe for deploys.
+/// Makes the tests cover the recipe for deploys.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/deploy.md")]
 struct Deploy;
 
-/// They cover the recipe for queries.
+/// Makes the tests cover the recipe for queries.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/queries.md")]
 struct Queries;
 
-/// They cover the recipe for connections.
+/// Makes the tests cover the recipe for connections.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/connections.md")]
 struct Connections;
 
-/// They also run the chapter on events.
+/// Makes the tests run the chapter on events.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/concepts/events.md")]
 struct Events;
 
-/// And the page on replies.
+/// Makes the tests run the page on replies.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/replies.md")]
 struct Replies;
 
-/// They compile the page on the inbox.
+/// Makes the tests compile the page on the inbox.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/inbox.md")]
 struct Inbox;

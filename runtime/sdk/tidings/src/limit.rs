@@ -27,8 +27,8 @@ pub struct Limit {
 pub struct ConcurrencyLimit(u32);
 
 impl Limit {
-    /// At most `n_calls` handler calls run at the same time. For a group, a batch is one call. For a
-    /// tenant, each of its keys in a batch is one call.
+    /// A limit under which at most `n_calls` handler calls run at the same time. For a group, a batch is one call. For
+    /// a tenant, each of its keys in a batch is one call.
     ///
     /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
     #[must_use]
@@ -36,7 +36,7 @@ impl Limit {
         ConcurrencyLimit(n_calls)
     }
 
-    /// At most `n_attempts` attempts start in a second, on average. Retries count, and so does each
+    /// A limit under which at most `n_attempts` attempts start in a second, on average. Retries count, and so does each
     /// event of a batch. Events without a handler do not count.
     ///
     /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).

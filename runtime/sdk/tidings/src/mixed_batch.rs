@@ -108,7 +108,7 @@ fn is_first_attempt(delivery: &Delivery) -> bool {
     delivery.attempt <= 1 && delivery.given_up.is_none()
 }
 
-/// `None` if the event must be handled alone.
+/// Pairs an event with its batch handler; `None` if the event must be handled alone.
 fn started<'a, S>(
     plan: &'a Plan<S>,
     topic: &str,

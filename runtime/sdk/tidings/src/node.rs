@@ -327,7 +327,7 @@ impl Node {
     }
 }
 
-/// A runtime with a blocked thread cannot be shut down, so `main` would never end.
+/// Ends the process if a service hangs. A runtime with a blocked thread cannot be shut down, so `main` would never end.
 async fn exit_if_hanging(process: NodeHandle) {
     if let failure @ ServiceFailure::Hangs { .. } = process.service_failure().await {
         // The exit code says the same, if nothing can be written.
@@ -409,7 +409,7 @@ impl fmt::Debug for Node {
 #[derive(Debug)]
 pub struct Running {
     node: RunningNode,
-    /// `None` in an instance.
+    /// The admin of the node; `None` in an instance.
     admin: Option<Arc<Admin>>,
     #[cfg(feature = "http")]
     http: Http,

@@ -27,7 +27,8 @@ use crate::otel::sampling::{ChosenIds, StandardSampler};
 /// The name of the instrumentation scope.
 const SCOPE: &str = "tidings";
 
-/// `None` if the variables ask for no export, or if the program has its own provider.
+/// The provider that exports the spans. `None` if the variables ask for no export, or if the program has its own
+/// provider.
 static PROVIDER: LazyLock<Result<Option<SdkTracerProvider>, String>> = LazyLock::new(provider);
 
 /// The layer that exports your own `tracing` spans, and the spans of libraries, as children of the spans of tidings.
@@ -89,7 +90,8 @@ fn provider() -> Result<Option<SdkTracerProvider>, String> {
     Ok(Some(provider))
 }
 
-/// Without a name in the variables, the service has the name of its program.
+/// The resource that describes this process to the collector. Without a name in the variables, the service has the name
+/// of its program.
 fn resource() -> Resource {
     let detected = Resource::builder().build();
     let name = detected.get(&Key::new("service.name")).map(|name| name.to_string());

@@ -20,9 +20,9 @@ pub struct OutboxRow {
     pub id: String,
     /// Topic of the event.
     pub topic: &'static str,
-    /// For the column `type`.
+    /// Type of the event, for the column `type`.
     pub event_type: String,
-    /// `None` if the event is unordered.
+    /// Key of the event; `None` if it is unordered.
     pub key: Option<String>,
     /// The content, if it is JSON.
     pub data: Option<String>,
@@ -56,7 +56,7 @@ impl OutboxRow {
     }
 }
 
-/// Unlike a map, this keeps the order of the pairs.
+/// The text of a JSON object with these members. Unlike a map, this keeps the order of the pairs.
 fn json_object(pairs: Vec<(&str, &str)>) -> String {
     let mut serializer = serde_json::Serializer::new(Vec::new());
     serializer.collect_map(pairs).expect("every text can be encoded");

@@ -42,7 +42,7 @@ pub struct Plan<S> {
     pub(crate) is_broadcast: bool,
     pub(crate) start: GroupStart,
     pub(crate) handlers: Vec<PlannedHandler<S>>,
-    /// Each with its event type.
+    /// The reactions to dead letters, each with its event type.
     pub(crate) reactions: Vec<(&'static str, Box<ReactionFn<S>>)>,
     /// The first option of a handler that was set before any handler.
     pub(crate) early_option: Option<&'static str>,
@@ -51,10 +51,10 @@ pub struct Plan<S> {
     pub(crate) hooks: Vec<HookFn>,
     pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
-    /// Each a topic and an event type.
+    /// The types that are ignored in some topics, each as a topic and an event type.
     pub(crate) ignored_in: Vec<(&'static str, &'static str)>,
     pub(crate) limits: Vec<Limit>,
-    /// Each with the character that ends a tenant's prefix.
+    /// The limits for each tenant, each with the character that ends a tenant's prefix.
     pub(crate) tenant_limits: Vec<(char, Limit)>,
     pub(crate) batching: Option<Batching>,
     pub(crate) tasks: Vec<TaskSpec>,
@@ -572,7 +572,7 @@ impl<S> Plan<S> {
         self
     }
 
-    /// A new group starts after the newest event instead of at the oldest.
+    /// Lets a new group start after the newest event instead of at the oldest.
     #[must_use]
     pub const fn from_now(mut self) -> Self {
         self.start = GroupStart::Now;

@@ -102,7 +102,7 @@ const _: () = assert!(
 pub struct Projection {
     file: Arc<Path>,
     tables: Vec<(String, CreateTable)>,
-    /// Opened at first use: by then the node has locked its data directory.
+    /// The database, which is opened at first use: by then the node has locked its data directory.
     database: Arc<RwLock<Option<Database>>>,
 }
 
@@ -317,8 +317,8 @@ fn new_events<E>(
     Ok(new)
 }
 
-/// Programs choose their ids independently of each other, so an id alone does not identify an event. Topics and
-/// ids have no spaces.
+/// The text by which a repeat of an event is recognized. Programs choose their ids independently of each other, so an
+/// id alone does not identify an event. Topics and ids have no spaces.
 fn unique_id<E>(item: &Item<E>) -> String {
     let event = &item.delivery.event;
     let kind = match event.header(CAUSE) {

@@ -52,8 +52,8 @@ pub struct Published<T = &'static str> {
     pub partition: u32,
     /// Offset of the event in its topic, or in that partition.
     pub offset: Offset,
-    /// The topic had an event with this [id](Event::with_id) already, so nothing was stored. The
-    /// offset belongs to that event. In JSON, this is `"duplicate": true`, or absent.
+    /// Whether the topic had an event with this [id](Event::with_id) already, so that nothing was stored. The offset
+    /// belongs to that event. In JSON, this is `"duplicate": true`, or absent.
     #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
     /// The number of the cell whose services handle the event, if that is not this cell. See `docs/operations/cells.md`.
@@ -69,7 +69,7 @@ pub struct Scheduled {
     pub id: EventId,
     /// When the event is published, in whole milliseconds.
     pub time: SystemTime,
-    /// An event with this [id](Event::with_id) was scheduled already, so nothing was stored. The time
+    /// Whether an event with this [id](Event::with_id) was scheduled already, so that nothing was stored. The time
     /// belongs to that event.
     pub is_duplicate: bool,
 }
@@ -77,16 +77,16 @@ pub struct Scheduled {
 /// An event without a Rust type.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RawEvent<'a> {
-    /// By default a new id. Give an event that may be published twice the same id both times, so that
+    /// Id of the event; by default a new id. Give an event that may be published twice the same id both times, so that
     /// it is stored once: see [`Event::with_id`].
     pub id: Option<&'a str>,
     /// Event type, such as `order.placed.v1`.
     pub event_type: &'a str,
-    /// Events with the same key are handled in order.
+    /// The ordering key. Events with the same key are handled in order.
     pub key: &'a str,
     /// Names and values.
     pub headers: &'a [(&'a str, &'a str)],
-    /// Usually JSON, which the types of services can decode.
+    /// The content. It is usually JSON, which the types of services can decode.
     pub payload: &'a [u8],
 }
 
@@ -119,8 +119,8 @@ pub struct RawEvent<'a> {
 pub struct Publisher {
     node: publish::RawPublisher,
     pub(crate) handle: NodeHandle,
-    /// A read-write lock, because each publish reads it and only the first event of a type writes
-    /// it.
+    /// The topic of each type. It has a read-write lock, because each publish reads it and only the first event of a
+    /// type writes it.
     topics: Arc<RwLock<BTreeMap<TypeId, TopicId>>>,
     /// The types that it has written into rows of an outbox.
     announced: Arc<Mutex<BTreeMap<TypeId, Arc<OnceCell<()>>>>>,
@@ -350,7 +350,7 @@ impl Publisher {
         }
         let name = topic_name(event_type.topic, event_type.name)?;
         let id = self.find_or_create(&name).await?;
-        self.handle.offer_schema((id, name), (event_type.name, event_type.schema), &self.source);
+        self.handle.offer_schema(id, name, event_type.name, event_type.schema, &self.source);
         self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(event_type.id, id);
         Ok(id)
     }
@@ -457,7 +457,7 @@ thread_local! {
     };
 }
 
-/// Larger buffers are not kept for reuse.
+/// The largest buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 64 * 1024;
 
 impl EncodedEvent {

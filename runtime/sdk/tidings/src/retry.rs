@@ -22,8 +22,8 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// The limit of the delay doubles from the first to the last value. Each delay is random between
-    /// zero and its limit, so half of it on average (full jitter). Thus events that failed together
+    /// A policy with exponential back-off. The limit of the delay doubles from the first to the last value. Each delay
+    /// is random between zero and its limit, so half of it on average (full jitter). Thus events that failed together
     /// are not retried together.
     ///
     /// # Panics

@@ -55,7 +55,8 @@ pub(crate) type ReactionFn<S> = dyn for<'a> Fn(
         &'a mut S,
         &'a mut WorkerContext,
         &'a WorkerEvents,
-        (Delivery, Arc<FinalError>),
+        Delivery,
+        Arc<FinalError>,
     ) -> BoxFuture<'a, DeliveryResult>
     + Send
     + Sync;
@@ -69,7 +70,7 @@ pub trait Runnable: HandlerInput {
 impl<E: Event> Runnable for E {
     fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, E>) -> Runner<S> {
         Runner::Each(Box::new(move |service, worker_context, events, first| {
-            Box::pin(run_each((service, handler), worker_context, events, first))
+            Box::pin(run_each(service, handler, worker_context, events, first))
         }))
     }
 }
@@ -77,7 +78,7 @@ impl<E: Event> Runnable for E {
 impl<E: Event> Runnable for Batch<E> {
     fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, Self>) -> Runner<S> {
         Runner::Batch(Box::new(move |service, worker_context, events, running, deliveries| {
-            Box::pin(run_batch((service, handler), worker_context, events, running, deliveries))
+            Box::pin(run_batch(service, handler, worker_context, events, running, deliveries))
         }))
     }
 }
@@ -86,7 +87,7 @@ impl<E: Event> Runnable for Batch<E> {
 pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
     reaction: impl for<'a> Reaction<'a, S, E>,
 ) -> Box<ReactionFn<S>> {
-    Box::new(move |service, worker_context, events, (delivery, error)| {
+    Box::new(move |service, worker_context, events, delivery, error| {
         Box::pin(async move {
             let Ok(event) = decode_stored::<E>(&delivery.event) else {
                 let failed = Err(Failure::fatal("the event does not fit the type of the reaction"));
@@ -97,12 +98,8 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
             let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
             #[cfg(feature = "postgres")]
             if worker_context.database.is_some() {
-                let reacting = run_inbox::react::<E, S>(
-                    (service, reaction),
-                    worker_context,
-                    events,
-                    (cx, error),
-                );
+                let reacting =
+                    run_inbox::react::<E, S>(service, reaction, worker_context, events, cx, error);
                 return Box::pin(reacting).await;
             }
             let mut spans = worker_context.spans(&cx.delivery, 1);
@@ -142,7 +139,8 @@ pub(crate) fn run_from<E: Event>(first: &Delivery) -> impl Fn(&Delivery) -> bool
 
 /// Handles single events, as long as they have the same topic and type and are not given up.
 async fn run_each<E: Event, S: Send + 'static>(
-    (service, handler): (&mut S, impl for<'a> Handler<'a, S, E>),
+    service: &mut S,
+    handler: impl for<'a> Handler<'a, S, E>,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
@@ -154,8 +152,8 @@ async fn run_each<E: Event, S: Send + 'static>(
             #[cfg(feature = "postgres")]
             Ok(_) if worker_context.database.is_some() => {
                 let cx = new_cx(worker_context, events, delivery, Emitted::default());
-                let handler = (&mut *service, handler);
-                Box::pin(run_inbox::handle::<E, S>(handler, worker_context, events, cx)).await
+                Box::pin(run_inbox::handle::<E, S>(service, handler, worker_context, events, cx))
+                    .await
             }
             Ok(event) => {
                 let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
@@ -179,7 +177,8 @@ async fn run_each<E: Event, S: Send + 'static>(
 
 /// Handles a batch of events of the same type.
 async fn run_batch<E: Event, S: Send>(
-    (service, handler): (&mut S, impl for<'a> Handler<'a, S, Batch<E>>),
+    service: &mut S,
+    handler: impl for<'a> Handler<'a, S, Batch<E>>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     running: &mut RunningBatch,

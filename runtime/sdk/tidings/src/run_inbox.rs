@@ -26,7 +26,8 @@ type CallFn<S> = dyn for<'a> Fn(&'a mut S, &'a WorkerContext, &'a mut Cx) -> Box
 
 /// Handles one event.
 pub(crate) async fn handle<E: Event, S: Send + 'static>(
-    (service, handler): (&mut S, impl for<'a> Handler<'a, S, E>),
+    service: &mut S,
+    handler: impl for<'a> Handler<'a, S, E>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     mut cx: Cx,
@@ -39,7 +40,7 @@ pub(crate) async fn handle<E: Event, S: Send + 'static>(
         })
     });
     let running = worker_context.started(&cx.delivery, events);
-    let handled = run((service, &*call), worker_context, events, &mut cx).await;
+    let handled = run(service, &*call, worker_context, events, &mut cx).await;
     let result = worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
     running.into_iter().for_each(|running| running.end(&result));
     result
@@ -47,10 +48,12 @@ pub(crate) async fn handle<E: Event, S: Send + 'static>(
 
 /// Reacts to one event that is given up.
 pub(crate) async fn react<E: Event, S: Send + 'static>(
-    (service, reaction): (&mut S, impl for<'a> Reaction<'a, S, E>),
+    service: &mut S,
+    reaction: impl for<'a> Reaction<'a, S, E>,
     worker_context: &WorkerContext,
     events: &WorkerEvents,
-    (mut cx, error): (Cx, Arc<FinalError>),
+    mut cx: Cx,
+    error: Arc<FinalError>,
 ) -> DeliveryResult {
     let call: Box<CallFn<S>> = Box::new(move |service, worker_context, cx| {
         let error = Arc::clone(&error);
@@ -61,13 +64,14 @@ pub(crate) async fn react<E: Event, S: Send + 'static>(
             spans.around(call).await
         })
     });
-    let reacted = run((service, &*call), worker_context, events, &mut cx).await;
+    let reacted = run(service, &*call, worker_context, events, &mut cx).await;
     worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
 }
 
 /// Repeats the transaction after conflicts. After a success, only the reply is left in `cx.emitted`.
 async fn run<S: Send>(
-    (service, call): (&mut S, &CallFn<S>),
+    service: &mut S,
+    call: &CallFn<S>,
     worker_context: &WorkerContext,
     events: &WorkerEvents,
     cx: &mut Cx,
@@ -75,7 +79,7 @@ async fn run<S: Send>(
     let timeout = events.timeout(&cx.delivery);
     let mut n_repeats = 0;
     loop {
-        match run_transaction((&mut *service, call), worker_context, timeout, cx).await {
+        match run_transaction(service, call, worker_context, timeout, cx).await {
             Err(failure) if is_conflict(&failure) && n_repeats < REPEATS_MAX => n_repeats += 1,
             handled => return handled,
         }
@@ -86,7 +90,8 @@ async fn run<S: Send>(
 }
 
 async fn run_transaction<S: Send>(
-    (service, call): (&mut S, &CallFn<S>),
+    service: &mut S,
+    call: &CallFn<S>,
     worker_context: &WorkerContext,
     timeout: Duration,
     cx: &mut Cx,
@@ -105,7 +110,7 @@ async fn run_transaction<S: Send>(
     }
     let handled = call(service, worker_context, cx).await.and_then(|()| cx.check_stateless());
     let transaction = cx.transaction.take().expect("a handler can only borrow it");
-    row.finish(*transaction, handled, (&mut cx.emitted, context.publisher())).await
+    row.finish(*transaction, handled, &mut cx.emitted, context.publisher()).await
 }
 
 fn is_conflict(failure: &Failure) -> bool {

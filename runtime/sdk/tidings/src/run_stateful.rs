@@ -30,8 +30,7 @@ pub(crate) fn runner<S: Stateful, E: Event>(
         Box::pin(async move {
             let is_in_run = run_from::<E>(&delivery);
             loop {
-                let result =
-                    handle((&mut *service, handler), worker_context, events, delivery).await;
+                let result = handle(service, handler, worker_context, events, delivery).await;
                 delivery = events.finish(result)?;
                 if !is_in_run(&delivery) {
                     return Some(delivery);
@@ -56,7 +55,8 @@ pub(crate) fn expiry_runner<S>() -> Runner<S> {
 }
 
 async fn handle<S: Stateful, E: Event>(
-    (service, handler): (&mut S, impl for<'a> StatefulHandler<'a, S, E>),
+    service: &mut S,
+    handler: impl for<'a> StatefulHandler<'a, S, E>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
@@ -100,7 +100,7 @@ async fn handle<S: Stateful, E: Event>(
     });
     let result = match changed {
         Ok(()) => {
-            commit((&row, &seen), cx.emitted, &cx.metadata.delivery, worker_context, events).await
+            commit(&row, &seen, cx.emitted, &cx.metadata.delivery, worker_context, events).await
         }
         Err(failure) => Err(failure),
     };
@@ -123,7 +123,8 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
 
 /// The result of a success that leaves this row in place of the row that it has seen.
 async fn commit(
-    (row, seen): (&Row, &Row),
+    row: &Row,
+    seen: &Row,
     emitted: Emitted,
     delivery: &Delivery,
     worker_context: &WorkerContext,

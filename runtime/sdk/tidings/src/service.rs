@@ -304,7 +304,7 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    /// Never, because the plan is fixed in the code.
+    /// Whether another start can succeed: never, because the plan is fixed in the code.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }
@@ -608,7 +608,7 @@ impl<S: Service> ServiceHandler<S> {
         let mut next = events.next();
         while let Some(mut delivery) = next {
             if let Some(error) = delivery.given_up.take() {
-                let result = self.react(events, (delivery, error)).await;
+                let result = self.react(events, delivery, error).await;
                 next = events.finish(result);
                 continue;
             }
@@ -641,14 +641,15 @@ impl<S: Service> ServiceHandler<S> {
     async fn react(
         &mut self,
         events: &WorkerEvents,
-        given_up: (Delivery, Arc<FinalError>),
+        delivery: Delivery,
+        error: Arc<FinalError>,
     ) -> DeliveryResult {
-        let topic = self.worker_context.topic(given_up.0.topic, events);
+        let topic = self.worker_context.topic(delivery.topic, events);
         let handled =
-            self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.reaction_kind());
+            self.plan.handler(&topic, delivery.event.kind()).map(|(_, it)| it.reaction_kind());
         match self.plan.reactions.iter().find(|&&(kind, _)| handled == Some(kind)) {
             Some((_, run)) => {
-                run(&mut self.service, &mut self.worker_context, events, given_up).await
+                run(&mut self.service, &mut self.worker_context, events, delivery, error).await
             }
             None => DeliveryResult::Reacted(Vec::new()),
         }

@@ -140,7 +140,8 @@ pub trait Stateful: Sized + Send + 'static {
     }
 }
 
-/// Serde ignores unknown fields, so a renamed field would silently get its default.
+/// Decodes a state, and fails if one of its fields would be lost. Serde ignores unknown fields, so a renamed field
+/// would silently get its default.
 fn decode_all_fields<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
     let state = Json::decode(json).map_err(|error| error.reason)?;
     match UnknownFields::find(json, &state)?.first() {

@@ -47,7 +47,7 @@ pub use schema::{check_consumer_schema, check_schema};
 /// How long [`TestNode::wait_until_settled`] waits, in virtual time. By default, an event becomes a
 /// dead letter much earlier.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// A group that does not exist after this time has a wrong name.
+/// The time after which a group that does not exist is taken to have a wrong name.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ pub struct TestNode {
     admin: Arc<Admin>,
     publisher: Publisher,
     n_attempts: Arc<AtomicU64>,
-    /// Deleted at the end of the test.
+    /// The data directory, which is deleted at the end of the test.
     data: TempDir,
 }
 
@@ -317,7 +317,7 @@ impl TestNode {
         asked.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// A node that cannot catch up does not know the groups, and passes.
+    /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.
     async fn assert_group_exists(&self, group: &str) {
         let names = self
             .core

@@ -27,19 +27,19 @@ use crate::logging::call_span::{CallFields, CallSpan};
 use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
-use tidings_admin::handler_journal::RunningHandler;
+use tidings_admin::handler_journal::{Place, RunningHandler};
 
-/// The leader repeats a reaction at once, so the worker pauses if a system is unavailable.
+/// The pause of a worker whose reaction finds a system unavailable, because the leader repeats a reaction at once.
 const REACTION_PAUSE: Duration = Duration::from_secs(1);
-/// A worker warns of at most this many unknown fields of states.
+/// The most unknown fields of states of which a worker warns.
 const KEPT_FIELDS_MAX: usize = 256;
 
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
-    /// For the spans of calls.
+    /// The name of the group, for the spans of calls.
     group: Arc<str>,
-    /// Spares each event the lock of the shared names.
+    /// The names of topics, which spare each event the lock of the shared names.
     topics: BTreeMap<TopicId, Arc<str>>,
     /// Number of this worker in the journal.
     worker: u64,
@@ -101,7 +101,7 @@ impl WorkerContext {
         self.context.journal()?;
         let context = Arc::clone(&self.context);
         let topic = self.topic(delivery.topic, events);
-        let place = (context.group(), self.worker, &*topic);
+        let place = Place { group: context.group(), worker: self.worker, topic: &topic };
         Some(RunningHandler::start(context.journal()?, place, delivery))
     }
 
@@ -109,7 +109,8 @@ impl WorkerContext {
     pub(crate) fn ignored(&mut self, delivery: &Delivery, events: &WorkerEvents) {
         if let Some(journal) = self.context.journal().cloned() {
             let topic = self.topic(delivery.topic, events);
-            journal.ignore((self.context.group(), self.worker, &topic), delivery);
+            let place = Place { group: self.context.group(), worker: self.worker, topic: &topic };
+            journal.ignore(place, delivery);
         }
     }
 
@@ -217,7 +218,8 @@ impl WorkerContext {
         DeliveryResult::Reacted(Vec::new())
     }
 
-    /// The error text may quote the payload, so it stays out of the log lines.
+    /// Result for an event that cannot be decoded. The error text may quote the payload, so it stays out of the log
+    /// lines.
     pub(crate) fn undecodable(
         &self,
         delivery: &Delivery,
@@ -312,9 +314,9 @@ impl WorkerContext {
 
 /// The spans of one call.
 pub(crate) struct CallSpans {
-    /// For log lines.
+    /// The span for log lines.
     span: CallSpan,
-    /// For OpenTelemetry.
+    /// The parent of the spans for OpenTelemetry.
     parent: Parent,
 }
 
@@ -332,7 +334,7 @@ impl CallSpans {
 /// The spans and the hook of one call of a handler.
 pub(crate) struct PreparedCall<'a> {
     spans: CallSpans,
-    /// In a box, so that a call without a hook has fewer bytes to move.
+    /// The hook with its call. The call is in a box, so that a call without a hook has fewer bytes to move.
     hook: Option<(&'a HookFn, Box<Call>)>,
 }
 

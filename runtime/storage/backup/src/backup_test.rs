@@ -57,6 +57,14 @@ struct Node {
     before_events: Option<fn(&mut Self)>,
 }
 
+/// The address and the id of an event that a node retains.
+#[derive(Debug, PartialEq)]
+struct RetainedEvent {
+    topic: TopicId,
+    offset: Offset,
+    id: String,
+}
+
 impl Node {
     fn open(disk: &MemoryDisk) -> Result<Self, OpenError> {
         let fresh = Identity {
@@ -176,7 +184,7 @@ impl Node {
     }
 
     fn n_events_with_id(&self, id: &str) -> usize {
-        self.content().0.iter().filter(|(_, _, found)| found == id).count()
+        self.content().0.iter().filter(|event| event.id == id).count()
     }
 
     fn all_rows(&self) -> WriteBatch {
@@ -190,13 +198,17 @@ impl Node {
     }
 
     /// The offsets and ids of all retained events, and all rows.
-    fn content(&self) -> (Vec<(TopicId, u64, String)>, WriteBatch) {
+    fn content(&self) -> (Vec<RetainedEvent>, WriteBatch) {
         let reader = self.replica.reader();
         let mut content = Vec::new();
         for (topic, events) in self.replica.state().retained() {
             for offset in (events.start.get()..events.end.get()).map(Offset::new) {
                 let event = reader.read(topic, offset, 1).unwrap()[0].event(offset);
-                content.extend(event.map(|event| (topic, offset.get(), event.id().to_owned())));
+                content.extend(event.map(|event| RetainedEvent {
+                    topic,
+                    offset,
+                    id: event.id().to_owned(),
+                }));
             }
         }
         (content, self.all_rows())
@@ -220,7 +232,7 @@ impl Source for Node {
         let continues = since.is_some_and(|since| self.replica.contains(since));
         let cluster = self.cluster;
         let wall_ms = NOW.wall_ms;
-        let last_write = self.replica.store().newest().0;
+        let last_write = self.replica.store().newest().index;
         Ok(StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode().into())
     }
 

@@ -14,7 +14,7 @@ use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter, Id
 use tidings_replica::{CommitMark, StateExport};
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::directory::{BackupDirectory, ManifestName};
 use crate::error::{BackupError, invalid};
@@ -24,7 +24,7 @@ use crate::source::{Exported, Source};
 use crate::summary::{Progress, Summary, topic_text};
 
 const PASSES_MAX: u32 = 5;
-/// An interrupted backup is continued, except for the files since its progress was last saved.
+/// The number of files after which the progress is saved. An interrupted backup is continued from there.
 const SAVE_EVERY_FILES: usize = if cfg!(test) { 2 } else { 32 };
 
 /// How a backup is made.
@@ -88,7 +88,7 @@ pub fn create<S: Source>(
     let mut gap = None;
     for n_passes in 1.. {
         let (export, state) = copy.take_state_with_rows(source, before)?;
-        if let Some((topic, first)) = gap {
+        if let Some(TopicOffset { topic, offset: first }) = gap {
             let topic_text = topic_text(&state, topic);
             if state.retained_start(topic).is_some_and(|start| start <= first) {
                 return Err(BackupError::MissingEvents { topic: topic_text, first }.into());
@@ -128,7 +128,7 @@ struct Backup<'a, 'p> {
     number: u32,
     /// The files in the directory that have events of the cluster's history.
     files: ArchiveSet,
-    /// These files have no events of the erasures up to this entry.
+    /// The entry up to which these files have no events of erasures.
     applied: LogIndex,
     rows: RowCopy<'a>,
     /// The received bytes, apart from rows.
@@ -146,15 +146,15 @@ impl Backup<'_, '_> {
         // A wipe purges even the newest entries, so one purge does not mean that the backup is too slow.
         for _ in 0..PASSES_MAX {
             let (first, state) = self.take_state(source, before)?;
-            if self.rows.update(source, (&first, &state))? {
+            if self.rows.update(source, &first, &state)? {
                 return Ok((first, state));
             }
             before = Some((first.cluster.to_string(), first.mark));
             let n_missing = self.missing_bytes(&state);
             let on_page = |n_bytes| (self.progress)(n_bytes, n_bytes + n_missing);
-            if self.rows.copy_pages(source, (&first, state), on_page)? {
+            if self.rows.copy_pages(source, &first, state, on_page)? {
                 let (export, state) = self.take_state(source, before.clone())?;
-                if export.continues && self.rows.update(source, (&export, &state))? {
+                if export.continues && self.rows.update(source, &export, &state)? {
                     return Ok((export, state));
                 }
             }
@@ -163,7 +163,8 @@ impl Backup<'_, '_> {
         Err(BackupError::RowsTooSlow.into())
     }
 
-    /// `before` is the cluster and the mark of the state to which the files belong.
+    /// Gets the current state from the source. `before` is the cluster and the mark of the state to which the files
+    /// belong.
     fn take_state<S: Source>(
         &mut self,
         source: &mut S,
@@ -210,8 +211,8 @@ impl Backup<'_, '_> {
         {
             if !self.directory.may_have_erased_events(name, &filter) {
                 self.files.add(name);
-            } else if let Some(parsed) = self.read(name) {
-                let file = without_erased(parsed, &filter);
+            } else if let Some((file, blocks)) = self.read(name) {
+                let file = without_erased(file, blocks, &filter);
                 if file.name() != name {
                     self.directory.write_events(&file)?;
                 }
@@ -221,19 +222,21 @@ impl Backup<'_, '_> {
         Ok(())
     }
 
-    /// `None` if the file cannot be used, and its events must come from the cluster again.
+    /// Reads an archive file of the directory. `None` if the file cannot be used, and its events must come from the
+    /// cluster again.
     fn read(&self, name: ArchiveName) -> Option<(ArchiveFile, Vec<Block>)> {
         let file = self.directory.read_events(self.number, name).ok()?;
         ArchiveFile::parse(file.bytes().clone()).ok()
     }
 
-    /// Returns the topic and the offset of the first event that the node has deleted, if there is one.
+    /// Copies the retained events that the directory lacks. Returns the topic and the offset of the first event that
+    /// the node has deleted, if there is one.
     fn copy_events<S: Source>(
         &mut self,
         source: &mut S,
         export: &StateExport,
         state: &StateMachine,
-    ) -> Result<Option<(TopicId, Offset)>, S::Error> {
+    ) -> Result<Option<TopicOffset>, S::Error> {
         // The events may come from a node that has not applied the newest erasures yet.
         let filter: ErasureFilter = state.erasures().iter().collect();
         let mut gap = None;
@@ -245,8 +248,8 @@ impl Backup<'_, '_> {
             while next < events.end {
                 match source.events(export.cluster, topic, next..events.end)? {
                     Exported::File(bytes) => {
-                        let parsed = ArchiveFile::parse(bytes).map_err(invalid)?;
-                        self.add(&without_erased(parsed, &filter), topic, next)?;
+                        let (file, blocks) = ArchiveFile::parse(bytes).map_err(invalid)?;
+                        self.add(&without_erased(file, blocks, &filter), topic, next)?;
                         let n_done = self.all_bytes();
                         (self.progress)(n_done, n_bytes.max(n_done));
                         n_files += 1;
@@ -255,7 +258,7 @@ impl Backup<'_, '_> {
                         }
                     }
                     Exported::Deleted { start } => {
-                        gap.get_or_insert((topic, next));
+                        gap.get_or_insert(TopicOffset::new(topic, next));
                         next = start.max(next.next());
                     }
                 }
@@ -285,7 +288,7 @@ impl Backup<'_, '_> {
         self.copied_bytes + self.rows.copied_bytes
     }
 
-    /// An estimate, by the average size of each topic's events.
+    /// An estimate of the bytes of events that the directory lacks, by the average size of each topic's events.
     fn missing_bytes(&self, state: &StateMachine) -> u64 {
         let missing = state.topics().map(|topic| {
             let first = self.files.first_missing(topic.id, topic.start).min(topic.end);
@@ -334,10 +337,7 @@ impl Backup<'_, '_> {
 }
 
 /// The file itself, unless it has erased events.
-fn without_erased(
-    (file, blocks): (ArchiveFile, Vec<Block>),
-    filter: &ErasureFilter,
-) -> ArchiveFile {
+fn without_erased(file: ArchiveFile, blocks: Vec<Block>, filter: &ErasureFilter) -> ArchiveFile {
     let kept: Vec<_> = blocks.into_iter().flat_map(|block| filter.apply(block)).collect();
     let n_events: u64 = kept.iter().map(|block| u64::from(block.records.n_events)).sum();
     if n_events == file.name().n_events { file } else { ArchiveFile::encode(&kept) }

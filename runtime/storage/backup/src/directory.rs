@@ -130,7 +130,7 @@ impl BackupDirectory {
         Ok(found)
     }
 
-    /// Oldest first.
+    /// The names of the manifests, the oldest first.
     pub(crate) fn names(&self) -> Result<Vec<ManifestName>, BackupError> {
         let files = self.disk.list("").map_err(failed("listing", "the directory"))?;
         let mut names: Vec<_> = files.iter().filter_map(|name| ManifestName::parse(name)).collect();
@@ -232,7 +232,7 @@ impl BackupDirectory {
         self.disk.open(path).and_then(|file| file.len_bytes()).is_ok_and(|found| found == n_bytes)
     }
 
-    /// Trusts an existing file with the same name, unless `is_full`.
+    /// Writes a file of rows, and returns its name. It trusts an existing file with the same name, unless `is_full`.
     pub(crate) fn write_rows(
         &self,
         batch: &WriteBatch,
@@ -309,7 +309,7 @@ impl BackupDirectory {
         Ok(removed)
     }
 
-    /// Leaves the files alone that no backup can have written.
+    /// Removes the files of a folder that are not needed. It leaves the files alone that no backup can have written.
     fn remove_others(
         &self,
         dir: &str,

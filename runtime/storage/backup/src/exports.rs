@@ -65,7 +65,8 @@ pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> Result<(), Back
     Ok(())
 }
 
-/// An export is redundant if each of its erasures is also in the export before it or in the export after it.
+/// Removes the redundant exports. An export is redundant if each of its erasures is also in the export before it or in
+/// the export after it.
 fn remove_redundant(disk: &dyn Disk) -> Result<(), BackupError> {
     let mut intact = Vec::new();
     for Export { file, content } in read_all(disk, "")? {

@@ -38,7 +38,7 @@ impl Later {
         }
     }
 
-    /// Returns whether the directory has a backup of the cluster.
+    /// Collects the retractions of a directory's backups. Returns whether the directory has a backup of the cluster.
     fn search_backups(&mut self, directory: &BackupDirectory) -> Result<bool, BackupError> {
         let mut has_any = false;
         for name in directory.names()?.into_iter().rev().filter(|name| name.is_complete) {
@@ -62,7 +62,7 @@ impl Later {
         Ok(has_any)
     }
 
-    /// Returns whether the directory has an export of the cluster.
+    /// Collects the retractions of a directory's exports. Returns whether the directory has an export of the cluster.
     fn search_exports(&mut self, directory: &BackupDirectory) -> Result<bool, BackupError> {
         let n_before = self.found.len();
         for export in directory.exports()? {

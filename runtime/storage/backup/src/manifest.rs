@@ -34,7 +34,7 @@ pub(crate) struct Manifest {
     pub(crate) events: Vec<String>,
     /// The last entry of the state that has written to the store.
     pub(crate) last_write: LogIndex,
-    /// The rows were read after this entry. Their files may have rows that later entries have deleted.
+    /// The entry after which the rows were read. Their files may have rows that later entries have deleted.
     pub(crate) rows_read_at: LogIndex,
     /// The names of the files of rows, in the order in which they are written to a store.
     pub(crate) rows: Vec<String>,

@@ -29,7 +29,7 @@ pub struct Survivor {
     pub n_uncommitted: u64,
     /// When the newest event was stored, in milliseconds of wall time since 1970.
     pub newest_stored_ms: Option<u64>,
-    /// An unfinished write or a damaged last batch follows the last entry. It is left out.
+    /// Whether an unfinished write or a damaged last batch follows the last entry. It is left out.
     pub is_torn: bool,
     /// Why the node must not start again, if it has halted or was removed.
     pub halt_reason: Option<String>,
@@ -52,7 +52,8 @@ impl Survivor {
         let reader = log.reader();
         let term =
             log.term(index).filter(|_| index > LogIndex::ZERO).ok_or(BackupError::EmptyLog)?;
-        let committed = checkpoint.as_ref().map_or(purged.0, |it| it.index).max(hard_state.commit);
+        let committed =
+            checkpoint.as_ref().map_or(purged.index, |it| it.index).max(hard_state.commit);
         let (state, store) = apply_whole_log(
             identity.node,
             RecoveredLog { log, checkpoint, hard_state, purged, replay },
@@ -117,11 +118,11 @@ impl Survivor {
                 })
             })
         });
-        let mut next = Some(Bytes::new()).filter(|_| self.store.newest().0 > LogIndex::ZERO);
+        let mut next = Some(Bytes::new()).filter(|_| self.store.newest().index > LogIndex::ZERO);
         let rows = std::iter::from_fn(|| {
             let page = self.store.export(next.take()?, ARCHIVE_FILE_BYTES);
             Some(page.inspect(|page| next = page.next()).map(|page| page.rows).map_err(Into::into))
         });
-        new.fill(self.state.clone(), later, rows, (files, self.summary().bytes), progress)
+        new.fill(self.state.clone(), later, rows, files, self.summary().bytes, progress)
     }
 }

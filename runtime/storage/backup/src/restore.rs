@@ -18,7 +18,7 @@ use crate::summary::{Progress, Summary};
 pub struct NewNode {
     /// An empty directory.
     pub disk: Arc<dyn Disk>,
-    /// No cluster may have had this id. Old nodes and instances are refused by it.
+    /// The id of the new cluster. No cluster may have had this id. Old nodes and instances are refused by it.
     pub cluster: ClusterId,
     pub node: NodeId,
     pub options: LogOptions,
@@ -44,7 +44,8 @@ impl NewNode {
         state: StateMachine,
         later: Later,
         rows: impl Iterator<Item = Result<WriteBatch, BackupError>>,
-        (files, n_bytes): (impl Iterator<Item = Result<ArchiveFile, BackupError>>, u64),
+        files: impl Iterator<Item = Result<ArchiveFile, BackupError>>,
+        n_bytes: u64,
         progress: Progress<'_>,
     ) -> Result<Retracted, BackupError> {
         let Self { disk, cluster, node, options, wall_ms } = self;
@@ -105,6 +106,6 @@ pub fn restore(
     let rows = manifest.rows().map(|name| directory.read_rows(number, name));
     let sizes = manifest.files().map(|it| it.n_bytes).chain(manifest.rows().map(|it| it.n_bytes));
     let files = manifest.files().map(|name| directory.read_events(number, name));
-    let retracted = new.fill(state, later, rows, (files, sizes.sum()), progress)?;
+    let retracted = new.fill(state, later, rows, files, sizes.sum(), progress)?;
     Ok(Restored { time_ms: manifest.time_ms, summary: manifest.summary.clone(), retracted })
 }

@@ -11,7 +11,7 @@ use tidings_state_machine::{KnownUntil, Missed, Revocations, StateMachine};
 use tidings_store::{Page, Store, WriteBatch};
 use tidings_types::data_kind::DataKind;
 use tidings_types::effect::Effect;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term, TopicOffset};
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::error::BackupError;
@@ -52,7 +52,7 @@ impl<'a> Retractor<'a> {
     ) -> Result<Self, BackupError> {
         let mut effects = Vec::new();
         let missed = state.missed(later.wall_ms, later.found);
-        let mut state = state.for_new_cluster((&later.cluster, wall_ms), &mut effects);
+        let mut state = state.for_new_cluster(&later.cluster, wall_ms, &mut effects);
         let retracted = Retracted {
             n_erasures: missed.erasures().len() as u64,
             erased: state.erase_missed(&missed, &mut effects),
@@ -84,7 +84,10 @@ impl<'a> Retractor<'a> {
             for part in self.filter.apply(block) {
                 if part.is_gap() && !was_gap {
                     let range = part.offset_range;
-                    erased.extend((0..range.n_events).map(|n| (topic, range.first.plus(n.into()))));
+                    erased.extend(
+                        (0..range.n_events)
+                            .map(|n| TopicOffset::new(topic, range.first.plus(n.into()))),
+                    );
                 }
                 kept.push(part);
             }
@@ -106,10 +109,10 @@ impl<'a> Retractor<'a> {
         self.retracted
     }
 
-    /// An erasure has only the digests of its keys, so all rows have to be read.
+    /// Deletes the rows of erased keys. An erasure has only the digests of its keys, so all rows have to be read.
     fn erase_rows(&mut self) -> Result<(), BackupError> {
         // The store refuses reads until it knows that its rows are not ahead of the state.
-        self.store.apply((self.state.applied(), Term::ZERO), []);
+        self.store.apply(EntryId { index: self.state.applied(), term: Term::ZERO }, []);
         for table in self.state.tables_with_keys() {
             let mut next = Some(Bytes::new());
             while let Some(start) = next {
@@ -121,7 +124,7 @@ impl<'a> Retractor<'a> {
         Ok(())
     }
 
-    /// Returns the start of the next page.
+    /// Deletes the erased rows of one page, and returns the start of the next page.
     fn erase_page(&mut self, table: Table, start: Bytes) -> Result<Option<Bytes>, BackupError> {
         let keys = KeyRange { start, end: None };
         let Page { rows, has_more } = self.store.scan(table, &keys, PAGE_ROWS, PAGE_BYTES)?.value;
@@ -137,7 +140,8 @@ impl<'a> Retractor<'a> {
         Ok(next)
     }
 
-    /// All writes are deletions, so a store without a file needs none.
+    /// Passes the writes among these effects to the store. All writes are deletions, so a store without a file needs
+    /// none.
     fn write(&self, effects: &[Effect]) -> Result<(), BackupError> {
         let mut batch = WriteBatch::default();
         for effect in effects {

@@ -22,7 +22,7 @@ use crate::error::{BackupError, invalid};
 use crate::manifest::{Manifest, RowsName};
 use crate::source::Source;
 
-/// The writes of entries are collected up to this size for one file.
+/// The size up to which the writes of entries are collected for one file.
 const CHANGES_BYTES: usize = if cfg!(test) { 2 << 10 } else { 16 << 20 };
 
 /// The rows of a backup that is being made.
@@ -38,7 +38,7 @@ pub(crate) struct RowCopy<'a> {
     last_write: LogIndex,
     /// The state after these entries. `None` if the files are from an earlier backup, or of no use.
     state: Option<StateMachine>,
-    /// The pages were read after this entry.
+    /// The entry after which the pages were read.
     pub(crate) read_at: LogIndex,
     /// Bytes that were received from the cluster.
     pub(crate) copied_bytes: u64,
@@ -76,7 +76,8 @@ impl<'a> RowCopy<'a> {
     pub(crate) fn copy_pages<S: Source>(
         &mut self,
         source: &mut S,
-        (export, state): (&StateExport, StateMachine),
+        export: &StateExport,
+        state: StateMachine,
         mut on_page: impl FnMut(u64),
     ) -> Result<bool, S::Error> {
         self.clear();
@@ -88,11 +89,11 @@ impl<'a> RowCopy<'a> {
             let bytes = source.rows(export.cluster, &start)?;
             self.copied_bytes += bytes.len() as u64;
             let page = ExportedPage::decode(bytes).map_err(invalid)?;
-            if page.start != start || page.last_write.0 < export.last_write {
+            if page.start != start || page.last_write.index < export.last_write {
                 return Err(invalid("other rows than the requested ones").into());
             }
             self.pages.push(self.directory.write_rows(&page.rows, self.is_full)?);
-            if !self.apply_entries(source, export, page.last_write.0)? {
+            if !self.apply_entries(source, export, page.last_write.index)? {
                 return Ok(false);
             }
             // The entries up to the next write will be needed too. If they are gone, there may be no such write.
@@ -107,7 +108,8 @@ impl<'a> RowCopy<'a> {
     pub(crate) fn update<S: Source>(
         &mut self,
         source: &mut S,
-        (export, state): (&StateExport, &StateMachine),
+        export: &StateExport,
+        state: &StateMachine,
     ) -> Result<bool, S::Error> {
         // Rows that were deleted while an earlier backup ran are still in its files, and may have been erased.
         let is_inherited = self.state.is_none();
@@ -126,9 +128,13 @@ impl<'a> RowCopy<'a> {
         Ok(true)
     }
 
-    /// An empty store needs no file.
+    /// Forgets all copied rows. An empty store needs no file.
     pub(crate) fn clear(&mut self) {
-        (self.pages, self.changes, self.unsaved, self.last_write, self.state) = Default::default();
+        self.pages = Vec::new();
+        self.changes = Vec::new();
+        self.unsaved = WriteBatch::default();
+        self.last_write = LogIndex::ZERO;
+        self.state = None;
     }
 
     /// Collects the writes of the entries up to `last`. Returns `false` if the node no longer has these entries.

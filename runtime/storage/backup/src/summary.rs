@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
 
-/// Is told how many bytes are done, and about how many there are.
+/// A callback that is told how many bytes are done, and about how many there are.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// The content of a backup or a surviving directory.

@@ -27,9 +27,9 @@ use crate::maintenance::check_free_space;
 use crate::reader::Reader;
 use crate::small_file;
 
-/// A smaller file is joined with the events after it, so that a quiet topic has few files.
+/// The size below which a file is joined with the events after it, so that a quiet topic has few files.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
-/// The same for files that are rewritten. Both sizes count uncompressed bytes.
+/// The size below which a rewritten file is joined with the events after it. Both sizes count uncompressed bytes.
 const SMALL_REWRITTEN_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 2 << 20 };
 
 /// The archive of a log; clones share it.
@@ -71,7 +71,7 @@ impl Reader {
         Self::export_with(|from| self.read_preferring_log(topic, from), events, max_bytes)
     }
 
-    /// Uses the archive only where the log lacks the events, or cannot be read.
+    /// Reads the blocks from an offset on, and uses the archive only where the log lacks the events, or cannot be read.
     fn read_preferring_log(&self, topic: TopicId, from: Offset) -> Result<Vec<Block>, ReadError> {
         let log_start =
             match self.filtered(from, || self.events_in_log(topic, from, READ_STEP_BYTES)) {
@@ -120,7 +120,7 @@ impl Reader {
                 let Some(block) = block.within(next..offsets.end) else { return Ok(blocks) };
                 n_bytes += block.records.n_bytes();
                 let is_next = blocks.is_empty() || block.offset_range.first == next;
-                if !is_next || !is_wanted(&block) || max_bytes < n_bytes && !blocks.is_empty() {
+                if !is_next || !is_wanted(&block) || n_bytes > max_bytes && !blocks.is_empty() {
                     return Ok(blocks);
                 }
                 blocks.push(block);
@@ -282,7 +282,7 @@ impl Archive {
         Ok(())
     }
 
-    /// The removal is durable, because an obsolete file can have erased events.
+    /// Removes the obsolete files. The removal is durable, because an obsolete file can have erased events.
     fn remove_obsolete(&self) -> Result<(), ReadError> {
         let obsolete = self.reader.shared.events().archive.obsolete.clone();
         if obsolete.is_empty() {

@@ -38,13 +38,14 @@ const MAGIC: u32 = 0x4352_4154; // "TARC"
 const FIXED_BYTES: usize = 20;
 const CHUNK_HEAD_BYTES: usize = 28;
 const BLOCK_HEAD_BYTES: usize = 24;
-/// A chunk ends with the block that reaches this size. A read checks and decompresses whole chunks.
+/// The uncompressed size of a chunk, which ends with the block that reaches it. A read checks and decompresses whole
+/// chunks.
 const CHUNK_BYTES: usize = if cfg!(test) { 512 } else { 128 << 10 };
-/// No chunk is larger before compression.
+/// The maximum size of a chunk before compression.
 const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + BLOCK_HEAD_BYTES + ENTRY_BYTES_MAX;
-/// No file is larger before compression, even if tiny events alternate with gaps.
+/// The maximum size of a file before compression, even if tiny events alternate with gaps.
 const FILE_BYTES_MAX: usize = 4 * ARCHIVE_FILE_BYTES;
-/// Higher levels cost more time, and save little on events.
+/// The level of compression. Higher levels cost more time, and save little on events.
 const ZSTD_LEVEL: i32 = 1;
 const WHAT: &str = "archive file";
 
@@ -193,7 +194,7 @@ fn parse_block(chunk: &mut ByteReader, topic: TopicId, first: Offset) -> Result<
     let section = chunk.length_prefixed()?;
     if section.is_empty() {
         let offset_range = OffsetRange { topic, first, n_events: chunk.u32()? };
-        return Ok(Block::gap(offset_range, (index, at), stored_ms));
+        return Ok(Block::gap(offset_range, index, at, stored_ms));
     }
     let n_bytes = section.len();
     let records = Records::parse(section)?;
@@ -348,14 +349,14 @@ pub(crate) fn read(
                 continue;
             }
             n_bytes += block.records.n_bytes();
-            if !found.is_empty() && max_bytes < n_bytes {
+            if !found.is_empty() && n_bytes > max_bytes {
                 cache.put(id, blocks);
                 return Ok(found);
             }
             // A slice would keep its whole chunk in memory.
             found.push(Block { records: block.records.detached(), ..*block });
         }
-        if max_bytes <= n_bytes {
+        if n_bytes >= max_bytes {
             break;
         }
     }

@@ -15,8 +15,8 @@ use crate::small_file;
 /// Directory of the archive files.
 pub(crate) const DIR: &str = "archive";
 
-/// The content of a file is the same in a backup and in each cluster that was restored from it. So only its name
-/// in a data directory says to which cluster it belongs.
+/// The start of the names of a cluster's archive files. The content of a file is the same in a backup and in each
+/// cluster that was restored from it. So only its name in a data directory says to which cluster it belongs.
 fn prefix(cluster: ClusterId) -> String {
     format!("{:08x}-", crc32c::crc32c(&cluster.get()))
 }
@@ -40,7 +40,7 @@ pub(crate) fn is_foreign(cluster: ClusterId, file_name: &str) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct TopicStarts {
     pub starts: BTreeMap<TopicId, Offset>,
-    /// A topic up to this id that has no start was removed. Later topics are not known yet.
+    /// The newest topic. A topic up to this id that has no start was removed. Later topics are not known yet.
     pub last_topic: TopicId,
 }
 
@@ -54,7 +54,7 @@ impl TopicStarts {
 
 #[derive(Default)]
 pub(crate) struct ArchiveIndex {
-    /// Each of them is durable.
+    /// The files of the archive. Each of them is durable.
     pub(crate) files: ArchiveSet,
     pub(crate) starts: TopicStarts,
     /// The names of files that wait for their removal, without the prefix of the cluster.

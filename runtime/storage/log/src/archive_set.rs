@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::retention::EventsSize;
 
 use crate::archive_name::ArchiveName;
@@ -53,9 +53,12 @@ impl ArchiveSet {
     }
 
     /// The files of a topic that end after an offset, and the files of all later topics.
-    pub(crate) fn after(&self, from: (TopicId, Offset)) -> impl Iterator<Item = ArchiveName> {
-        self.by_topic.range(from.0..).flat_map(move |(_, files)| {
-            files.iter().skip(files.partition_point(|it| (it.topic, it.end) <= from)).copied()
+    pub(crate) fn after(&self, from: TopicOffset) -> impl Iterator<Item = ArchiveName> {
+        self.by_topic.range(from.topic..).flat_map(move |(_, files)| {
+            files
+                .iter()
+                .skip(files.partition_point(|it| TopicOffset::new(it.topic, it.end) <= from))
+                .copied()
         })
     }
 
@@ -135,7 +138,8 @@ mod tests {
         fn set_finds_exactly_the_events_of_its_files(ranges in prop::collection::vec((0_u64..30, 1_u64..9), 0..12)) {
             let topic = TopicId::new(1);
             let name = |&(first, n_events): &(u64, u64)| {
-                let (first, end) = (Offset::new(first), Offset::new(first + n_events));
+                let end = Offset::new(first + n_events);
+                let first = Offset::new(first);
                 ArchiveName { topic, first, end, newest_stored_ms: 0, n_events, uncompressed_bytes: 0, n_bytes: n_events, hash: 0 }
             };
             let set: ArchiveSet = ranges.iter().map(name).collect();

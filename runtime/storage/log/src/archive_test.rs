@@ -16,7 +16,7 @@ use crate::log::Log;
 use crate::open::open;
 use crate::options::LogOptions;
 use crate::scrub::Scrubber;
-use crate::support_test::{Model, events, hard_state, stored_ms_of, write};
+use crate::support_test::{Model, Resumed, events, hard_state, stored_ms_of, write};
 use crate::writer::Writer;
 
 const QUIET: TopicId = TopicId::new(1);
@@ -31,7 +31,7 @@ struct Node {
 
 impl Node {
     fn start(disk: &MemoryDisk) -> Self {
-        let (model, log, writer) = Model::resume(disk);
+        let Resumed { model, log, writer } = Model::resume(disk);
         Self { disk: disk.clone(), model, log, writer }
     }
 

@@ -22,11 +22,7 @@ pub struct Block {
 
 impl Block {
     /// A gap at these offsets. The other arguments describe the last block that it replaces.
-    pub(crate) fn gap(
-        offset_range: OffsetRange,
-        (index, at): (LogIndex, u32),
-        stored_ms: u64,
-    ) -> Self {
+    pub(crate) fn gap(offset_range: OffsetRange, index: LogIndex, at: u32, stored_ms: u64) -> Self {
         let empty = RecordsBuilder::with_capacity(0).finish(
             offset_range.topic,
             ProducerId::NONE,
@@ -83,7 +79,7 @@ impl Block {
                 let records = Records::parse(section).expect("it was just encoded");
                 Self { offset_range, records, ..self }
             } else {
-                Self::gap(offset_range, (self.index, self.at), self.stored_ms)
+                Self::gap(offset_range, self.index, self.at, self.stored_ms)
             });
         }
         parts

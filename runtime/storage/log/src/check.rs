@@ -113,8 +113,8 @@ fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
         let had_log = report.identity.is_some_and(|id| id.incarnation > Incarnation::new(0));
         return if had_log { Err(OpenError::MissingSegment { segment: 0 }) } else { Ok(()) };
     };
-    report.last_index = log_end.head.last.0;
-    report.purged = log_end.head.purged.0;
+    report.last_index = log_end.head.last.index;
+    report.purged = log_end.head.purged.index;
     report.end = log_end.cut;
     report.diagnosis = Diagnosis::Sound;
     if log_end.is_torn {

@@ -74,7 +74,7 @@ fn digest(parts: &[&[u8]]) -> u64 {
     hasher.digest()
 }
 
-/// The local part of a checkpoint describes the segments of one node.
+/// The hash that ties a checkpoint to its node, because the local part describes the segments of one node.
 fn owner_hash(owner: Identity) -> [u8; 8] {
     digest(&[&owner.cluster.get(), &owner.node.get().to_le_bytes()]).to_le_bytes()
 }
@@ -155,12 +155,12 @@ fn prune(disk: &dyn Disk, kept: &[LogIndex]) -> io::Result<()> {
     for (name, parsed) in known {
         let is_kept = match parsed {
             Some((index, _)) if kept.contains(&index) => true,
-            Some((index, Origin::Own)) => oldest_kept <= index,
+            Some((index, Origin::Own)) => index >= oldest_kept,
             // The snapshot may still be in transfer.
-            Some((index, Origin::Installed)) => newest < index,
+            Some((index, Origin::Installed)) => index > newest,
             None => {
                 let whole = small_file::final_name(name).and_then(parse_name);
-                whole.is_some_and(|(index, from)| from == Origin::Installed && newest < index)
+                whole.is_some_and(|(index, from)| from == Origin::Installed && index > newest)
             }
         };
         if !is_kept {

@@ -14,7 +14,7 @@ const CHUNKS_MAX: usize = 256;
 /// A file, and the first offset of one of its chunks.
 pub(crate) type ChunkId = (ArchiveName, Offset);
 
-/// The most recently used chunk comes first.
+/// The chunks that were read in part, the most recently used one first.
 #[derive(Default)]
 pub(crate) struct ChunkCache(Mutex<VecDeque<CachedChunk>>);
 

@@ -26,9 +26,9 @@ use crate::disk::Disk;
 use crate::error::{ReadError, path_failed};
 use crate::small_file;
 
-/// Has the ends of the clean parts, and is located next to IDENTITY. Without it, everything counts as dirty.
+/// The file with the ends of the clean parts, next to IDENTITY. Without it, everything counts as dirty.
 const FILE: &str = "COMPACTED";
-/// The keys of one pass, which take about 40 bytes each. Further keys wait for the next pass.
+/// The maximum number of keys in one pass, which take about 40 bytes each. Further keys wait for the next pass.
 const KEYS_MAX: usize = if cfg!(test) { 16 } else { 2_000_000 };
 
 /// For each compacted topic, the retained offsets that every group has settled.
@@ -39,7 +39,7 @@ type CleanEnds = BTreeMap<TopicId, Offset>;
 /// Compacts the topics of one archive in turn.
 #[derive(Default)]
 pub struct Compactor {
-    /// `None` until they are read.
+    /// The end of the clean part of each topic. `None` until they are read.
     clean_ends: Option<CleanEnds>,
     pass: Option<Pass>,
     last_topic: TopicId,
@@ -52,7 +52,7 @@ struct Pass {
     unindexed: Range<Offset>,
     /// The newest indexed event by the digest of its key.
     newest: BTreeMap<[u8; 16], Offset>,
-    /// The files up to this offset are rewritten.
+    /// The offset up to which the files are rewritten.
     rewritten: Offset,
 }
 
@@ -146,7 +146,8 @@ impl Pass {
     }
 }
 
-/// The 64 bits of [`Event::key_hash`] are too few: a collision would delete the only event of a key.
+/// The digest of an event's key. The 64 bits of [`Event::key_hash`] are too few: a collision would delete the only
+/// event of a key.
 fn digest(event: &Event) -> [u8; 16] {
     xxh3_128(event.key()).to_le_bytes()
 }

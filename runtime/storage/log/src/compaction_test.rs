@@ -201,7 +201,8 @@ fn wipe_reads_only_the_files_with_an_erased_key() {
     let before = reader.archive().files();
     assert!(disk.flip(&archive_index::path(reader.cluster(), before[0]), 800));
     let scope = ErasureScope { keys: [KeyDigest::of(b"2")].into(), topics: None };
-    let (index, through) = (index(99), index(98));
+    let through = index(98);
+    let index = index(99);
     log.erase(
         &Erasure { index, through, cut: ErasureCut::default(), scope, ts_ms: 0, is_urgent: true }
             .into(),

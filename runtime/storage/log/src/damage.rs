@@ -18,9 +18,10 @@ use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::small_file;
 
-/// Located next to IDENTITY. Each line is a read that has failed.
+/// The file with the failed reads, next to IDENTITY. Each line is a read that has failed.
 const FILE: &str = "UNREADABLE";
-/// Further damage is neither remembered nor logged: the node must be replaced anyway.
+/// The maximum number of failed reads. Further damage is neither remembered nor logged: the node must be replaced
+/// anyway.
 const READS_MAX: usize = 8;
 
 /// A read of the disk, with everything that is needed to repeat it.
@@ -174,7 +175,8 @@ impl FailedReads {
     }
 }
 
-/// A bad sector or a lost file is damage. A process without file descriptors or memory is not.
+/// Whether an error shows damage. A bad sector or a lost file is damage. A process without file descriptors or memory
+/// is not.
 fn is_damage(error: &ReadError) -> bool {
     match error {
         ReadError::Damaged { .. }

@@ -10,10 +10,10 @@ use crate::error::OpenError;
 use crate::identity;
 use crate::small_file;
 
-/// Located next to IDENTITY. Contains the reason as text.
+/// The marker of a directory that must not start again, next to IDENTITY. Contains the reason as text.
 pub(crate) const FILE: &str = "DAMAGED";
 
-/// Located next to IDENTITY while a restore fills the directory.
+/// The marker that lies next to IDENTITY while a restore fills the directory.
 pub(crate) const RESTORING: &str = "RESTORING";
 
 /// Makes every later start refuse this directory. The node must be replaced by a node with a new

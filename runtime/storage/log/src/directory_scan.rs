@@ -20,7 +20,7 @@ use std::io;
 use std::sync::Arc;
 
 use tidings_types::layout::frame::FrameKind;
-use tidings_types::offset::Position;
+use tidings_types::offset::{EntryId, Position};
 
 use crate::archive_index;
 use crate::checkpoint;
@@ -258,11 +258,12 @@ fn head_of(frame: &Frame) -> Result<SegmentHead, &'static str> {
     if frame.header.kind != FrameKind::Head {
         return Err("its first frame is not a Head");
     }
-    let last = (frame.header.index, frame.header.term);
+    let last = EntryId { index: frame.header.index, term: frame.header.term };
     SegmentHead::parse(last, frame.body.clone()).map_err(|malformed| malformed.why)
 }
 
-/// Only segments without a gap can be reused, because a gap would shift all later positions.
+/// Makes the prepared segments stale that cannot be reused. Only segments without a gap can be reused, because a gap
+/// would shift all later positions.
 fn drop_unfit_spares(
     last: Option<&UsedSegment>,
     spare: &mut Vec<Segment>,

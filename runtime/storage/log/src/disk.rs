@@ -30,7 +30,7 @@ pub use real::RealDisk;
 /// Random and time values for the header of a new segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// Unpredictable; seeds the crc of the frames.
+    /// An unpredictable number that seeds the crc of the frames.
     pub salt: u32,
     /// Wall time in milliseconds since 1970, only for display.
     pub created_ms: u64,

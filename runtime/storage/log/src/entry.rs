@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tidings_types::id::NodeId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 /// A Raft entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,6 +12,12 @@ pub struct Entry {
     /// Entry type of the Raft library; 0 for normal entries.
     pub kind: u8,
     pub data: Bytes,
+}
+
+impl Entry {
+    pub const fn id(&self) -> EntryId {
+        EntryId { index: self.index, term: self.term }
+    }
 }
 
 /// Raft state that must survive a restart.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex};
 
 use crate::entry::Entry;
 use crate::error::ReadError;
@@ -16,14 +16,15 @@ use crate::frames::{Frames, SCAN_STEP_BYTES};
 use crate::index_file::{self, IndexHead};
 use crate::reader::Reader;
 use crate::segment::{self, Segment};
-use crate::segment_entries::{SegmentEntries, SegmentScan};
+use crate::segment_entries::{EntryLocation, SegmentEntries, SegmentScan};
 
 fn failed(number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
     move |source| ReadError::Io { what: format!("reading entries of segment {number}"), source }
 }
 
 impl Reader {
-    /// The entries up to this index may have erased data, and no filter applies to entries. Does not block.
+    /// The entry of the newest erasure. The entries up to this index may have erased data, and no filter applies to
+    /// entries. Does not block.
     pub fn last_erasure(&self) -> LogIndex {
         self.shared.erasures().last
     }
@@ -83,12 +84,15 @@ impl Reader {
         head: Option<&IndexHead>,
         range: std::ops::Range<LogIndex>,
         max_bytes: usize,
-    ) -> Result<Vec<(LogIndex, Term, Position)>, ReadError> {
+    ) -> Result<Vec<EntryLocation>, ReadError> {
         let cut = |entries: &SegmentEntries| {
             let n_before = range.start.since(entries.first) as usize;
             let from_here = entries.iter().skip(n_before);
             // Each entry has at least a frame header.
-            from_here.take_while(|entry| entry.0 < range.end).take(max_bytes / 48 + 1).collect()
+            from_here
+                .take_while(|entry| entry.id.index < range.end)
+                .take(max_bytes / 48 + 1)
+                .collect()
         };
         let Some(head) = head else { return self.scanned(segment, cut) };
         let rest = head.read_rest(&*self.shared.disk, segment.number);
@@ -101,13 +105,13 @@ impl Reader {
     fn entries(
         &self,
         segment: &Segment,
-        positions: &[(LogIndex, Term, Position)],
+        positions: &[EntryLocation],
         max_bytes: usize,
     ) -> Result<Vec<Entry>, ReadError> {
         let mut frames = self.frames(segment, READ_STEP_BYTES)?;
         let mut entries = Vec::new();
         let mut n_bytes = 0;
-        for &(index, term, position) in positions {
+        for &EntryLocation { id: EntryId { index, term }, position } in positions {
             let frame = frames.read(position).map_err(failed(segment.number))?;
             let is_it = frame.filter(|frame| {
                 let header = &frame.header;
@@ -117,7 +121,7 @@ impl Reader {
             let damaged = ReadError::Damaged { segment: segment.number, position, why };
             let frame = is_it.ok_or(damaged)?;
             n_bytes += frame.body.len();
-            if max_bytes < n_bytes && !entries.is_empty() {
+            if n_bytes > max_bytes && !entries.is_empty() {
                 break;
             }
             entries.push(Entry { index, term, kind: frame.header.flags, data: frame.body });
@@ -154,14 +158,10 @@ impl Reader {
                     || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
                 break;
             };
-            let index = frame.header.index;
-            let term = frame.header.term;
+            let id = EntryId { index: frame.header.index, term: frame.header.term };
             match frame.header.kind {
-                FrameKind::Entry => {
-                    let at = (index, term);
-                    scan.entries.add_entry(at, frame.position, false, &[]);
-                }
-                FrameKind::Reset => scan.entries.add_reset(index, term),
+                FrameKind::Entry => scan.entries.add_entry(id, frame.position, false, &[]),
+                FrameKind::Reset => scan.entries.add_reset(id),
                 _ => {}
             }
             scan.end = frame.end();

@@ -18,7 +18,7 @@ pub struct ErasureFilter {
     by_key_hash: BTreeMap<u64, Vec<Arc<Erasure>>>,
     /// The last entry with erased events, for each topic that an erasure names.
     through: BTreeMap<TopicId, LogIndex>,
-    /// The same for the erasures of all topics.
+    /// The last entry with erased events, for the erasures of all topics.
     all_through: LogIndex,
     /// The entry of the newest erasure.
     pub(crate) last: LogIndex,

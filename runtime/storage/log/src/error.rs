@@ -14,8 +14,8 @@ use tidings_types::version::UnknownVersion;
 
 use crate::archive_name::ArchiveName;
 
-/// A node that goes back to an older copy forgets which entries it has acknowledged and for which
-/// node it has voted.
+/// The advice for a directory that cannot be used. A node that goes back to an older copy forgets which entries it has
+/// acknowledged and for which node it has voted.
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
                        needs a backup: `tidings restore`";
 

@@ -35,7 +35,7 @@ struct SegmentRun {
     first: Offset,
     /// The latest time at which one of its events was stored.
     newest_stored_ms: u64,
-    /// `None` until the segment has an index file.
+    /// The place of the sections in the segment's index file; `None` until it has one.
     list: Option<SectionList>,
 }
 
@@ -138,7 +138,7 @@ impl EventIndex {
     /// The first segment with events of the topic that were stored at `since_ms` or later.
     pub(crate) fn locate_stored_since(&self, topic: TopicId, since_ms: u64) -> EventLocation<'_> {
         let mut runs = self.runs.get(&topic).into_iter().flatten();
-        let run = runs.find(|run| since_ms <= run.newest_stored_ms);
+        let run = runs.find(|run| run.newest_stored_ms >= since_ms);
         run.map_or(EventLocation::Nothing, |run| self.location_of(topic, run))
     }
 

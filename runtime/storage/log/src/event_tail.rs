@@ -18,6 +18,10 @@ pub(crate) struct EventTail {
 
 impl EventTail {
     pub(crate) fn push(&mut self, block: Block) {
+        assert!(
+            self.order.back().is_none_or(|&(last, _)| block.index >= last),
+            "blocks are added in log order"
+        );
         self.order.push_back((block.index, block.offset_range.topic));
         self.by_topic.entry(block.offset_range.topic).or_default().push_back(block);
     }

@@ -11,7 +11,7 @@ use crate::entry::Entry;
 use crate::error::{OpenError, ReadError, WriteError};
 use crate::open::OpenedLog;
 use crate::segment::path;
-use crate::support_test::{Model, SEGMENT, events, index, plain, replayed, start, write};
+use crate::support_test::{Model, Resumed, SEGMENT, events, index, plain, replayed, start, write};
 
 /// Opens the log, restores all replayed entries, and returns the next index.
 fn reopen(disk: &MemoryDisk) -> (OpenedLog, u64) {
@@ -117,7 +117,7 @@ fn full_disk_allows_writes_to_prepared_segments() {
 #[test]
 fn index_files_and_checkpoints_wait_for_disk_space() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     let full = || ErrorKind::StorageFull;
     disk.plan(Fault::on(DiskCall::Write).of(".idx").kind(full()).for_ever());
     disk.plan(Fault::on(DiskCall::Write).of("ckpt").kind(full()).for_ever());
@@ -146,7 +146,7 @@ fn index_files_and_checkpoints_wait_for_disk_space() {
 fn losing_unsynced_file_names_is_harmless() {
     for seed in 0..40 {
         let disk = MemoryDisk::new();
-        let (mut model, mut log, mut writer) = Model::resume(&disk);
+        let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
         for number in 1..=120 + seed * 7 {
             let entry = events(number, &[(1, 4)]);
             write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
@@ -160,7 +160,7 @@ fn losing_unsynced_file_names_is_harmless() {
         }
         let names = if seed % 2 == 0 { Survivors::Nothing } else { Survivors::Some };
         disk.crash_as(CrashOutcome { bytes: Survivors::All, names, seed });
-        let (again, _, _) = Model::resume(&disk);
+        let Resumed { model: again, .. } = Model::resume(&disk);
         assert_eq!(again.ids, model.ids, "seed {seed}");
     }
 }
@@ -170,7 +170,7 @@ fn losing_unsynced_file_names_is_harmless() {
 #[test]
 fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     for number in 1..=600 {
         let entry = events(number, &[(1, 4)]);
         write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
@@ -209,7 +209,7 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
     assert!(opened.replay.next().is_none(), "the replay must stop at the error");
     disk.heal();
     model.check(&log, true);
-    assert_eq!(Model::resume(&disk).0.ids, model.ids);
+    assert_eq!(Model::resume(&disk).model.ids, model.ids);
 }
 
 /// The last segment, IDENTITY or a checkpoint cannot be read at the start. The start must fail
@@ -217,7 +217,7 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
 #[test]
 fn start_fails_if_a_file_is_unreadable() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     write(&mut log, &mut writer, vec![events(1, &[(1, 4)])], None).unwrap();
     model.apply(&mut log, &events(1, &[(1, 4)]));
     model.checkpoint(&disk, &mut log).unwrap();
@@ -229,7 +229,7 @@ fn start_fails_if_a_file_is_unreadable() {
         assert_eq!(disk.n_changes(), n_changes);
         disk.heal();
     }
-    assert_eq!(Model::resume(&disk).0.ids, model.ids);
+    assert_eq!(Model::resume(&disk).model.ids, model.ids);
 }
 
 /// The file system becomes read-only. Writes must fail and reads continue. A start must fail, and
@@ -237,7 +237,7 @@ fn start_fails_if_a_file_is_unreadable() {
 #[test]
 fn read_only_file_system_stops_writes_without_loss() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     for number in 1..=9 {
         let entry = events(number, &[(1, 4)]);
         write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
@@ -250,5 +250,5 @@ fn read_only_file_system_stops_writes_without_loss() {
     model.check(&log, true);
     assert!(matches!(start(&disk), Err(OpenError::Io { .. })));
     disk.heal();
-    assert_eq!(Model::resume(&disk).0.ids, model.ids);
+    assert_eq!(Model::resume(&disk).model.ids, model.ids);
 }

@@ -66,7 +66,7 @@ impl Frames {
     }
 
     fn header(&mut self, position: Position) -> io::Result<Option<(Bytes, FrameHeader)>> {
-        if position < self.segment.first_frame() || self.segment.end() <= position {
+        if position < self.segment.first_frame() || position >= self.segment.end() {
             return Ok(None);
         }
         let bytes = self.bytes(self.segment.at(position), FRAME_HEADER_BYTES)?;

@@ -84,7 +84,7 @@ pub(crate) struct IdentityFile {
     pub(crate) identity: Identity,
     pub(crate) known: KnownEnd,
     pub(crate) tail_cut: Option<TailCut>,
-    /// Never changes once the log exists.
+    /// The voters with which the cluster began. The list never changes once the log exists.
     pub(crate) first_voters: Vec<NodeId>,
 }
 

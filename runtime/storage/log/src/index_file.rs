@@ -24,7 +24,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::id::TopicId;
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{LogIndex, Offset, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Offset, Position, Term};
 
 use crate::disk::{Disk, File};
 use crate::identity::FORMAT;
@@ -45,10 +45,10 @@ const READ_BYTES: usize = 16 << 10;
 pub(crate) struct IndexHead {
     pub(crate) first: LogIndex,
     pub(crate) max_index: LogIndex,
-    pub(crate) reset: Option<(LogIndex, Term)>,
+    pub(crate) reset: Option<EntryId>,
     pub(crate) newest_ms: u64,
-    pub(crate) runs: Vec<(LogIndex, Term)>,
-    /// Ascending by topic.
+    pub(crate) runs: Vec<EntryId>,
+    /// The events of each topic, ascending by topic.
     pub(crate) topics: Vec<TopicRange>,
     n_entries: u32,
     n_sections: u32,
@@ -147,7 +147,8 @@ pub(crate) fn write(
         b.extend(position.get().to_le_bytes());
     }
     let runs = entries.runs();
-    let (reset_index, reset_term) = entries.reset.unwrap_or((LogIndex::new(u64::MAX), Term::ZERO));
+    let reset =
+        entries.reset.unwrap_or(EntryId { index: LogIndex::new(u64::MAX), term: Term::ZERO });
 
     let mut a = FORMAT.to_le_bytes().to_vec();
     a.extend(segment.salt.to_le_bytes());
@@ -155,8 +156,8 @@ pub(crate) fn write(
         segment.number,
         entries.first.get(),
         entries.max_index.get(),
-        reset_index.get(),
-        reset_term.get(),
+        reset.index.get(),
+        reset.term.get(),
         entries.newest_ms,
     ];
     numbers.iter().for_each(|number| a.extend(number.to_le_bytes()));
@@ -165,7 +166,7 @@ pub(crate) fn write(
     }
     a.extend(crc32c::crc32c(&b).to_le_bytes());
     a.extend([0; 4]);
-    for (index, term) in runs {
+    for EntryId { index, term } in runs {
         a.extend(index.get().to_le_bytes());
         a.extend(term.get().to_le_bytes());
     }
@@ -180,7 +181,7 @@ pub(crate) fn path(number: u64) -> String {
     format!("{}/{}", segment::DIR, segment::index_name(number))
 }
 
-/// `None` if the file does not exist.
+/// Opens the index file of a segment; `None` if the file does not exist.
 fn open(disk: &dyn Disk, segment: &Segment) -> io::Result<Option<Arc<dyn File>>> {
     match disk.open(&path(segment.number)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -229,7 +230,8 @@ fn parse_head(segment: &Segment, bytes: Bytes) -> Result<IndexHead, Malformed> {
     let max_index = LogIndex::new(reader.u64()?);
     let reset_index = reader.u64()?;
     let reset_term = Term::new(reader.u64()?);
-    let reset = (reset_index != u64::MAX).then_some((LogIndex::new(reset_index), reset_term));
+    let reset = (reset_index != u64::MAX)
+        .then_some(EntryId { index: LogIndex::new(reset_index), term: reset_term });
     let newest_ms = reader.u64()?;
     let n_entries = reader.u32()?;
     let n_runs = reader.u32()?;
@@ -239,7 +241,7 @@ fn parse_head(segment: &Segment, bytes: Bytes) -> Result<IndexHead, Malformed> {
     reader.u32()?;
     let mut runs = Vec::new();
     for _ in 0..n_runs {
-        runs.push((LogIndex::new(reader.u64()?), Term::new(reader.u64()?)));
+        runs.push(EntryId { index: LogIndex::new(reader.u64()?), term: Term::new(reader.u64()?) });
     }
     let mut topics = Vec::new();
     let mut at = a_bytes as u64;
@@ -280,7 +282,7 @@ impl IndexHead {
     /// end.
     pub(crate) fn follows(&self, before: LogIndex, after: LogIndex) -> bool {
         let (is_gapless, ended) = match self.reset {
-            Some((index, _)) => (true, index),
+            Some(reset) => (true, reset.index),
             None => (self.n_entries == 0 || self.first <= before.next(), before),
         };
         is_gapless && self.last().unwrap_or(ended) == after
@@ -293,15 +295,15 @@ impl IndexHead {
         let Some(end) = self.first.get().checked_add(n_entries).map(LogIndex::new) else {
             return false;
         };
-        let first = self.runs.first().map(|&(first, _)| first);
-        let starts = self.runs.iter().map(|&(start, _)| start);
+        let first = self.runs.first().map(|run| run.index);
+        let starts = self.runs.iter().map(|run| run.index);
         let n_sections: u64 =
             self.topics.iter().map(|range| u64::from(range.list.n_sections)).sum();
         first == (n_entries > 0).then_some(self.first)
             && starts.is_sorted_by(|a, b| a < b)
-            && self.runs.last().is_none_or(|&(start, _)| start < end)
+            && self.runs.last().is_none_or(|run| run.index < end)
             && self.last().is_none_or(|last| last <= self.max_index)
-            && self.reset.is_none_or(|(index, _)| index < self.first)
+            && self.reset.is_none_or(|reset| reset.index < self.first)
             && self.topics.is_sorted_by(|a, b| a.topic < b.topic)
             && n_sections == u64::from(self.n_sections)
     }
@@ -335,8 +337,8 @@ impl IndexHead {
         let mut runs = self.runs.iter().peekable();
         let mut term = Term::ZERO;
         for idx in 0..u64::from(self.n_entries) {
-            if let Some(&(_, next)) = runs.next_if(|(index, _)| *index == self.first.plus(idx)) {
-                term = next;
+            if let Some(run) = runs.next_if(|run| run.index == self.first.plus(idx)) {
+                term = run.term;
             }
             let position = Position::new(reader.u64()?);
             if !self.space.contains(&position) {
@@ -376,7 +378,7 @@ mod tests {
         };
         let mut entries = SegmentEntries { newest_ms: 77, ..SegmentEntries::default() };
         for (index, term) in [(10, 1), (11, 1), (12, 4)] {
-            let at = (LogIndex::new(index), Term::new(term));
+            let at = EntryId { index: LogIndex::new(index), term: Term::new(term) };
             entries.add_entry(at, Position::new(0x1_1000 + index * 64), false, b"");
         }
         let mut sections = SectionIndex::default();

@@ -55,7 +55,8 @@ impl Reader {
         Ok(self.find_missing()?.map(|file| (file, MISSING)))
     }
 
-    /// Scrubbing reads the headers of the segments with frames. This reads the headers of all others.
+    /// The path of a segment that another node has written. Scrubbing reads the headers of the segments with frames.
+    /// This reads the headers of all others.
     fn find_foreign_segment(&self) -> io::Result<Option<String>> {
         let Identity { cluster, node, .. } = self.shared.owner;
         let used: Vec<_> = self.shared.events().index.segments().map(|it| it.number).collect();
@@ -68,7 +69,8 @@ impl Reader {
         }))
     }
 
-    /// A file counts only if it is needed before and after the listing, because files come and go meanwhile.
+    /// The path of a needed file that is missing. A file counts only if it is needed before and after the listing,
+    /// because files come and go meanwhile.
     fn find_missing(&self) -> io::Result<Option<String>> {
         let mut missing = self.needed_files();
         let purged = self.shared.purged();

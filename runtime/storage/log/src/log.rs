@@ -15,7 +15,7 @@ use tidings_types::effect::Accepted;
 use tidings_types::erasure::Erasure;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position, Term};
 use tidings_types::version::ClusterVersion;
 
 use crate::block::Block;
@@ -25,7 +25,7 @@ use crate::identity::TailCut;
 use crate::queue::pop_front_if;
 use crate::reader::Reader;
 use crate::section_index::SectionLocation;
-use crate::segment_entries::ClosedSegment;
+use crate::segment_entries::{ClosedSegment, EntryLocation};
 use crate::shared::Shared;
 use crate::terms::Terms;
 use crate::write_job::{Persisted, Reset, WriteJob};
@@ -36,7 +36,7 @@ const MARK_EVERY_BYTES: u64 = 1 << 20;
 /// The memory of an entry in the tail beside its frame: its place in a queue that can be half empty, and the rest
 /// of its allocation. For single small events, the overheads are larger than the frames.
 const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<TailEntry>() + 64;
-/// The same for each block of its events.
+/// The memory of each block of an entry's events, beside their bytes.
 const BLOCK_OVERHEAD_BYTES: usize = 2 * size_of::<Block>() + 64;
 
 /// Positions of consecutive entries.
@@ -47,7 +47,7 @@ struct Replayed {
 
 struct TailEntry {
     entry: Entry,
-    /// `None` until the entry is persisted.
+    /// The position of its frame; `None` until the entry is persisted.
     position: Option<Position>,
     /// The memory of the entry and of its blocks.
     n_bytes: usize,
@@ -119,7 +119,7 @@ impl Log {
             first_voters: start.first_voters,
             tail_cut: start.tail_cut,
         };
-        log.shared.set_purged(log.purged().0);
+        log.shared.set_purged(log.purged().index);
         log.queue_index_files();
         log
     }
@@ -135,7 +135,7 @@ impl Log {
             self.truncate(first.index);
         }
         for entry in &entries {
-            self.terms.put(entry.index, entry.term);
+            self.terms.put(entry.id());
             self.push(entry.clone(), None);
             self.appended_bytes += entry_bytes(entry) as u64;
             let marked = self.marks.back().map_or(self.checkpoint_bytes, |&(_, n_bytes)| n_bytes);
@@ -175,6 +175,8 @@ impl Log {
     }
 
     fn push(&mut self, entry: Entry, position: Option<Position>) {
+        let follows = |last: &TailEntry| entry.index == last.entry.index.next();
+        assert!(self.tail.back().is_none_or(follows), "the tail has no gaps");
         let n_bytes = entry_bytes(&entry) + ENTRY_OVERHEAD_BYTES;
         self.tail_bytes += n_bytes;
         self.tail.push_back(TailEntry { entry, position, n_bytes });
@@ -202,17 +204,17 @@ impl Log {
 
     /// Replaces the whole log by an installed snapshot, also entries with a higher index. Call
     /// [`write_installed`](crate::checkpoint::write_installed) before; it returns the digest.
-    pub fn reset(&mut self, index: LogIndex, term: Term, digest: u64) -> WriteJob {
+    pub fn reset(&mut self, last: EntryId, digest: u64) -> WriteJob {
         self.tail.clear();
         self.tail_bytes = 0;
         self.replayed = None;
         self.closed.clear();
         self.shared.events().tail.evict(LogIndex::new(u64::MAX));
-        self.terms = Terms::new((index, term));
-        self.shared.set_purged(index);
-        self.applied = index;
+        self.terms = Terms::new(last);
+        self.shared.set_purged(last.index);
+        self.applied = last.index;
         let mut job = self.next_job();
-        job.reset = Some(Reset { index, term, digest });
+        job.reset = Some(Reset { last, digest });
         job
     }
 
@@ -229,6 +231,7 @@ impl Log {
             assert_eq!(self.terms.term(entry.index), Some(entry.term));
             self.push(entry, position);
         }
+        self.check_invariants();
     }
 
     /// Deletes the entries up to the given entry. A durable checkpoint must cover them, and the
@@ -240,17 +243,19 @@ impl Log {
     pub fn purge(&mut self, index: LogIndex) -> WriteJob {
         assert!(index <= self.applied, "entry {index} is purged before it is applied");
         let mut job = self.next_job();
-        if let Some(term) = self.term(index).filter(|_| self.purged().0 < index) {
+        if let Some(term) = self.term(index).filter(|_| self.purged().index < index) {
             while let Some(tail_entry) =
                 pop_front_if(&mut self.tail, |tail_entry| tail_entry.entry.index <= index)
             {
                 self.tail_bytes -= tail_entry.n_bytes;
             }
             self.shared.events().tail.evict(index);
-            self.terms.purge((index, term));
+            let purged = EntryId { index, term };
+            self.terms.purge(purged);
             self.shared.set_purged(index);
-            job.purge = Some((index, term));
+            job.purge = Some(purged);
         }
+        self.check_invariants();
         job
     }
 
@@ -259,7 +264,7 @@ impl Log {
         WriteJob { is_roll: true, ..self.next_job() }
     }
 
-    /// From now on, all reads return gaps in place of the events of this erasure.
+    /// Lets all further reads return gaps in place of the events of this erasure.
     pub fn erase(&self, erasure: &Arc<Erasure>) {
         self.shared.erasures_mut().add(erasure);
     }
@@ -273,12 +278,14 @@ impl Log {
 
     /// Processes the result of a write job. Must be called in order.
     pub fn persisted(&mut self, done: &Persisted) {
+        assert!(done.job < self.next_job, "only jobs of this log are persisted");
         let tail_first = self.tail_first();
-        for &(index, term, position) in &done.entries {
-            let idx = index.get().checked_sub(tail_first.get());
+        for &EntryLocation { id, position } in &done.entries {
+            let idx = id.index.get().checked_sub(tail_first.get());
             let tail_entry = idx.and_then(|idx| self.tail.get_mut(usize::try_from(idx).ok()?));
             // With another term, the entry was replaced in the meantime.
-            if let Some(tail_entry) = tail_entry.filter(|tail_entry| tail_entry.entry.term == term)
+            if let Some(tail_entry) =
+                tail_entry.filter(|tail_entry| tail_entry.entry.term == id.term)
             {
                 tail_entry.position = Some(position);
             }
@@ -289,8 +296,7 @@ impl Log {
         self.queue_index_files();
     }
 
-    /// Entries up to the given entry are applied, and their events were passed to
-    /// [`Log::accepted`].
+    /// Records that the entries up to the given entry are applied, and their events were passed to [`Log::accepted`].
     pub fn applied(&mut self, index: LogIndex) {
         assert!(index <= self.last_index(), "entry {index} is not in the log");
         self.applied = self.applied.max(index);
@@ -314,6 +320,11 @@ impl Log {
             self.tail_bytes -= tail_entry.n_bytes;
             evicted = Some(tail_entry.entry.index);
         }
+        assert_eq!(
+            self.tail.is_empty(),
+            self.tail_bytes == 0,
+            "only the entries in the tail count towards its size"
+        );
         if let Some(through) = evicted {
             self.shared.events().tail.evict(through);
         }
@@ -342,6 +353,10 @@ impl Log {
     /// # Panics
     /// If the entry is not persisted.
     pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
+        assert!(
+            accepted.index > self.applied,
+            "events are accepted before their entry counts as applied"
+        );
         // A run between duplicates is a copy, and a compressed section keeps its events once they are read.
         let records = &accepted.records;
         let is_run = accepted.records.stored() != accepted.stored;
@@ -382,7 +397,7 @@ impl Log {
 
     /// Index of the first entry that is not purged.
     pub fn first_index(&self) -> LogIndex {
-        self.purged().0.next()
+        self.purged().index.next()
     }
 
     /// Index of the last entry, or of the last purged entry if the log is empty.
@@ -391,7 +406,7 @@ impl Log {
     }
 
     /// Index and term of the last purged entry.
-    pub fn purged(&self) -> (LogIndex, Term) {
+    pub fn purged(&self) -> EntryId {
         self.terms.base()
     }
 
@@ -438,7 +453,7 @@ impl Log {
         self.appended_bytes - self.checkpoint_bytes
     }
 
-    /// A checkpoint of the state after this entry is durable.
+    /// Records that a checkpoint of the state after this entry is durable.
     pub fn checkpointed(&mut self, index: LogIndex) {
         while let Some((_, n_bytes)) = pop_front_if(&mut self.marks, |(marked, _)| *marked <= index)
         {
@@ -452,5 +467,22 @@ impl Log {
     /// A reader for the events and entries of this log.
     pub fn reader(&self) -> Reader {
         Reader::new(self.shared.clone())
+    }
+
+    /// Checks the whole tail in a debug build.
+    fn check_invariants(&self) {
+        debug_assert_eq!(
+            self.tail_bytes,
+            self.tail.iter().map(|it| it.n_bytes).sum::<usize>(),
+            "the size of the tail is the sum of its entries"
+        );
+        debug_assert!(
+            self.tail.back().is_none_or(|it| it.entry.index == self.last_index()),
+            "the tail is the end of the log"
+        );
+        debug_assert!(
+            self.tail.iter().all(|it| self.term(it.entry.index) == Some(it.entry.term)),
+            "the term of every entry is known"
+        );
     }
 }

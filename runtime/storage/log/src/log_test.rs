@@ -1,7 +1,7 @@
 //! Tests of reading events by offset, from memory and disk, across restarts and purges.
 
 use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{EntryId, Offset};
 
 use crate::block::{DiskSpace, TailRead};
 use crate::disk::{Disk, MemoryDisk};
@@ -13,7 +13,8 @@ use crate::open::OpenedLog;
 use crate::options::LogOptions;
 use crate::segment::path;
 use crate::support_test::{
-    Model, SEGMENT, events, hard_state, index, plain, start, start_with, stored_ms_of, term, write,
+    Model, Resumed, SEGMENT, events, hard_state, index, plain, start, start_with, stored_ms_of,
+    term, write,
 };
 use crate::writer::Writer;
 
@@ -38,22 +39,22 @@ fn files(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
 #[test]
 fn events_are_readable_from_memory_and_disk() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 400);
     assert!(files(&disk, ".idx").len() > 1);
     model.check(&log, false);
     model.check(&log, true);
 
-    let (again, log, _) = Model::resume(&disk);
+    let Resumed { model: again, log, .. } = Model::resume(&disk);
     assert_eq!(again.ids, model.ids);
     model.check(&log, false);
 
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     model.checkpoint(&disk, &mut log).unwrap();
     publish(&mut model, &mut log, &mut writer, 7);
     let opened = start(&disk).unwrap();
     assert_eq!(opened.replay.count(), 7);
-    let (again, log, _) = Model::resume(&disk);
+    let Resumed { model: again, log, .. } = Model::resume(&disk);
     assert_eq!(again.ids, model.ids);
     model.check(&log, true);
 }
@@ -111,7 +112,7 @@ fn the_limit_of_the_tail_covers_the_overhead_of_small_entries() {
 #[test]
 fn reads_are_limited_and_contain_the_requested_event() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 20);
     let topic = TopicId::new(1);
     let reader = log.reader();
@@ -129,7 +130,7 @@ fn reads_are_limited_and_contain_the_requested_event() {
 #[test]
 fn small_event_from_disk_does_not_keep_the_buffer_of_its_read() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     let entry = events(1, &[(1, 1), (2, 300)]);
     write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
     model.apply(&mut log, &entry);
@@ -146,7 +147,7 @@ fn small_event_from_disk_does_not_keep_the_buffer_of_its_read() {
 #[test]
 fn index_file_that_contradicts_the_log_is_rebuilt() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 300);
     let idx = files(&disk, ".idx");
     let path = format!("log/{}", idx.last().unwrap());
@@ -163,7 +164,7 @@ fn index_file_that_contradicts_the_log_is_rebuilt() {
         let crc = crc32c::crc32c(&shifted[8..88 + 16 + n_topics * 24]);
         shifted[4..8].copy_from_slice(&crc.to_le_bytes());
         disk.put(&path, 0, &shifted);
-        let (again, log, _) = Model::resume(&disk);
+        let Resumed { model: again, log, .. } = Model::resume(&disk);
         assert_eq!(again.ids, model.ids);
         model.check(&log, true);
     }
@@ -174,7 +175,7 @@ fn index_file_that_contradicts_the_log_is_rebuilt() {
 #[test]
 fn damage_outlasts_a_restart_and_ends_with_its_segment() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 500);
     model.checkpoint(&disk, &mut log).unwrap();
     assert!(disk.flip(&path(0), 8 * SEGMENT / 2));
@@ -185,7 +186,7 @@ fn damage_outlasts_a_restart_and_ends_with_its_segment() {
     assert!(matches!(&*found, [error] if error.starts_with("segment 0 is damaged")), "{found:?}");
 
     drop((log, writer));
-    let (_, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut log, mut writer, .. } = Model::resume(&disk);
     let reader = log.reader();
     reader.recheck_damage().unwrap();
     assert_eq!(reader.damage(), found);
@@ -199,7 +200,7 @@ fn damage_outlasts_a_restart_and_ends_with_its_segment() {
 #[test]
 fn damaged_index_file_is_rebuilt() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 200);
     model.checkpoint(&disk, &mut log).unwrap();
     publish(&mut model, &mut log, &mut writer, 300);
@@ -212,7 +213,7 @@ fn damaged_index_file_is_rebuilt() {
     let opened = start(&disk).unwrap();
     assert_eq!(opened.log.reader().repaired_files(), std::slice::from_ref(&newest));
     assert_eq!(opened.checkpoint.unwrap().index, index(200));
-    let (again, log, mut writer) = Model::resume(&disk);
+    let Resumed { model: again, log, mut writer } = Model::resume(&disk);
     assert_eq!(again.ids, model.ids);
     model.check(&log, true);
     writer.prepare().unwrap();
@@ -221,7 +222,7 @@ fn damaged_index_file_is_rebuilt() {
     // Part b is only read on demand. The reader must report the damage, and the next start rebuild
     // the file. This byte is among the sections of the first topic.
     assert!(disk.flip(&newest, 8 * 400));
-    let (_, log, _) = Model::resume(&disk);
+    let Resumed { log, .. } = Model::resume(&disk);
     let reader = log.reader();
     let topic = TopicId::new(1);
     let failed =
@@ -229,14 +230,14 @@ fn damaged_index_file_is_rebuilt() {
     assert!(matches!(failed, Some(ReadError::DamagedIndex { .. })));
     assert!(reader.is_damaged());
     drop(log);
-    let (_, log, _) = Model::resume(&disk);
+    let Resumed { log, .. } = Model::resume(&disk);
     model.check(&log, true);
 
     let first = format!("log/{}", idx.first().unwrap());
     disk.lose(&first);
     let opened = start(&disk).unwrap();
     assert_eq!(opened.checkpoint, None);
-    let (again, log, _) = Model::resume(&disk);
+    let Resumed { model: again, log, .. } = Model::resume(&disk);
     assert_eq!(again.ids, model.ids);
     model.check(&log, true);
 }
@@ -246,7 +247,7 @@ fn damaged_index_file_is_rebuilt() {
 #[test]
 fn start_falls_back_from_a_damaged_checkpoint() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     for _ in 0..2 {
         publish(&mut model, &mut log, &mut writer, 100);
         model.checkpoint(&disk, &mut log).unwrap();
@@ -260,7 +261,7 @@ fn start_falls_back_from_a_damaged_checkpoint() {
         let counted_on: Vec<_> = left.into_iter().collect();
         assert_eq!(start(&disk).unwrap().log.checkpoints(), counted_on);
         assert_eq!(started_at(&disk), left);
-        assert_eq!(Model::resume(&disk).0.ids, model.ids);
+        assert_eq!(Model::resume(&disk).model.ids, model.ids);
     }
     let job = log.purge(index(100));
     writer.write(vec![job]).unwrap();
@@ -272,7 +273,7 @@ fn start_falls_back_from_a_damaged_checkpoint() {
 #[test]
 fn purge_removes_whole_segments_that_are_not_needed() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 300);
     model.checkpoint(&disk, &mut log).unwrap();
     publish(&mut model, &mut log, &mut writer, 5);
@@ -286,7 +287,10 @@ fn purge_removes_whole_segments_that_are_not_needed() {
     assert!(files(&disk, ".seg").len() < before);
     assert!(files(&disk, ".seg").first().unwrap().as_str() > "0000000000000000.seg");
     assert!(log.reader().log_bytes() < bytes_before);
-    assert_eq!((log.first_index(), log.purged()), (index(301), (index(300), term(1))));
+    assert_eq!(
+        (log.first_index(), log.purged()),
+        (index(301), EntryId { index: index(300), term: term(1) })
+    );
     assert_eq!(log.term(index(299)), None);
 
     let reader = log.reader();
@@ -295,7 +299,7 @@ fn purge_removes_whole_segments_that_are_not_needed() {
         other => panic!("{other:?}"),
     }
     let opened = start(&disk).unwrap();
-    assert_eq!(opened.purged, (index(300), term(1)));
+    assert_eq!(opened.purged, EntryId { index: index(300), term: term(1) });
     assert_eq!(opened.hard_state, hard_state(1, 305));
     assert_eq!(opened.log.term(index(300)), Some(term(1)));
     assert_eq!(opened.replay.count(), 5);
@@ -489,7 +493,7 @@ fn checkpoint_resets_the_bytes_since_it() {
 #[test]
 fn heads_preserve_the_state_of_purged_segments() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     write(&mut log, &mut writer, vec![events(1, &[(1, 1)])], Some(hard_state(7, 1))).unwrap();
     model.apply(&mut log, &events(1, &[(1, 1)]));
     let fill = |model: &mut Model, log: &mut Log, writer: &mut Writer| {
@@ -516,7 +520,7 @@ fn heads_preserve_the_state_of_purged_segments() {
     disk.crash();
     let opened = start(&disk).unwrap();
     assert_eq!(opened.hard_state, hard_state(7, 1));
-    assert_eq!(opened.purged, (index(purged.get() + 300), term(1)));
+    assert_eq!(opened.purged, EntryId { index: index(purged.get() + 300), term: term(1) });
 }
 
 /// Stored times step back again and again. The search must find the first event at or after each time:
@@ -524,11 +528,11 @@ fn heads_preserve_the_state_of_purged_segments() {
 #[test]
 fn events_are_found_by_unordered_stored_times() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 400);
     model.checkpoint(&disk, &mut log).unwrap();
     assert!(!files(&disk, ".idx").is_empty());
-    let (_, restarted, _) = Model::resume(&disk.durable_copy());
+    let Resumed { log: restarted, .. } = Model::resume(&disk.durable_copy());
     for (&topic, ids) in &model.ids {
         let entry_of = |id: &String| id.split('-').next().unwrap().parse().unwrap();
         let times: Vec<u64> = ids.iter().map(entry_of).map(stored_ms_of).collect();

@@ -96,7 +96,7 @@ fn prepared(
     }
 }
 
-/// A failure is harmless: the index stays in memory and is written later.
+/// Writes the index file of a closed segment. A failure is harmless: the index stays in memory and is written later.
 fn write_index_file(closed: ClosedSegment, shared: &Shared) -> MaintenanceResult {
     let number = closed.segment.number;
     let Some(sections) = shared.events().index.open_sections(number) else {
@@ -115,7 +115,8 @@ fn write_index_file(closed: ClosedSegment, shared: &Shared) -> MaintenanceResult
     }
 }
 
-/// Syncs after each removal, so that a crash leaves no gap between the remaining segments.
+/// Removes a segment and its index file. It syncs after each removal, so that a crash leaves no gap between the
+/// remaining segments.
 fn remove(number: u64, shared: &Shared) -> Result<MaintenanceResult, WriteError> {
     let disk = &*shared.disk;
     let index = format!("{}/{}", segment::DIR, segment::index_name(number));

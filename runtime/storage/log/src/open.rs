@@ -11,7 +11,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use tidings_types::id::{Incarnation, NodeId};
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position};
 use tidings_types::version::ClusterVersion;
 
 use crate::archive_index::{self, ArchiveIndex};
@@ -42,14 +42,14 @@ use crate::writer::{RetainedSegment, Writer, WriterStart};
 pub struct OpenedLog {
     pub identity: Identity,
     pub log: Log,
-    /// Owns the files.
+    /// The writer, which owns the files.
     pub writer: Writer,
     /// The state to start from.
     pub checkpoint: Option<Checkpoint>,
     /// The last durable hard state.
     pub hard_state: HardState,
     /// Index and term of the last purged entry.
-    pub purged: (LogIndex, Term),
+    pub purged: EntryId,
     /// The entries after the checkpoint, or after the purged entries.
     pub replay: Replay,
 }
@@ -64,7 +64,7 @@ pub struct ReadOnlyLog {
     pub hard_state: HardState,
     /// The entries after the checkpoint.
     pub replay: Replay,
-    /// An unfinished write or a damaged last batch follows the last entry.
+    /// Whether an unfinished write or a damaged last batch follows the last entry.
     pub is_torn: bool,
     /// Why the node must not start again, if it has halted or was removed.
     pub halt_reason: Option<String>,
@@ -100,8 +100,8 @@ pub fn open_read_only(disk: Arc<dyn Disk>) -> Result<ReadOnlyLog, OpenError> {
     let mut scan = scan(&*disk)?;
     let (file, log_end) = scan.identity.take().zip(scan.log_end.take()).ok_or(OpenError::NoLog)?;
     let plan = plan_recovery(&*disk, &scan.used, &log_end)?;
-    let (log, replay, checkpoint, _) =
-        load(&disk, &LogOptions::default(), &file, (&scan, &log_end), plan)?;
+    let LoadedLog { log, replay, checkpoint, .. } =
+        load(&disk, &LogOptions::default(), &file, &scan, &log_end, plan)?;
     let identity = file.identity;
     let hard_state = log_end.head.hard_state;
     let is_torn = log_end.is_torn;
@@ -154,7 +154,7 @@ fn write_identity(disk: &dyn Disk, file: &IdentityFile) -> Result<(), OpenError>
 
 /// Records that the end of the log is about to be cut off. Afterwards the log shows no trace of it.
 fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Result<(), OpenError> {
-    let last = log_end.head.last.0;
+    let last = log_end.head.last.index;
     let incarnation = next_incarnation(file.identity).incarnation;
     tracing::warn!(
         last_entry = %last,
@@ -180,7 +180,7 @@ fn record_start(
 /// nor stored an entry. The node never becomes a lone voter in this way, because a lone voter would
 /// lead at once.
 fn correct_first_voters(file: &mut IdentityFile, configured: &[NodeId], head: &SegmentHead) {
-    let has_promised = head.hard_state != HardState::default() || head.last.0 != LogIndex::ZERO;
+    let has_promised = head.hard_state != HardState::default() || head.last.index != LogIndex::ZERO;
     if !has_promised && file.tail_cut.is_none() && configured.len() != 1 {
         file.first_voters = configured.to_vec();
     }
@@ -256,7 +256,7 @@ fn create(
         writer,
         checkpoint: None,
         hard_state: HardState::default(),
-        purged: (LogIndex::ZERO, Term::ZERO),
+        purged: EntryId::default(),
         replay: Replay::new(disk, vec![segment], entries, first),
     })
 }
@@ -293,8 +293,8 @@ fn reopen(
     let known = KnownEnd { segment: last.number, durable: log_end.cut };
     let identity = record_start(&*disk, &mut identity_file, known)?;
 
-    let (log, replay, checkpoint, retained) =
-        load(&disk, options, &identity_file, (scan, &log_end), plan)?;
+    let LoadedLog { log, replay, checkpoint, retained } =
+        load(&disk, options, &identity_file, scan, &log_end, plan)?;
     let LogEnd { mut head, entries, cut, .. } = log_end;
     let hard_state = head.hard_state;
     let purged = head.purged;
@@ -312,17 +312,25 @@ fn reopen(
     Ok(OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay })
 }
 
-/// The log in memory, its entries after the checkpoint, that checkpoint, and the segments before the last one.
-type Loaded = (Log, Replay, Option<Checkpoint>, VecDeque<RetainedSegment>);
+/// The parts of an existing log that a start builds without writing.
+struct LoadedLog {
+    log: Log,
+    /// The entries after the checkpoint.
+    replay: Replay,
+    checkpoint: Option<Checkpoint>,
+    /// The segments before the last one.
+    retained: VecDeque<RetainedSegment>,
+}
 
 /// Builds the indexes of an existing log. It only reads.
 fn load(
     disk: &Arc<dyn Disk>,
     options: &LogOptions,
     identity_file: &IdentityFile,
-    (scan, log_end): (&DirectoryScan, &LogEnd),
+    scan: &DirectoryScan,
+    log_end: &LogEnd,
     RecoveryPlan { earlier, mut start, terms, entries }: RecoveryPlan,
-) -> Result<Loaded, OpenError> {
+) -> Result<LoadedLog, OpenError> {
     let shared = Arc::new(Shared::new(disk.clone(), identity_file.identity, options));
     shared.set_durable(log_end.cut);
     shared.failed_reads.repaired.get_or_init(|| repaired_files(&**disk, &earlier, &start));
@@ -350,7 +358,7 @@ fn load(
     let last = *segments.last().expect("a log with an end has a last segment");
     shared.events().index.add_segment(last, start.local.remove(&last.number).unwrap_or_default());
 
-    let purged = log_end.head.purged.0;
+    let purged = log_end.head.purged.index;
     let entries = Arc::new(entries);
     let applied = start.checkpoint.as_ref().map_or(purged, |checkpoint| checkpoint.index);
     let log = Log::new(LogStart {
@@ -367,7 +375,7 @@ fn load(
         tail_cut: identity_file.tail_cut,
     });
     let replay = Replay::new(disk.clone(), segments, entries, applied.next());
-    Ok((log, replay, start.checkpoint, retained))
+    Ok(LoadedLog { log, replay, checkpoint: start.checkpoint, retained })
 }
 
 /// The damaged checkpoints that the start drops, and the damaged index files that it builds again.

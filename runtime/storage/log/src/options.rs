@@ -17,12 +17,12 @@ pub struct LogOptions {
     pub tail_bytes_max: usize,
     /// Bytes that recovery zeroes after the end of the log. No single write may be larger.
     pub zero_bytes: u64,
-    /// A new log is not created with less free disk space.
+    /// The free disk space that is needed to create a log.
     pub free_bytes_min: u64,
     /// Disk space that must remain free after preparing a segment. A large log keeps more, and so does
     /// a node with rows to flush. 0: the log keeps no reserve at all.
     pub free_bytes_kept: u64,
-    /// If set, a directory of another cluster is rejected.
+    /// The cluster to which the directory must belong, if that is known.
     pub expect_cluster: Option<ClusterId>,
     /// The voters with which a new cluster begins, this node among them; none if the node joins a
     /// cluster. A new directory stores them, and a directory with a vote or an entry keeps its own

@@ -25,20 +25,21 @@ pub const PAGE_BYTES: u64 = 4096;
 const CHECKSUM_BYTES: u64 = 4;
 /// The pages whose checksums fill one page.
 const GROUP_PAGES: u64 = PAGE_BYTES / CHECKSUM_BYTES;
-/// The checksums of this many groups stay in memory. They take 4 MiB, and cover 4 GiB of the file.
+/// The number of groups whose checksums stay in memory. They take 4 MiB, and cover 4 GiB of the file.
 const CACHED_GROUPS: usize = if cfg!(test) { 2 } else { 1024 };
 /// The pages of one write. Linux caches a longer write in larger pieces, in which a later change of one page costs more.
 const RUN_PAGES_MAX: usize = 32;
 
 type Checksum = [u8; CHECKSUM_BYTES as usize];
 
-/// Positions and lengths leave out the checksums. Except in page 0, they are multiples of 4 KiB.
+/// A file of pages that have checksums. Positions and lengths leave out the checksums. Except in page 0, they are
+/// multiples of 4 KiB.
 ///
 /// Clones share a cache of checksums, so nobody else may write to the file meanwhile.
 #[derive(Clone)]
 pub struct PageFile {
     file: Arc<dyn File>,
-    /// The slot of a group is its number modulo the length.
+    /// The checksums of recently used groups. The slot of a group is its number modulo the length.
     cache: Arc<[Mutex<Option<GroupChecksums>>]>,
 }
 
@@ -155,7 +156,8 @@ impl PageFile {
     /// are excused.
     fn read_with(
         &self,
-        (mut buffer, at): (&mut [u8], u64),
+        mut buffer: &mut [u8],
+        at: u64,
         is_excused: impl Fn(&[u8]) -> bool,
     ) -> Result<(), ReadError> {
         if at < PAGE_BYTES {
@@ -182,13 +184,13 @@ impl PageFile {
             };
             self.with_checksums(first / GROUP_PAGES, verify_run).map_err(failed)??;
             buffer = rest;
-            first = first + n_in_group;
+            first += n_in_group;
         }
         Ok(())
     }
 
     pub(crate) fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<(), ReadError> {
-        self.read_with((buffer, at), |_| false)
+        self.read_with(buffer, at, |_| false)
     }
 
     fn read_exactly(&self, buffer: &mut [u8], at: u64) -> Result<(), ReadError> {
@@ -210,7 +212,7 @@ pub(crate) fn verify(disk: &dyn Disk, at: u64, n_bytes: usize) -> Result<(), Rea
     if pages.len_bytes().map_err(failed)? < at + n_bytes as u64 {
         return Ok(());
     }
-    pages.read_with((&mut vec![0; n_bytes], at), |bytes| bytes.iter().all(|&byte| byte == 0))
+    pages.read_with(&mut vec![0; n_bytes], at, |bytes| bytes.iter().all(|&byte| byte == 0))
 }
 
 fn failed(source: io::Error) -> ReadError {
@@ -225,7 +227,7 @@ const fn checksums_at(group: u64) -> u64 {
     group * (GROUP_PAGES + 1) * PAGE_BYTES
 }
 
-/// The number is the seed, so that a page at the wrong place is damage too.
+/// The checksum of a page. Its number is the seed, so that a page at the wrong place is damage too.
 fn checksum(page: &[u8], number: u64) -> Checksum {
     crc32c::crc32c_append(number as u32, page).to_le_bytes()
 }

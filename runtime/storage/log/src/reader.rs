@@ -161,7 +161,7 @@ impl Reader {
         since_ms: u64,
     ) -> Result<Option<Offset>, ReadError> {
         let find = |files: &ArchiveSet| {
-            files.of_topic(topic).iter().copied().find(|name| since_ms <= name.newest_stored_ms)
+            files.of_topic(topic).iter().copied().find(|name| name.newest_stored_ms >= since_ms)
         };
         let in_archive = |name| {
             let blocks = self.read_archive_file(name, ReadFrom::StoredSince(since_ms), 0)?;
@@ -216,7 +216,7 @@ impl Reader {
         })
     }
 
-    /// Empty if the log does not have the event at `from`.
+    /// Reads events from the segments. The result is empty if the log does not have the event at `from`.
     pub(crate) fn events_in_log(
         &self,
         topic: TopicId,
@@ -263,7 +263,7 @@ impl Reader {
     pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
         let events = self.shared.events();
         !matches!(events.index.locate_stored_since(topic, since_ms), EventLocation::Nothing)
-            || events.archive.files.of_topic(topic).iter().any(|it| since_ms <= it.newest_stored_ms)
+            || events.archive.files.of_topic(topic).iter().any(|it| it.newest_stored_ms >= since_ms)
     }
 
     /// When the newest events were stored, in milliseconds of wall time; `None` without events.
@@ -307,7 +307,7 @@ impl Reader {
         };
         let file = self.shared.disk.open(&segment::path(segment.number));
         let file = file.map_err(segment_failed("opening the file", segment.number))?;
-        read_blocks((&segment, &*file), topic, sections)
+        read_blocks(&segment, &*file, topic, sections)
     }
 
     /// Bytes that can be written before another segment is needed.
@@ -356,7 +356,7 @@ impl Reader {
         self.shared.log_bytes() + self.shared.events().archive.files.n_bytes()
     }
 
-    /// The log is durable up to this position.
+    /// The position up to which the log is durable.
     pub fn durable(&self) -> Position {
         self.shared.durable()
     }

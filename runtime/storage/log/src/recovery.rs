@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position, Term};
 
 use crate::checkpoint::{self, Checkpoint, Origin};
 use crate::directory_scan::{LogEnd, UsedSegment, failed, read_segment};
@@ -28,15 +28,15 @@ pub(crate) struct RecoveryPlan {
 pub(crate) enum EarlierSegment {
     /// A segment with an index file.
     Indexed(IndexHead),
-    /// Without an index file, so all its frames were read.
+    /// A segment without an index file, so all its frames were read.
     Unindexed(ClosedSegment),
 }
 
 /// The terms of a segment's entries.
 struct SegmentTerms {
-    runs: Vec<(LogIndex, Term)>,
+    runs: Vec<EntryId>,
     last: Option<LogIndex>,
-    reset: Option<(LogIndex, Term)>,
+    reset: Option<EntryId>,
 }
 
 impl SegmentTerms {
@@ -105,16 +105,16 @@ pub(crate) fn plan_recovery(
     let last = log_end.head.last;
     check_first(used, log_end)?;
     let commit = log_end.head.hard_state.commit;
-    if last.0 < commit {
+    if last.index < commit {
         let what = "the hard state";
-        return Err(OpenError::LogTooShort { last: last.0, what, index: commit });
+        return Err(OpenError::LogTooShort { last: last.index, what, index: commit });
     }
     let mut earlier = Vec::new();
     for (before, after) in used.iter().zip(used.iter().skip(1)) {
         let head = index_file::read_head(disk, &before.segment);
         let head = head.map_err(failed("reading the index of", before.segment.number))?;
         earlier.push(match head {
-            Some(head) if head.follows(before.head.last.0, after.head.last.0) => {
+            Some(head) if head.follows(before.head.last.index, after.head.last.index) => {
                 EarlierSegment::Indexed(head)
             }
             _ => {
@@ -128,7 +128,7 @@ pub(crate) fn plan_recovery(
     }
     let terms = collect_terms(used, &earlier, log_end);
     let mut start = find_start(disk, used, &earlier, log_end)?;
-    let from = start.checkpoint.as_ref().map_or(purged.0, |checkpoint| checkpoint.index);
+    let from = start.checkpoint.as_ref().map_or(purged.index, |checkpoint| checkpoint.index);
     if let Some(checkpoint) = &start.checkpoint
         && terms.term(checkpoint.index).is_some_and(|term| term != checkpoint.term)
     {
@@ -150,7 +150,7 @@ pub(crate) fn plan_recovery(
 fn check_first(used: &[UsedSegment], log_end: &LogEnd) -> Result<(), OpenError> {
     let Some(first) = used.first() else { return Ok(()) };
     let is_after_reset = first.segment.first <= log_end.head.reset_at;
-    let is_left_by_purge = first.head.last.0 <= log_end.head.purged.0;
+    let is_left_by_purge = first.head.last.index <= log_end.head.purged.index;
     let is_first_ever = first.segment.number == 0;
     if is_first_ever || is_left_by_purge || is_after_reset {
         return Ok(());
@@ -168,15 +168,15 @@ fn collect_terms(used: &[UsedSegment], earlier: &[EarlierSegment], log_end: &Log
         if let Some(reset) = reset {
             terms = Terms::new(reset);
         }
-        let Some((last, &(first, _))) = last.zip(runs.first()) else { continue };
-        if first <= terms.base().0 {
+        let Some((last, &EntryId { index: first, .. })) = last.zip(runs.first()) else { continue };
+        if first <= terms.base().index {
             // This segment replaced entries of a purged segment. The terms after the purge are
             // known.
-            terms = Terms::new((LogIndex::new(first.get() - 1), Term::ZERO));
+            terms = Terms::new(EntryId { index: LogIndex::new(first.get() - 1), term: Term::ZERO });
         }
         terms.put_runs(&runs, last);
     }
-    if terms.base().0 < log_end.head.purged.0 {
+    if terms.base().index < log_end.head.purged.index {
         terms.purge(log_end.head.purged);
     }
     terms
@@ -190,8 +190,8 @@ fn find_start(
     earlier: &[EarlierSegment],
     log_end: &LogEnd,
 ) -> Result<RecoveryStart, OpenError> {
-    let purged = log_end.head.purged.0;
-    let last = log_end.head.last.0;
+    let purged = log_end.head.purged.index;
+    let last = log_end.head.last.index;
     let mut unindexed = None;
     let mut damaged = Vec::new();
     for (index, origin) in checkpoint::list(disk).map_err(io_error("listing checkpoints"))? {
@@ -256,7 +256,7 @@ fn segment_without_index(
     let missing = unindexed.find(|(number, entries)| {
         let holds_some = !entries.entries.is_empty() && entries.first <= index;
         // A crash may have prevented the removal of a purged segment.
-        let is_needed = holds_some && log_end.head.purged.0 < entries.max_index;
+        let is_needed = holds_some && log_end.head.purged.index < entries.max_index;
         is_needed && !local.contains_key(number)
     });
     missing.map(|(number, _)| number)
@@ -272,7 +272,7 @@ fn entries_after(
     from: LogIndex,
 ) -> Result<Vec<(Term, Position)>, OpenError> {
     // Start at the last segment that can contain the next entry.
-    let start = used.iter().rposition(|used| used.head.last.0 <= from).unwrap_or(0);
+    let start = used.iter().rposition(|used| used.head.last.index <= from).unwrap_or(0);
     let mut entries = Vec::new();
     for (idx, segment) in used.iter().enumerate().skip(start) {
         let closed_at = used.get(idx + 1).map_or(log_end.cut, |after| after.head.closed_at);
@@ -288,15 +288,18 @@ fn entries_after(
         }
         let n_kept = segment_entries.first.get().saturating_sub(from.get() + 1) as usize;
         if entries.len() < n_kept {
-            let (segment, position) = (segment.segment.number, segment.segment.first);
-            return Err(OpenError::Damaged { segment, position, why: "entries are missing" });
+            return Err(OpenError::Damaged {
+                segment: segment.segment.number,
+                position: segment.segment.first,
+                why: "entries are missing",
+            });
         }
         entries.truncate(n_kept);
-        let later = segment_entries.iter().filter(|&(index, ..)| from < index);
-        entries.extend(later.map(|(_, term, position)| (term, position)));
+        let later = segment_entries.iter().filter(|entry| entry.id.index > from);
+        entries.extend(later.map(|entry| (entry.id.term, entry.position)));
     }
-    if from.plus(entries.len() as u64) != log_end.head.last.0 {
-        let last = log_end.head.last.0;
+    if from.plus(entries.len() as u64) != log_end.head.last.index {
+        let last = log_end.head.last.index;
         let what = "the list of entries";
         let index = from.plus(entries.len() as u64);
         return Err(OpenError::LogTooShort { last, what, index });

@@ -3,7 +3,7 @@
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
-use tidings_types::offset::Position;
+use tidings_types::offset::{EntryId, Position};
 use tidings_types::version::UnknownVersion;
 
 use crate::check::{Diagnosis, check};
@@ -16,8 +16,8 @@ use crate::open::OpenedLog;
 use crate::options::LogOptions;
 use crate::segment::path;
 use crate::support_test::{
-    Model, SEGMENT, events, hard_state, identity, index, plain, replayed, start, start_with, term,
-    write,
+    Model, Resumed, SEGMENT, events, hard_state, identity, index, plain, replayed, start,
+    start_with, term, write,
 };
 
 /// Size of an entry's body in these tests, for frames of 512 bytes.
@@ -453,7 +453,7 @@ fn reset_replaces_all_earlier_entries() {
     assert_eq!(replayed(start(&before).unwrap()), upto(9));
     for disk in [&disk, &without] {
         let OpenedLog { mut log, mut writer, .. } = start(disk).unwrap();
-        let reset = log.reset(index(5), term(2), 77);
+        let reset = log.reset(EntryId { index: index(5), term: term(2) }, 77);
         let append = log.append(vec![plain(6, 2, BODY)], Some(hard_state(2, 5)));
         let done = writer.write(vec![reset, append]).unwrap();
         log.persisted(&done);
@@ -461,7 +461,7 @@ fn reset_replaces_all_earlier_entries() {
         assert_eq!(log.term(index(5)), Some(term(2)));
     }
     let opened = start(&disk).unwrap();
-    assert_eq!(opened.purged, (index(5), term(2)));
+    assert_eq!(opened.purged, EntryId { index: index(5), term: term(2) });
     assert_eq!(opened.checkpoint.as_ref().map(|checkpoint| checkpoint.index), Some(index(5)));
     assert_eq!((opened.log.first_index(), opened.log.last_index()), (index(6), index(6)));
     assert_eq!(replayed(opened), [(6, 2)]);
@@ -486,11 +486,11 @@ fn reset_beyond_the_end_survives_a_crash() {
     let local = Vec::new();
     let snapshot = Checkpoint { index, term: term(2), consensus, state, local };
     let digest = checkpoint::write_installed(&disk, &snapshot).unwrap();
-    let reset = log.reset(index, term(2), digest);
+    let reset = log.reset(EntryId { index, term: term(2) }, digest);
     writer.write(vec![reset]).unwrap();
     disk.crash();
     let mut opened = start(&disk).unwrap();
-    assert_eq!(opened.purged, (index, term(2)));
+    assert_eq!(opened.purged, EntryId { index, term: term(2) });
     assert_eq!(opened.checkpoint, Some(snapshot));
     opened.writer.prepare().unwrap();
     assert_eq!(disk.bytes(&path(1)), None, "segments before the Reset are removed");
@@ -709,7 +709,7 @@ fn start_makes_the_damage_marker_durable() {
 #[test]
 fn checkpoint_without_identity_is_refused() {
     let disk = MemoryDisk::new();
-    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     write(&mut log, &mut writer, vec![events(1, &[(1, 1)])], None).unwrap();
     model.apply(&mut log, &events(1, &[(1, 1)]));
     model.checkpoint(&disk, &mut log).unwrap();

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use tidings_types::offset::EntryId;
 use tidings_types::version::ClusterVersion;
 
 use crate::archive_file::ArchiveFile;
@@ -71,7 +72,10 @@ impl Restore {
         let digest =
             checkpoint::write_installed(&*disk, checkpoint).map_err(failed("writing the state"))?;
         let hard_state = HardState { term, vote: None, commit: index };
-        let jobs = vec![log.reset(index, term, digest), log.append(Vec::new(), Some(hard_state))];
+        let jobs = vec![
+            log.reset(EntryId { index, term }, digest),
+            log.append(Vec::new(), Some(hard_state)),
+        ];
         writer.write(jobs).and_then(|_| writer.close()).map_err(failed("writing the log"))?;
         disk.remove(RESTORING)
             .and_then(|()| disk.sync_dir(""))

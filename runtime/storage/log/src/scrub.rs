@@ -15,9 +15,9 @@ use crate::damage::Read;
 use crate::reader::Reader;
 use crate::small_file;
 
-/// Located next to IDENTITY.
+/// The file with the progress of scrubbing, next to IDENTITY.
 const FILE: &str = "SCRUBBED";
-/// The progress of a pass is saved after this many bytes.
+/// The bytes after which the progress of a pass is saved.
 const SAVE_EVERY_BYTES: u64 = 256 << 20;
 /// The cost of a step whose size is unknown or small.
 const STEP_BYTES_MIN: u64 = 1 << 20;

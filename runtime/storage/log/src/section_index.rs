@@ -119,7 +119,7 @@ pub(crate) fn first_stored_since(sections: &[SectionLocation], since_ms: u64) ->
 /// All accepted sections of one segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SectionIndex {
-    /// Ascending by offset.
+    /// The sections of each topic, ascending by offset.
     pub(crate) by_topic: BTreeMap<TopicId, Vec<SectionLocation>>,
 }
 

@@ -18,14 +18,16 @@ use crate::error::{ReadError, segment_failed};
 use crate::section_index::SectionLocation;
 use crate::segment::Segment;
 
-/// Sections at this distance share a read, because a system call costs more than copying the bytes between them.
+/// The largest distance at which sections share a read, because a system call costs more than copying the bytes between
+/// them.
 const GAP_BYTES_MAX: u64 = 2 << 10;
-/// The sections that share a read. This limits the bytes between them.
+/// The maximum number of sections that share a read. This limits the bytes between them.
 const READ_SECTIONS_MAX: usize = 256;
 
 /// Reads these sections of a segment. The blocks are uncompressed, and keep no other bytes in memory.
 pub(crate) fn read_blocks(
-    (segment, file): (&Segment, &dyn File),
+    segment: &Segment,
+    file: &dyn File,
     topic: TopicId,
     locations: &[SectionLocation],
 ) -> Result<Vec<Block>, ReadError> {
@@ -50,7 +52,7 @@ pub(crate) fn read_blocks(
     Ok(blocks)
 }
 
-/// The result is shorter if the file ends within the range.
+/// Reads a range of a segment's file. The result is shorter if the file ends within the range.
 fn read(segment: &Segment, file: &dyn File, range: Range<u64>) -> Result<Bytes, ReadError> {
     let mut bytes = vec![0; range.end.min(segment.size).saturating_sub(range.start) as usize];
     let n_read = file
@@ -177,7 +179,7 @@ mod tests {
             newest_stored_ms: 9,
         };
         let locations: Vec<_> = runs.iter().map(locate).collect();
-        read_blocks((&segment, &*disk.open(PATH).unwrap()), TOPIC, &locations)
+        read_blocks(&segment, &*disk.open(PATH).unwrap(), TOPIC, &locations)
     }
 
     #[test]

@@ -4,13 +4,13 @@
 //! segments. A Reset replaces all earlier entries. The result describes the log from `first` on.
 
 use tidings_types::layout::frame::FrameKind;
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position, Term};
 
 use crate::frames::Frame;
 use crate::segment::Segment;
 use crate::segment_head::{SegmentHead, parse_vote};
 
-/// Larger indexes are invalid; smaller ones can be incremented without overflow.
+/// The largest valid index, which can be incremented without overflow.
 const INDEX_MAX: LogIndex = LogIndex::new(1 << 62);
 
 /// The valid entries of one segment.
@@ -23,9 +23,16 @@ pub(crate) struct SegmentEntries {
     /// Highest index ever written to the segment, including replaced entries.
     pub(crate) max_index: LogIndex,
     /// The newest Reset in the segment.
-    pub(crate) reset: Option<(LogIndex, Term)>,
+    pub(crate) reset: Option<EntryId>,
     /// Newest cluster time of an entry.
     pub(crate) newest_ms: u64,
+}
+
+/// An entry, and the position of its frame in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EntryLocation {
+    pub(crate) id: EntryId,
+    pub(crate) position: Position,
 }
 
 /// A partial scan of a segment without an index file.
@@ -55,7 +62,7 @@ impl SegmentEntries {
     /// Adds an entry; `start` is any prefix of its data.
     pub(crate) fn add_entry(
         &mut self,
-        (index, term): (LogIndex, Term),
+        EntryId { index, term }: EntryId,
         position: Position,
         is_normal: bool,
         start: &[u8],
@@ -75,11 +82,11 @@ impl SegmentEntries {
         }
     }
 
-    pub(crate) fn add_reset(&mut self, index: LogIndex, term: Term) {
+    pub(crate) fn add_reset(&mut self, last: EntryId) {
         self.entries.clear();
-        self.first = index.next();
-        self.max_index = self.max_index.max(index);
-        self.reset = Some((index, term));
+        self.first = last.index.next();
+        self.max_index = self.max_index.max(last.index);
+        self.reset = Some(last);
     }
 
     /// Index of the last entry, if any.
@@ -89,17 +96,20 @@ impl SegmentEntries {
     }
 
     /// All entries with their index.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (LogIndex, Term, Position)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = EntryLocation> {
         let numbered = self.entries.iter().enumerate();
-        numbered.map(|(idx, &(term, position))| (self.first.plus(idx as u64), term, position))
+        numbered.map(|(idx, &(term, position))| EntryLocation {
+            id: EntryId { index: self.first.plus(idx as u64), term },
+            position,
+        })
     }
 
     /// The first entry of each term.
-    pub(crate) fn runs(&self) -> Vec<(LogIndex, Term)> {
-        let mut runs: Vec<(LogIndex, Term)> = Vec::new();
-        for (index, term, _) in self.iter() {
-            if runs.last().is_none_or(|&(_, last)| last != term) {
-                runs.push((index, term));
+    pub(crate) fn runs(&self) -> Vec<EntryId> {
+        let mut runs: Vec<EntryId> = Vec::new();
+        for EntryLocation { id, .. } in self.iter() {
+            if runs.last().is_none_or(|run| run.term != id.term) {
+                runs.push(id);
             }
         }
         runs
@@ -115,6 +125,7 @@ pub(crate) fn add_frame(
 ) -> Result<(), &'static str> {
     let index = frame.header.index;
     let term = frame.header.term;
+    let id = EntryId { index, term };
     if index > INDEX_MAX {
         return Err("a frame with an invalid index");
     }
@@ -124,12 +135,12 @@ pub(crate) fn add_frame(
             if index == LogIndex::ZERO {
                 return Err("an entry with index 0");
             }
-            if index > head.last.0.next() {
+            if index > head.last.index.next() {
                 return Err("an entry skips an index");
             }
             let is_normal = frame.header.flags == 0;
-            entries.add_entry((index, term), frame.position, is_normal, &frame.body);
-            head.last = (index, term);
+            entries.add_entry(id, frame.position, is_normal, &frame.body);
+            head.last = id;
         }
         FrameKind::HardState => {
             let vote = parse_vote(frame.body.clone()).map_err(|malformed| malformed.why)?;
@@ -137,11 +148,11 @@ pub(crate) fn add_frame(
             head.hard_state.term = term;
             head.hard_state.commit = index;
         }
-        FrameKind::Purge => head.purged = (index, term),
+        FrameKind::Purge => head.purged = id,
         FrameKind::Reset => {
-            entries.add_reset(index, term);
-            head.purged = (index, term);
-            head.last = (index, term);
+            entries.add_reset(id);
+            head.purged = id;
+            head.last = id;
             head.reset_at = frame.position;
         }
         FrameKind::Mark => {}
@@ -158,10 +169,10 @@ mod tests {
     fn fold(steps: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut entries = SegmentEntries::default();
         for &(index, term) in steps {
-            let at = (LogIndex::new(index), Term::new(term));
+            let at = EntryId { index: LogIndex::new(index), term: Term::new(term) };
             entries.add_entry(at, Position::ZERO, true, b"");
         }
-        entries.iter().map(|(index, term, _)| (index.get(), term.get())).collect()
+        entries.iter().map(|entry| (entry.id.index.get(), entry.id.term.get())).collect()
     }
 
     /// Each entry must replace all existing entries from its index on.
@@ -201,9 +212,9 @@ mod tests {
     #[test]
     fn reset_removes_all_earlier_entries() {
         let mut entries = SegmentEntries::default();
-        let at = |index| (LogIndex::new(index), Term::new(1));
+        let at = |index| EntryId { index: LogIndex::new(index), term: Term::new(1) };
         entries.add_entry(at(90), Position::ZERO, true, b"");
-        entries.add_reset(LogIndex::new(50), Term::new(2));
+        entries.add_reset(EntryId { index: LogIndex::new(50), term: Term::new(2) });
         assert_eq!((entries.last(), entries.max_index), (None, LogIndex::new(90)));
         entries.add_entry(at(51), Position::ZERO, true, b"");
         assert_eq!(entries.runs(), [at(51)]);

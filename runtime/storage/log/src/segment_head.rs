@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position, Term};
 
 use crate::entry::HardState;
 
@@ -23,9 +23,9 @@ const VERSION: u8 = 1;
 pub(crate) struct SegmentHead {
     pub(crate) hard_state: HardState,
     /// Index and term of the last purged entry.
-    pub(crate) purged: (LogIndex, Term),
+    pub(crate) purged: EntryId,
     /// Index and term of the last entry, even if it is purged.
-    pub(crate) last: (LogIndex, Term),
+    pub(crate) last: EntryId,
     /// Position of the newest Reset; 0 if there is none.
     pub(crate) reset_at: Position,
     /// End of the frames in the previous segment.
@@ -67,8 +67,8 @@ impl SegmentHead {
         let numbers = [
             self.hard_state.term.get(),
             self.hard_state.commit.get(),
-            self.purged.0.get(),
-            self.purged.1.get(),
+            self.purged.index.get(),
+            self.purged.term.get(),
             self.reset_at.get(),
             self.closed_at.get(),
             self.incarnation.get(),
@@ -78,7 +78,7 @@ impl SegmentHead {
     }
 
     /// Parses the body of a Head frame; `last` comes from the frame header.
-    pub(crate) fn parse(last: (LogIndex, Term), body: Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn parse(last: EntryId, body: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("head frame", body);
         if reader.u8()? != VERSION {
             return Err(reader.malformed("unknown version"));
@@ -88,7 +88,8 @@ impl SegmentHead {
         let vote = vote_of(reader.u32()?);
         let term = Term::new(reader.u64()?);
         let commit = LogIndex::new(reader.u64()?);
-        let purged = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
+        let purged =
+            EntryId { index: LogIndex::new(reader.u64()?), term: Term::new(reader.u64()?) };
         let reset_at = Position::new(reader.u64()?);
         let closed_at = Position::new(reader.u64()?);
         let incarnation = Incarnation::new(reader.u64()?);
@@ -106,7 +107,7 @@ mod tests {
 
     #[test]
     fn head_has_its_golden_bytes() {
-        let number = |n| (LogIndex::new(n), Term::new(n + 1));
+        let number = |n| EntryId { index: LogIndex::new(n), term: Term::new(n + 1) };
         let vote = Some(NodeId::new(2));
         let head = SegmentHead {
             hard_state: HardState { term: Term::new(3), vote, commit: LogIndex::new(4) },

@@ -28,7 +28,7 @@ pub(crate) struct NewFrame {
 
 impl NewFrame {
     /// A frame without flags.
-    pub(crate) fn new(kind: FrameKind, (index, term): (LogIndex, Term), body: Bytes) -> Self {
+    pub(crate) fn new(kind: FrameKind, index: LogIndex, term: Term, body: Bytes) -> Self {
         Self { kind, flags: 0, term, index, body }
     }
 
@@ -123,6 +123,7 @@ impl SegmentWriter {
     pub(crate) fn flush(&mut self) -> Result<(), WriteError> {
         self.write()?;
         if self.durable < self.end {
+            assert_eq!(self.written, self.end, "frames are written before they are synced");
             self.file.sync().map_err(failed("fdatasync of", self.segment.number))?;
             self.durable = self.end;
             self.is_marked = false;
@@ -153,7 +154,7 @@ impl SegmentWriter {
     /// Adds a Mark frame without a sync if no mark covers the durable end yet and the segment has
     /// space.
     pub(crate) fn mark(&mut self) -> Result<(), WriteError> {
-        let mark = NewFrame::new(FrameKind::Mark, Default::default(), Bytes::new());
+        let mark = NewFrame::new(FrameKind::Mark, LogIndex::ZERO, Term::ZERO, Bytes::new());
         if !self.is_marked && self.fits(&mark) {
             self.put(mark)?;
             self.write()?;

@@ -61,7 +61,7 @@ pub(crate) struct Shared {
     /// Cached scans of segments without an index file. This lock is held during disk reads, so only
     /// blocking reads may take it.
     scans: Mutex<Vec<SegmentScan>>,
-    /// Held while files of the archive are written or removed.
+    /// The lock that is held while files of the archive are written or removed.
     archive_writer: Mutex<()>,
     pub(crate) chunks: ChunkCache,
     /// The erasures whose events the files may still have. Readers hold the lock for one block at a time.
@@ -73,7 +73,7 @@ pub(crate) struct Shared {
     purged: AtomicU64,
     log_bytes: AtomicU64,
     space: AtomicU8,
-    /// The last segment that could not be prepared lacked a file descriptor, and not disk space.
+    /// Whether the last segment that could not be prepared lacked a file descriptor, and not disk space.
     lacks_descriptor: AtomicBool,
     pub(crate) gauge: WriterGauge,
     pub(crate) failed_reads: FailedReads,
@@ -139,9 +139,10 @@ impl Shared {
         Position::new(self.durable.load(Ordering::Acquire))
     }
 
-    /// Only called after an fdatasync has returned.
+    /// Tells the readers how far the log is durable. It is only called after an fdatasync has returned.
     pub(crate) fn set_durable(&self, position: Position) {
-        self.durable.store(position.get(), Ordering::Release);
+        let before = self.durable.swap(position.get(), Ordering::Release);
+        assert!(position.get() >= before, "the durable position never moves back");
     }
 
     pub(crate) fn purged(&self) -> LogIndex {

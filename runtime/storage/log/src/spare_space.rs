@@ -11,13 +11,13 @@ use tidings_types::limits::BALLAST_BYTES;
 use crate::disk::Disk;
 use crate::small_file;
 
-/// Located next to IDENTITY.
+/// The ballast file, which holds a part of the reserve, next to IDENTITY.
 const BALLAST_FILE: &str = "BALLAST";
 
-/// Each number is in bytes, and is independent of the others.
+/// The free space of the disk, and the reserves in it. Each number is in bytes, and is independent of the others.
 #[derive(Default)]
 pub(crate) struct SpareSpace {
-    /// `false` for a log that keeps no reserve.
+    /// Whether the free space is watched; `false` for a log that keeps no reserve.
     is_watched: bool,
     free: AtomicU64,
     for_log: AtomicU64,
@@ -31,7 +31,7 @@ impl SpareSpace {
         Self { is_watched, ..Self::default() }
     }
 
-    /// As of the last [`SpareSpace::measure`].
+    /// The free bytes beyond the reserves, as of the last [`SpareSpace::measure`].
     pub(crate) fn n_bytes(&self) -> u64 {
         let reserved = self.for_log.load(Relaxed) + self.reserved_beside_log();
         if self.is_watched { self.free.load(Relaxed).saturating_sub(reserved) } else { u64::MAX }
@@ -78,7 +78,7 @@ impl SpareSpace {
     }
 }
 
-/// Returns whether the ballast was deleted.
+/// Deletes the ballast if the disk is almost full, and returns whether it was deleted.
 pub(crate) fn drop_ballast_if_needed(disk: &dyn Disk, free_bytes: u64) -> bool {
     free_bytes < BALLAST_BYTES / 2 && small_file::remove(disk, BALLAST_FILE).unwrap_or(false)
 }

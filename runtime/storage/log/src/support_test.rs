@@ -9,7 +9,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind, stored_ms};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::offset::{LogIndex, Offset, Term, TopicOffset};
 
 use crate::checkpoint::{self, Checkpoint};
 use crate::disk::MemoryDisk;
@@ -109,7 +109,14 @@ pub(crate) struct Model {
     pub(crate) ids: BTreeMap<TopicId, Vec<String>>,
     pub(crate) applied: LogIndex,
     /// Entry and start of each section by its first event, except for sections before a checkpoint.
-    places: BTreeMap<(TopicId, Offset), (LogIndex, u32)>,
+    places: BTreeMap<TopicOffset, (LogIndex, u32)>,
+}
+
+/// An opened log, and the model that has applied its entries.
+pub(crate) struct Resumed {
+    pub(crate) model: Model,
+    pub(crate) log: Log,
+    pub(crate) writer: Writer,
 }
 
 impl Model {
@@ -128,7 +135,10 @@ impl Model {
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
                 let at = section.at;
                 let stored = records.stored();
-                self.places.insert((offset_range.topic, offset_range.first), (entry.index, at));
+                self.places.insert(
+                    TopicOffset::new(offset_range.topic, offset_range.first),
+                    (entry.index, at),
+                );
                 let accepted = Accepted {
                     offset_range,
                     index: entry.index,
@@ -175,13 +185,13 @@ impl Model {
     }
 
     /// Opens the log and applies all replayed entries.
-    pub(crate) fn resume(disk: &MemoryDisk) -> (Self, Log, Writer) {
+    pub(crate) fn resume(disk: &MemoryDisk) -> Resumed {
         let OpenedLog { mut log, writer, checkpoint, replay, .. } = start(disk).unwrap();
         let mut model = Self::of(checkpoint.as_ref());
         for entry in replay {
             model.apply(&mut log, &entry.unwrap());
         }
-        (model, log, writer)
+        Resumed { model, log, writer }
     }
 
     /// Every event must be readable at its offset, from memory or from disk.
@@ -200,7 +210,9 @@ impl Model {
                 let first = blocks.first().unwrap().offset_range.first.get() as usize;
                 assert!(first <= at, "block starts at {first}, after {at}");
                 for block in &blocks {
-                    if let Some(&place) = self.places.get(&(topic, block.offset_range.first)) {
+                    if let Some(&place) =
+                        self.places.get(&TopicOffset::new(topic, block.offset_range.first))
+                    {
                         assert_eq!((block.index, block.at), place);
                     }
                 }

@@ -69,7 +69,8 @@ fn abort(error: &WriteError) {
     std::process::abort();
 }
 
-/// Without its log threads a node would keep running, and never acknowledge anything again.
+/// Turns a panic into an error. Without its log threads a node would keep running, and never acknowledge anything
+/// again.
 fn fail_on_panic<T>(work: impl FnOnce() -> Result<T, WriteError>) -> Result<T, WriteError> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(WriteError::Panicked))
 }

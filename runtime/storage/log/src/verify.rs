@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset, Position};
+use tidings_types::offset::{EntryId, LogIndex, Offset, Position};
 
 use crate::archive_file::ArchiveFile;
 use crate::archive_index;
@@ -58,8 +58,10 @@ impl Reader {
             .frames(&next, 0)?
             .read(position)
             .map_err(segment_failed("reading the file", next.number))?;
-        let head = frame
-            .and_then(|it| SegmentHead::parse((it.header.index, it.header.term), it.body).ok());
+        let head = frame.and_then(|it| {
+            let last = EntryId { index: it.header.index, term: it.header.term };
+            SegmentHead::parse(last, it.body).ok()
+        });
         let damaged =
             ReadError::Damaged { segment: next.number, position, why: "invalid Head frame" };
         Ok(head.ok_or(damaged)?.closed_at)

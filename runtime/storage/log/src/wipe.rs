@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::archive_name::ArchiveName;
 use crate::error::{ReadError, path_failed};
@@ -17,14 +16,15 @@ use crate::reader::Reader;
 use crate::write_job::Rolled;
 use crate::{archive_index, checkpoint, segment, small_file};
 
-/// Located next to IDENTITY. It names the last entry that a finished wipe has covered.
+/// The file with the last entry that a wipe has covered, next to IDENTITY. It names the last entry that a finished wipe
+/// has covered.
 const FILE: &str = "WIPED";
 /// The archive files whose keys one step reads.
 const STEP_FILES: usize = 256;
 
 /// All of these calls wait for the disk.
 impl Reader {
-    /// The files have no bytes of the erasures up to this entry. Zero if its record is missing or damaged, which
+    /// Reads the entry up to which the files have no bytes of erasures. Zero if its record is missing or damaged, which
     /// only costs another wipe.
     ///
     /// # Errors
@@ -41,10 +41,7 @@ impl Reader {
     ///
     /// # Errors
     /// If the file cannot be read or replaced.
-    pub fn wipe_archive_file(
-        &self,
-        from: (TopicId, Offset),
-    ) -> Result<Option<(TopicId, Offset)>, ReadError> {
+    pub fn wipe_archive_file(&self, from: TopicOffset) -> Result<Option<TopicOffset>, ReadError> {
         // A copy that has read its events before the erasure must add its file first.
         drop(self.shared.archive_writer());
         let names: Vec<_> =
@@ -53,17 +50,19 @@ impl Reader {
         for name in names {
             if self.may_have_erased_events(name) {
                 // The file may have been joined with another file since, so only its place counts.
-                let (topic, offset) = done.unwrap_or(from).max((name.topic, Offset::ZERO));
+                let TopicOffset { topic, offset } =
+                    done.unwrap_or(from).max(TopicOffset::new(name.topic, Offset::ZERO));
                 let filter = |block| self.shared.erasures().apply(block);
                 let end = self.archive().rewrite(topic, offset, filter)?;
-                return Ok(Some((topic, end.unwrap_or(name.end))));
+                return Ok(Some(TopicOffset::new(topic, end.unwrap_or(name.end))));
             }
-            done = Some((name.topic, name.end));
+            done = Some(TopicOffset::new(name.topic, name.end));
         }
         Ok(done)
     }
 
-    /// The applier must not wait for the disk, so the filter is not locked during the read.
+    /// Whether an archive file can have erased events. The applier must not wait for the disk, so the filter is not
+    /// locked during the read.
     fn may_have_erased_events(&self, name: ArchiveName) -> bool {
         if !self.shared.erasures().has_topic(name.topic) {
             return false;
@@ -94,7 +93,8 @@ impl Reader {
         Ok(true)
     }
 
-    /// Goes by the directory, because a write that has failed can leave a file that the archive does not know.
+    /// Removes the files that the archive does not use. It goes by the directory, because a write that has failed can
+    /// leave a file that the archive does not know.
     fn remove_unused_archive_files(&self) -> io::Result<()> {
         let _writing = self.shared.archive_writer();
         let disk = self.disk();

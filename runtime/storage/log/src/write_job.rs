@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tidings_types::layout::frame::FrameHeader;
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position};
 use tidings_types::version::ClusterVersion;
 
 use crate::entry::{Entry, HardState};
-use crate::segment_entries::ClosedSegment;
+use crate::segment_entries::{ClosedSegment, EntryLocation};
 use crate::segment_head::VOTE_BYTES;
 
 /// Frames to write, in the order of the fields. Ids increase by one.
@@ -17,10 +17,10 @@ pub struct WriteJob {
     pub(crate) reset: Option<Reset>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: Option<HardState>,
-    pub(crate) purge: Option<(LogIndex, Term)>,
-    /// The log continues in a new segment after this batch, if enough segments are prepared.
+    pub(crate) purge: Option<EntryId>,
+    /// Whether the log continues in a new segment after this batch, if enough segments are prepared.
     pub(crate) is_roll: bool,
-    /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
+    /// Whether IDENTITY records that the tail cut is no longer pending, once the frames are durable.
     pub(crate) is_tail_recovered: bool,
     /// The applied cluster version. A higher version than before is written to IDENTITY.
     pub(crate) version: ClusterVersion,
@@ -29,8 +29,8 @@ pub struct WriteJob {
 /// An installed snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reset {
-    pub(crate) index: LogIndex,
-    pub(crate) term: Term,
+    /// The last entry of the snapshot.
+    pub(crate) last: EntryId,
     pub(crate) digest: u64,
 }
 
@@ -55,31 +55,31 @@ impl WriteJob {
     }
 }
 
-/// Everything up to a job is durable.
+/// The writer's report that everything up to a job is durable.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Persisted {
     /// Id of the last persisted job.
     pub job: u64,
-    /// The log is durable up to this position.
+    /// The position up to which the log is durable.
     pub durable: Position,
     /// Duration of the write and its fdatasync. Zero without a
     /// [`WriterThread`](crate::thread::WriterThread), because only that thread has a clock.
     pub duration: Duration,
     /// The result of [`Log::roll`](crate::Log::roll). `None` without such a job, or if too few segments were prepared.
     pub rolled: Option<Rolled>,
-    pub(crate) entries: Vec<(LogIndex, Term, Position)>,
+    pub(crate) entries: Vec<EntryLocation>,
     /// Segments that accept no more frames.
     pub(crate) closed: Vec<ClosedSegment>,
-    /// Segments below this number are removed.
+    /// The number of the oldest segment that is kept.
     pub(crate) first_kept: u64,
 }
 
-/// The log has continued in a new segment.
+/// The result of a roll: the log has continued in a new segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rolled {
     /// The number of that segment.
     pub(crate) segment: u64,
-    /// A purge up to this index removes all earlier segments. It can be beyond the end of the log, if
+    /// The index up to which a purge must go to remove all earlier segments. It can be beyond the end of the log, if
     /// uncommitted entries were replaced by fewer entries.
     pub max_index: LogIndex,
 }

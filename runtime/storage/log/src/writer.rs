@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidings_resources::descriptors::is_exhausted;
 use tidings_types::layout::frame::{FrameHeader, FrameKind};
 use tidings_types::limits::{SEGMENTS_PREPARED, WRITE_BYTES_MAX};
-use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::block::DiskSpace;
 use crate::disk::File;
@@ -28,19 +28,19 @@ use crate::options::LogOptions;
 use crate::queue::pop_front_if;
 use crate::section_index::SectionIndex;
 use crate::segment::Segment;
-use crate::segment_entries::{ClosedSegment, SegmentEntries};
+use crate::segment_entries::{ClosedSegment, EntryLocation, SegmentEntries};
 use crate::segment_head::{SegmentHead, encode_vote};
 use crate::segment_writer::{NewFrame, SegmentWriter};
 use crate::shared::Shared;
 use crate::write_job::{Persisted, Rolled, WriteJob};
 
-/// The free space of the disk is read again after this many bytes of log.
+/// The bytes of log after which the free space of the disk is read again.
 const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 
 /// Initial state of a [`Writer`].
 pub(crate) struct WriterStart {
     pub(crate) shared: Arc<Shared>,
-    /// Written again when the known end of the log moves.
+    /// The contents of IDENTITY, which are written again when the known end of the log moves.
     pub(crate) identity: IdentityFile,
     pub(crate) options: LogOptions,
     pub(crate) writer: SegmentWriter,
@@ -71,16 +71,17 @@ pub struct Writer {
     head: SegmentHead,
     /// Entries of the open segment.
     segment_entries: SegmentEntries,
-    /// Collected for the next [`Persisted`].
-    entries: Vec<(LogIndex, Term, Position)>,
+    /// The written entries, collected for the next [`Persisted`].
+    entries: Vec<EntryLocation>,
     closed: Vec<ClosedSegment>,
     prepared: VecDeque<(Segment, Arc<dyn File>)>,
     is_preparing: bool,
-    /// The next job does not fit into the prepared segments.
+    /// Whether the next job does not fit into the prepared segments.
     needs_segment: bool,
-    /// No disk space or file descriptor was left for a segment, and not all wanted segments were prepared since.
+    /// Whether no disk space or file descriptor was left for a segment, and not all wanted segments were prepared
+    /// since.
     is_full: bool,
-    /// A maintenance task failed and waits for [`Writer::try_again`].
+    /// Whether a maintenance task failed and waits for [`Writer::try_again`].
     has_to_wait: bool,
     retained: VecDeque<RetainedSegment>,
     to_remove: VecDeque<u64>,
@@ -124,7 +125,8 @@ impl Writer {
 
     /// Writes the Head of a new segment.
     pub(crate) fn write_head(&mut self) -> Result<(), WriteError> {
-        let head = NewFrame::new(FrameKind::Head, self.head.last, self.head.encode());
+        let EntryId { index, term } = self.head.last;
+        let head = NewFrame::new(FrameKind::Head, index, term, self.head.encode());
         self.writer.put(head)?;
         Ok(())
     }
@@ -146,6 +148,7 @@ impl Writer {
     pub fn write(&mut self, jobs: Vec<WriteJob>) -> Result<Persisted, WriteError> {
         let &WriteJob { id: last, version, .. } =
             jobs.last().expect("a batch has at least one job");
+        debug_assert!(jobs.is_sorted_by(|a, b| a.id < b.id), "jobs are written in order");
         if self.identity.version < version {
             self.identity.version = version;
             self.known_segment = None;
@@ -166,7 +169,7 @@ impl Writer {
         }
         self.drop_purged();
         self.update_shared();
-        if self.measured_at.plus(MEASURE_EVERY_BYTES) <= self.writer.durable() {
+        if self.writer.durable() >= self.measured_at.plus(MEASURE_EVERY_BYTES) {
             self.measure_space();
         }
         Ok(Persisted {
@@ -183,29 +186,35 @@ impl Writer {
     fn push_job(&mut self, job: WriteJob) -> Result<(), WriteError> {
         if let Some(reset) = job.reset {
             let digest = Bytes::copy_from_slice(&reset.digest.to_le_bytes());
-            let last = (reset.index, reset.term);
-            let at = self.push(NewFrame::new(FrameKind::Reset, last, digest))?;
+            let last = reset.last;
+            let at = self.push(NewFrame::new(FrameKind::Reset, last.index, last.term, digest))?;
             self.head.purged = last;
             self.head.last = last;
             self.head.reset_at = at;
-            self.segment_entries.add_reset(reset.index, reset.term);
+            self.segment_entries.add_reset(last);
             self.retained.iter_mut().for_each(|retained| retained.max_index = LogIndex::ZERO);
         }
         for Entry { index, term, kind: flags, data } in job.entries {
+            assert!(index <= self.head.last.index.next(), "no written entry skips an index");
             let body = data.clone();
             let at = self.push(NewFrame { kind: FrameKind::Entry, flags, term, index, body })?;
-            self.segment_entries.add_entry((index, term), at, flags == 0, &data);
-            self.head.last = (index, term);
-            self.entries.push((index, term, at));
+            let id = EntryId { index, term };
+            self.segment_entries.add_entry(id, at, flags == 0, &data);
+            self.head.last = id;
+            self.entries.push(EntryLocation { id, position: at });
         }
         if let Some(hard_state) = job.hard_state {
             let vote = encode_vote(hard_state.vote);
-            let at = (hard_state.commit, hard_state.term);
-            self.push(NewFrame::new(FrameKind::HardState, at, vote))?;
+            self.push(NewFrame::new(
+                FrameKind::HardState,
+                hard_state.commit,
+                hard_state.term,
+                vote,
+            ))?;
             self.head.hard_state = hard_state;
         }
         if let Some(purged) = job.purge {
-            self.push(NewFrame::new(FrameKind::Purge, purged, Bytes::new()))?;
+            self.push(NewFrame::new(FrameKind::Purge, purged.index, purged.term, Bytes::new()))?;
             self.head.purged = purged;
         }
         Ok(())
@@ -363,6 +372,7 @@ impl Writer {
     pub(crate) fn done(&mut self, done: MaintenanceResult) {
         match done {
             MaintenanceResult::Prepared(segment, file) => {
+                assert!(self.is_preparing, "only the one requested segment is prepared");
                 self.is_preparing = false;
                 self.prepared.push_back((segment, file));
                 self.shared.set_lacks_descriptor(false);
@@ -420,7 +430,12 @@ impl Writer {
 
     /// Removes segments whose entries are all purged, oldest first. The Purge must be durable.
     fn drop_purged(&mut self) {
-        let purged = self.head.purged.0;
+        assert_eq!(
+            self.writer.durable(),
+            self.writer.end(),
+            "a purge is durable before its segments are removed"
+        );
+        let purged = self.head.purged.index;
         let mut is_changed = false;
         while let Some(retained) = pop_front_if(&mut self.retained, |it| it.max_index <= purged) {
             self.to_remove.push_back(retained.number);
@@ -460,7 +475,7 @@ impl Writer {
         self.shared.space()
     }
 
-    /// The log is durable up to this position.
+    /// The position up to which the log is durable.
     pub fn durable(&self) -> Position {
         self.writer.durable()
     }

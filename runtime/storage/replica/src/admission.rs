@@ -18,7 +18,7 @@ use crate::disk_health::BufferLevel;
 use crate::interface::Proposal;
 use crate::options::LAST_LOG_BYTES;
 
-/// While the buffer is high, each writer may add this fraction of its size.
+/// The fraction of the buffer's size that each writer may add while the buffer is high.
 const ALLOWANCE_FRACTION: usize = 32;
 
 /// The disk space that a proposal needs.

@@ -9,7 +9,7 @@ use tidings_state_machine::{ApplyError, StateMachine};
 use tidings_store::Store;
 use tidings_types::effect::Effect;
 use tidings_types::layout::entry::stored_ms;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::store::StoreWrite;
 
 use crate::interface::Damage;
@@ -32,19 +32,21 @@ impl Applier {
     /// `last_write`.
     pub(crate) fn new(state: StateMachine, term: Term, last_write: LogIndex, store: Store) -> Self {
         let changed = state.applied();
-        store.apply((changed, term), []);
+        store.apply(EntryId { index: changed, term }, []);
         Self { state, term, changed, store, last_write, effects: Vec::new() }
     }
 
     /// Applies an entry and returns its effects. A membership change has no data.
     pub(crate) fn apply(
         &mut self,
-        (index, term): (LogIndex, Term),
+        entry: EntryId,
         data: &Bytes,
         log: &mut Log,
     ) -> Result<&[Effect], Damage> {
-        let (newest, newest_term) = self.store.newest();
-        if index == newest && term != newest_term {
+        let EntryId { index, term } = entry;
+        assert_eq!(index, self.state.applied().next(), "entries are applied without gaps");
+        let newest = self.store.newest();
+        if index == newest.index && term != newest.term {
             return Err(Damage::StoreAhead { index });
         }
         let n_before = self.effects.len();
@@ -66,7 +68,7 @@ impl Applier {
                 _ => {}
             }
         }
-        self.store.apply((index, term), effects.iter().filter_map(as_write));
+        self.store.apply(entry, effects.iter().filter_map(as_write));
         if has_changed {
             self.changed = index;
         }
@@ -89,8 +91,8 @@ impl Applier {
     }
 
     /// Index and term of the last applied entry.
-    pub(crate) const fn applied(&self) -> (LogIndex, Term) {
-        (self.state.applied(), self.term)
+    pub(crate) const fn applied(&self) -> EntryId {
+        EntryId { index: self.state.applied(), term: self.term }
     }
 
     /// The last applied entry that has written to the store.

@@ -24,15 +24,15 @@ const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveSchedule {
     is_running: bool,
-    /// The archive has the retained events of the entries up to this index.
+    /// The entry up to which the archive has the retained events.
     archived: LogIndex,
     paused_until: Duration,
-    /// A running step has it.
+    /// The compactor; `None` while a running step has it.
     compactor: Option<Box<Compactor>>,
     compact_at: Duration,
     /// The horizons of the last step, unless work may be left for them.
     compacted: Option<Horizons>,
-    /// Each trim waits for the job of the log that writes its commit index.
+    /// The trims that wait. Each waits for the job of the log that writes its commit index.
     trims: VecDeque<(u64, TopicStarts)>,
     /// The job of the last trim for which the next purge waits.
     awaited_trim: Option<u64>,
@@ -48,13 +48,14 @@ impl ArchiveSchedule {
         self.trims.push_back((job, starts));
     }
 
-    /// All jobs of the log up to the given job are durable. Returns the newest trim that has waited for them.
+    /// Records that all jobs of the log up to the given job are durable. Returns the newest trim that has waited for
+    /// them.
     pub(crate) fn persisted(&mut self, persisted: u64) -> Option<TopicStarts> {
         let n_due = self.trims.partition_point(|&(job, _)| job <= persisted);
         self.trims.drain(..n_due).next_back().map(|(_, starts)| starts)
     }
 
-    /// A newer trim has overtaken all waiting trims.
+    /// Drops all waiting trims, because a newer trim has overtaken them.
     pub(crate) fn forget_trims(&mut self) {
         self.trims.clear();
     }
@@ -75,11 +76,13 @@ impl ArchiveSchedule {
         Some(DiskTask::UpdateArchive { through })
     }
 
-    /// A purge often follows a trim, and should not copy the trimmed events. It waits for no later trim, because on a
-    /// slow disk there may always be one.
+    /// Whether the next purge waits for a trim. A purge often follows a trim, and should not copy the trimmed events.
+    /// It waits for no later trim, because on a slow disk there may always be one.
     fn awaits_trim(&mut self) -> bool {
         let ends = self.trims.front().zip(self.trims.back());
-        ends.is_some_and(|(oldest, newest)| oldest.0 <= *self.awaited_trim.get_or_insert(newest.0))
+        ends.is_some_and(|(&(oldest_job, _), &(newest_job, _))| {
+            oldest_job <= *self.awaited_trim.get_or_insert(newest_job)
+        })
     }
 
     /// The next step of compaction, if one may be due.
@@ -105,7 +108,7 @@ impl ArchiveSchedule {
         })
     }
 
-    /// A step of compaction has ended; see [`Input::Compacted`](crate::interface::Input::Compacted).
+    /// Records that a step of compaction has ended; see [`Input::Compacted`](crate::interface::Input::Compacted).
     pub(crate) fn compacted(
         &mut self,
         compactor: Box<Compactor>,

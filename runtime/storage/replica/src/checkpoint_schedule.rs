@@ -39,7 +39,7 @@ pub(crate) struct CheckpointSchedule {
     /// When the newest checkpoint was started or, before the first checkpoint, when this replica
     /// was started.
     made_at: Duration,
-    /// Nothing is proposed before this time, because the last write has failed.
+    /// The time before which nothing is proposed, because the last write has failed.
     paused_until: Duration,
     /// The job of a purge that is not durable yet.
     purging: Option<u64>,
@@ -69,7 +69,7 @@ impl CheckpointSchedule {
     /// Whether a leader must look for a trim or a purge that is due.
     pub(crate) fn must_check_retention(&mut self, now: Duration) -> bool {
         let checked_at = self.retention_checked_at;
-        let is_due = checked_at.is_none_or(|at| at + self.retention_check_after <= now);
+        let is_due = checked_at.is_none_or(|at| now >= at + self.retention_check_after);
         if is_due {
             self.retention_checked_at = Some(now);
             self.retention_check_after = RETENTION_CHECK_INTERVAL;
@@ -77,12 +77,12 @@ impl CheckpointSchedule {
         is_due
     }
 
-    /// The next check of retention does not wait for its interval.
+    /// Lets the next check of retention come without waiting for its interval.
     pub(crate) const fn check_retention_soon(&mut self) {
         self.retention_check_after = RETENTION_CHECK_PAUSE;
     }
 
-    /// The next check of retention comes after this time at the latest.
+    /// Lets the next check of retention come after this time at the latest.
     pub(crate) fn check_retention_within(&mut self, time: Duration) {
         self.retention_check_after =
             self.retention_check_after.min(time.max(RETENTION_CHECK_PAUSE));
@@ -103,14 +103,14 @@ impl CheckpointSchedule {
         self.is_proposed
     }
 
-    /// Leadership has ended, and the proposal with it.
+    /// Records that leadership has ended, and the proposal with it.
     pub(crate) fn leadership_lost(&mut self) {
         self.is_proposed = false;
         self.retention_checked_at = None;
     }
 
-    /// A Checkpoint entry was applied. Returns whether this replica writes a checkpoint, whose
-    /// write then keeps the older checkpoints in `kept`.
+    /// Handles an applied Checkpoint entry. Returns whether this replica writes a checkpoint, whose write then keeps
+    /// the older checkpoints in `kept`.
     pub(crate) fn start(&mut self, index: LogIndex, kept: Vec<LogIndex>, now: Duration) -> bool {
         self.is_proposed = false;
         self.retention_checked_at = None;
@@ -125,6 +125,8 @@ impl CheckpointSchedule {
     /// Starts a checkpoint of this replica alone, which must be idle. It adds no purge point to the state, so it does
     /// not put off the next Checkpoint entry.
     pub(crate) fn start_local(&mut self, index: LogIndex, kept: Vec<LogIndex>) {
+        assert!(self.writing.is_none(), "one checkpoint is written at a time");
+        assert!(self.purging.is_none(), "no checkpoint starts while a purge is written");
         self.writing = Some(index);
         self.kept = kept;
     }
@@ -143,8 +145,8 @@ impl CheckpointSchedule {
         self.durable.last().copied().unwrap_or_default()
     }
 
-    /// The checkpoint is durable. Old checkpoints were deleted, except for the checkpoint up to
-    /// which the log is purged.
+    /// Records that the checkpoint is durable. Old checkpoints were deleted, except for the checkpoint up to which the
+    /// log is purged.
     pub(crate) fn written(&mut self, index: LogIndex, purged: LogIndex) {
         if self.writing == Some(index) {
             self.writing = None;
@@ -153,16 +155,16 @@ impl CheckpointSchedule {
         let oldest_kept = self.durable.iter().rev().nth(CHECKPOINTS_KEPT - 1).copied();
         let oldest_kept = oldest_kept.unwrap_or_default();
         let Self { durable, kept, .. } = self;
-        durable.retain(|index| *index == purged || oldest_kept <= *index || kept.contains(index));
+        durable.retain(|index| *index == purged || *index >= oldest_kept || kept.contains(index));
     }
 
-    /// A snapshot is durable, and the log starts after it.
+    /// Records that a snapshot is durable, and the log starts after it.
     pub(crate) fn restored(&mut self, index: LogIndex, now: Duration) {
         self.durable.insert(index);
         self.made_at = now;
     }
 
-    /// The checkpoint could not be written.
+    /// Records that the checkpoint could not be written.
     pub(crate) fn failed(&mut self, index: LogIndex, now: Duration) {
         if self.writing == Some(index) {
             self.writing = None;
@@ -170,12 +172,13 @@ impl CheckpointSchedule {
         }
     }
 
-    /// The log is being purged by this job.
+    /// Records that the log is being purged by this job.
     pub(crate) const fn purge_started(&mut self, job: u64) {
+        assert!(self.writing.is_none(), "no purge starts while a checkpoint is written");
         self.purging = Some(job);
     }
 
-    /// All jobs up to the given job are durable.
+    /// Records that all jobs up to the given job are durable.
     pub(crate) fn persisted(&mut self, job: u64) {
         self.purging = self.purging.filter(|&purging| job < purging);
     }

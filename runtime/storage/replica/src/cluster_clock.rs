@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::interface::StepTime;
 
-/// Cluster time is at most one part in this many faster or slower than real time.
+/// The limit of slewing: cluster time is at most one part in this many faster or slower than real time.
 const SLEW_PARTS: u64 = 10;
 
 /// The cluster clock of one replica. All times are in microseconds since 1970.
@@ -64,8 +64,8 @@ impl ClusterClock {
         self.gap = target.saturating_sub(i64::try_from(self.time).unwrap_or(i64::MAX));
     }
 
-    /// An entry with this time was applied, so the clock must not be behind it. The first entry of
-    /// a leader has no time and changes nothing.
+    /// Keeps the clock from being behind the time of an entry that was applied. The first entry of a leader has no time
+    /// and changes nothing.
     pub(crate) fn observe(&mut self, ts_ms: u64, now: StepTime) {
         let ts = micros(ts_ms);
         self.advance(now);

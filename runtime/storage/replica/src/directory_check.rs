@@ -25,7 +25,7 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
     store.scrub(Bytes::new(), usize::MAX)?;
     reader.check_inventory().map_err(OpenError::Incomplete)?;
     let state = applier.state();
-    let (index, _) = store.newest();
+    let index = store.newest().index;
     let is_store_ahead = state.applied() < index;
     // The rows and the events that a follower fetches with a snapshot may belong to entries that it still lacks.
     // It has these rows before it has the snapshot, and may write its own checkpoint before it has these entries.

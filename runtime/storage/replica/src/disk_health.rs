@@ -32,7 +32,7 @@ impl BufferLevel {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskHealth {
     pub(crate) space: DiskSpace,
-    /// See [`Reader::spare_bytes`](tidings_log::Reader::spare_bytes).
+    /// The free bytes of the disk beyond its reserve; see [`Reader::spare_bytes`](tidings_log::Reader::spare_bytes).
     pub(crate) spare_bytes: u64,
     pub(crate) buffer: BufferLevel,
     pub(crate) is_damaged: bool,

@@ -42,7 +42,8 @@ impl EventFetch {
         self.n_received_bytes
     }
 
-    /// `None` if all events were stored or are trimmed. Earlier blocks must be stored before the next call.
+    /// The next action, or `None` if all events were stored or are trimmed. Earlier blocks must be stored before the
+    /// next call.
     pub(crate) fn next_step(&mut self, archive: &Archive) -> Option<FetchStep> {
         loop {
             let (topic, events) = self.missing.front_mut()?;
@@ -85,8 +86,8 @@ impl EventFetch {
         true
     }
 
-    /// The events of a topic before `start` are not needed: this replica will apply the entry that trims them
-    /// before it can lead. Returns whether that answers the latest request.
+    /// Skips the events of a topic before `start`, which are not needed: this replica will apply the entry that trims
+    /// them before it can lead. Returns whether that answers the latest request.
     pub(crate) fn trimmed(&mut self, of: TopicId, start: Offset) -> bool {
         let Some((_, events)) =
             self.missing.front_mut().filter(|(topic, events)| *topic == of && events.start < start)

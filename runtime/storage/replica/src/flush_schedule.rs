@@ -19,9 +19,9 @@ use crate::ready::Consensus;
 
 /// The pause after a flush that has failed, and between the flushes of a small buffer on a disk that is low.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// With little spare disk space, smaller buffers are flushed, down to this size.
+/// The lower limit of the size at which a buffer is flushed, which shrinks with the spare disk space.
 const FLUSH_BYTES_MIN: u64 = 1 << 20;
-/// Pages of the file may be half empty.
+/// The disk space that is reserved for each byte of the buffer. Pages of the file may be half empty.
 const FILE_BYTES_FACTOR: u64 = 2;
 
 /// The flushes of one replica. One flush runs at a time.
@@ -55,10 +55,12 @@ impl FlushSchedule {
     /// Starts the task that writes a checkpoint, as soon as the store has flushed the entry `last_write`.
     pub(crate) fn start_checkpoint(
         &mut self,
-        (last_write, task): (LogIndex, DiskTask),
+        last_write: LogIndex,
+        task: DiskTask,
         store: &Store,
         out: &mut Vec<Output>,
     ) {
+        assert!(self.checkpoint.is_none(), "at most one checkpoint waits for a flush");
         self.checkpoint = Some((last_write, task));
         self.release_checkpoint(store, out);
     }
@@ -87,10 +89,10 @@ impl FlushSchedule {
         let is_wanted = match self.phase {
             Phase::Idle => {
                 self.checkpoint.is_some()
-                    || flush_bytes <= n_bytes
-                    || self.frozen_at + RETRY_AFTER <= now && is_urgent()
+                    || n_bytes >= flush_bytes
+                    || now >= self.frozen_at + RETRY_AFTER && is_urgent()
             }
-            Phase::Failed { retry_at } => retry_at <= now,
+            Phase::Failed { retry_at } => now >= retry_at,
             Phase::Frozen { .. } | Phase::Due | Phase::Running => false,
         };
         if is_wanted {
@@ -105,7 +107,7 @@ impl FlushSchedule {
         }
     }
 
-    /// All jobs of the log up to the given job are durable.
+    /// Records that all jobs of the log up to the given job are durable.
     pub(crate) fn persisted(&mut self, persisted: u64) {
         if matches!(self.phase, Phase::Frozen { job } if job <= persisted) {
             self.phase = Phase::Due;
@@ -121,8 +123,8 @@ impl FlushSchedule {
         self.phase = Phase::Idle;
     }
 
-    /// Returns the index of the checkpoint that has waited for the flush. That checkpoint is given up, because
-    /// no purge could free disk space while it waits.
+    /// Records that the flush has failed, and returns the index of the checkpoint that has waited for it. That
+    /// checkpoint is given up, because no purge could free disk space while it waits.
     pub(crate) fn failed(&mut self, now: Duration) -> Option<LogIndex> {
         self.phase = Phase::Failed { retry_at: now + RETRY_AFTER };
         match self.checkpoint.take()? {

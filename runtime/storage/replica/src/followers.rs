@@ -9,36 +9,37 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
 use tidings_types::limits::LEADER_LEASE;
+use tidings_types::offset::Term;
 
 use crate::options::TimeoutProfile;
 
-/// A follower that was silent for longer does not respond. The value is multiplied by the timeout
-/// factor.
+/// The silence after which a follower counts as not responding. The value is multiplied by the timeout factor.
 const SILENT_MAX: Duration = Duration::from_secs(1);
-/// A follower that lacks older entries has not caught up. Times the timeout factor.
+/// The age of the oldest entries that a follower may lack. A follower that lacks older entries has not caught up. Times
+/// the timeout factor.
 const BEHIND_MAX: Duration = Duration::from_secs(2);
-/// A follower that is behind must come closer within this time, and a silent follower must answer.
+/// The time within which a follower that is behind must come closer, and a silent follower must answer.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// A round trip counts as too long if every round trip within this time was too long.
+/// The time for which every round trip must have been too long before that is reported.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
 
 /// The leader's view of one member of the cluster, which can be the leader itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub node: NodeId,
-    /// The member has answered within the last second, or three with relaxed timeouts.
+    /// Whether the member has answered within the last second, or three with relaxed timeouts.
     pub responds: bool,
-    /// The member has everything that was committed two seconds ago, or six with relaxed timeouts.
+    /// Whether the member has everything that was committed two seconds ago, or six with relaxed timeouts.
     pub is_caught_up: bool,
-    /// For five seconds the member has not answered, or has been behind without coming closer.
+    /// Whether for five seconds the member has not answered, or has been behind without coming closer.
     pub is_stuck: bool,
     /// Committed entries that it has not acknowledged.
     pub entries_behind: u64,
     /// The round trip of heartbeats, if it has been too long for the timeouts for three seconds.
     pub long_round_trip: Option<Duration>,
-    /// The member's disk is full.
+    /// Whether the member's disk is full.
     pub is_full: bool,
-    /// A read has found damage in its data.
+    /// Whether a read has found damage in its data.
     pub is_damaged: bool,
 }
 
@@ -71,7 +72,7 @@ impl TimeoutProfile {
 #[derive(Debug)]
 pub(crate) struct Followers {
     timeouts: TimeoutProfile,
-    term: u64,
+    term: Term,
     all: BTreeMap<u64, Follower>,
 }
 
@@ -85,14 +86,29 @@ struct Follower {
     /// Since when all round trips were too long, and the newest round trip.
     slow: Option<(Duration, Duration)>,
     /// The commit index at an earlier time, which it has not reached yet.
-    target: (u64, Duration),
-    /// The member has everything that was committed at this time.
+    target: Target,
+    /// The latest time whose committed entries the member has completely.
     caught_up_at: Option<Duration>,
     /// The most bytes of a snapshot that it has had. A transfer that starts over is no progress.
     snapshot_bytes: u64,
-    /// Set while it answers and is behind.
+    /// The current interval, while it answers and is behind.
     interval: Option<Interval>,
     is_stuck: bool,
+}
+
+/// The leader's commit index at one time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Target {
+    commit: u64,
+    at: Duration,
+}
+
+/// How far the log of a follower has come, beside the commit index of its leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Replication {
+    /// The last entry that the follower has.
+    pub(crate) matched: u64,
+    pub(crate) commit: u64,
 }
 
 /// The position of a follower at the start of a [`PROGRESS_INTERVAL`].
@@ -105,10 +121,10 @@ struct Interval {
 
 impl Followers {
     pub(crate) const fn new(timeouts: TimeoutProfile) -> Self {
-        Self { timeouts, term: 0, all: BTreeMap::new() }
+        Self { timeouts, term: Term::ZERO, all: BTreeMap::new() }
     }
 
-    fn follower(&mut self, (term, node): (u64, u64), now: Duration) -> &mut Follower {
+    fn follower(&mut self, term: Term, node: u64, now: Duration) -> &mut Follower {
         if self.term != term {
             self.term = term;
             self.all.clear();
@@ -116,11 +132,17 @@ impl Followers {
         self.all.entry(node).or_insert_with(|| Follower { since: now, ..Follower::default() })
     }
 
-    /// A follower has answered in this term. `sent` is the send time of the heartbeat, if the
-    /// answer was to a heartbeat.
-    pub(crate) fn answered(&mut self, of: (u64, u64), sent: Option<Duration>, now: Duration) {
+    /// Records that a follower has answered in this term. `sent` is the send time of the heartbeat, if the answer was
+    /// to a heartbeat.
+    pub(crate) fn answered(
+        &mut self,
+        term: Term,
+        node: u64,
+        sent: Option<Duration>,
+        now: Duration,
+    ) {
         let round_trip_max = self.timeouts.round_trip_max();
-        let follower = self.follower(of, now);
+        let follower = self.follower(term, node, now);
         follower.answered_at = Some(now);
         if let Some(round_trip) = sent.map(|sent| now.saturating_sub(sent)) {
             follower.round_trip = round_trip;
@@ -131,28 +153,34 @@ impl Followers {
 
     /// Whether the heartbeats of a follower take half the time that the timeouts allow.
     pub(crate) fn is_delayed(&self, node: u64) -> bool {
-        self.all.get(&node).is_some_and(|it| self.timeouts.round_trip_max() / 2 < it.round_trip)
+        self.all.get(&node).is_some_and(|it| it.round_trip > self.timeouts.round_trip_max() / 2)
     }
 
-    /// A follower has received this many bytes of a snapshot.
-    pub(crate) fn snapshot_received(&mut self, of: (u64, u64), n_bytes: u64, now: Duration) {
-        let follower = self.follower(of, now);
+    /// Records that a follower has received this many bytes of a snapshot.
+    pub(crate) fn snapshot_received(&mut self, term: Term, node: u64, n_bytes: u64, now: Duration) {
+        let follower = self.follower(term, node, now);
         follower.snapshot_bytes = follower.snapshot_bytes.max(n_bytes);
     }
 
-    /// To be called at each tick, with the last entry that the follower has and the commit index.
-    pub(crate) fn tick(&mut self, of: (u64, u64), (matched, commit): (u64, u64), now: Duration) {
+    /// Updates whether a follower has caught up or is stuck. To be called at each tick.
+    pub(crate) fn tick(
+        &mut self,
+        term: Term,
+        node: u64,
+        Replication { matched, commit }: Replication,
+        now: Duration,
+    ) {
         let timeouts = self.timeouts;
-        let follower = self.follower(of, now);
-        if commit <= matched {
+        let follower = self.follower(term, node, now);
+        if matched >= commit {
             follower.caught_up_at = Some(now);
             follower.snapshot_bytes = 0;
-            follower.target = (commit, now);
-        } else if follower.target.0 <= matched {
-            if follower.target.0 > 0 {
-                follower.caught_up_at = Some(follower.target.1);
+            follower.target = Target { commit, at: now };
+        } else if matched >= follower.target.commit {
+            if follower.target.commit > 0 {
+                follower.caught_up_at = Some(follower.target.at);
             }
-            follower.target = (commit, now);
+            follower.target = Target { commit, at: now };
         }
         if follower.is_caught_up(now, timeouts) || !follower.responds(now, timeouts) {
             follower.interval = None;
@@ -163,8 +191,8 @@ impl Followers {
         let snapshot_bytes = follower.snapshot_bytes;
         let next = Interval { start: now, entries_behind, snapshot_bytes };
         let interval = follower.interval.get_or_insert(next);
-        if interval.start + PROGRESS_INTERVAL <= now {
-            follower.is_stuck = interval.entries_behind <= entries_behind
+        if now >= interval.start + PROGRESS_INTERVAL {
+            follower.is_stuck = entries_behind >= interval.entries_behind
                 && snapshot_bytes <= interval.snapshot_bytes;
             *interval = next;
         }
@@ -173,8 +201,9 @@ impl Followers {
     /// The status of a follower, except for its disk.
     pub(crate) fn status(
         &self,
-        (term, node): (u64, NodeId),
-        (matched, commit): (u64, u64),
+        term: Term,
+        node: NodeId,
+        Replication { matched, commit }: Replication,
         now: Duration,
     ) -> MemberStatus {
         let new = Follower { since: now, ..Follower::default() };
@@ -182,10 +211,10 @@ impl Followers {
         let follower = known.unwrap_or(&new);
         let silent = now.saturating_sub(follower.answered_at.unwrap_or(follower.since));
         let responds = follower.responds(now, self.timeouts);
-        let slow = follower.slow.filter(|(since, _)| responds && *since + SLOW_AFTER <= now);
+        let slow = follower.slow.filter(|(since, _)| responds && now >= *since + SLOW_AFTER);
         MemberStatus {
             responds,
-            is_caught_up: commit <= matched || follower.is_caught_up(now, self.timeouts),
+            is_caught_up: matched >= commit || follower.is_caught_up(now, self.timeouts),
             is_stuck: follower.is_stuck || silent >= PROGRESS_INTERVAL,
             entries_behind: commit.saturating_sub(matched),
             long_round_trip: slow.map(|(_, round_trip)| round_trip),
@@ -213,13 +242,14 @@ mod tests {
     fn after_load(matched: fn(u64) -> u64, snapshot_bytes: fn(u64) -> u64) -> (bool, bool) {
         let mut followers = Followers::new(TimeoutProfile::Normal);
         let at = |tick| Duration::from_millis(50 * tick);
-        let log = |tick| (matched(tick), 100_000 + 10 * tick);
+        let log = |tick| Replication { matched: matched(tick), commit: 100_000 + 10 * tick };
+        let term = Term::new(1);
         for tick in 0..=400 {
-            followers.answered((1, 2), None, at(tick));
-            followers.snapshot_received((1, 2), snapshot_bytes(tick), at(tick));
-            followers.tick((1, 2), log(tick), at(tick));
+            followers.answered(term, 2, None, at(tick));
+            followers.snapshot_received(term, 2, snapshot_bytes(tick), at(tick));
+            followers.tick(term, 2, log(tick), at(tick));
         }
-        let status = followers.status((1, NodeId::new(2)), log(400), at(400));
+        let status = followers.status(term, NodeId::new(2), log(400), at(400));
         (status.is_caught_up, status.is_stuck)
     }
 

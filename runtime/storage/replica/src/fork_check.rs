@@ -29,14 +29,15 @@ pub(crate) fn check(
     let lacks_entries = history.lacks(index, lineage.committed_timeline);
     match message.get_msg_type() {
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow => {
-            match local_state.term <= message.term {
-                _ if lineage.is_lone && local_state.shares_vote => {
-                    Err(MessageRejection::Drop("its sender takes itself for the only voter"))
-                }
-                true if is_forked => Err(forked(message, index)),
-                true => check_leader(local_state, history, message, lineage),
+            if lineage.is_lone && local_state.shares_vote {
+                Err(MessageRejection::Drop("its sender takes itself for the only voter"))
+            } else if message.term < local_state.term {
                 // The reply tells the sender that it no longer leads.
-                false => Ok(()),
+                Ok(())
+            } else if is_forked {
+                Err(forked(message, index))
+            } else {
+                check_leader(local_state, history, message, lineage)
             }
         }
         // A leader has every entry that was committed in its term or before.

@@ -21,7 +21,7 @@ use raft::eraftpb::{Entry, EntryType, Message};
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::layout::entry::Checksum;
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::wire::{self, Lineage};
 
@@ -45,9 +45,10 @@ pub(crate) struct History {
     /// a cluster does not know it.
     origin: Option<Checksum>,
     timelines: VecDeque<Timeline>,
-    /// Index and checksum of the last applied entry.
-    applied: (u64, Checksum),
-    /// Checksums of the entries after it.
+    /// Index of the last applied entry.
+    applied: u64,
+    applied_checksum: Checksum,
+    /// Checksums of the entries after the last applied entry.
     unapplied: VecDeque<Checksum>,
 }
 
@@ -57,8 +58,8 @@ fn has_checksum(entry: &Entry) -> bool {
     entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
 }
 
-fn position(entry: &Entry) -> (LogIndex, Term) {
-    (LogIndex::new(entry.index), Term::new(entry.term))
+pub(crate) fn entry_id(entry: &Entry) -> EntryId {
+    EntryId { index: LogIndex::new(entry.index), term: Term::new(entry.term) }
 }
 
 /// The checksum of an entry that is known to follow `previous`.
@@ -66,13 +67,13 @@ pub(crate) fn checksum_after(previous: Checksum, entry: &Entry) -> Checksum {
     if has_checksum(entry) {
         Checksum::stored_in(&entry.data)
     } else {
-        previous.next(position(entry), wire::body(entry))
+        previous.next(entry_id(entry), wire::body(entry))
     }
 }
 
 /// Whether an entry has the content with which its leader appended it after `previous`.
 pub(crate) fn is_chained(previous: Checksum, entry: &Entry) -> bool {
-    !has_checksum(entry) || previous.is_followed_by(position(entry), &entry.data)
+    !has_checksum(entry) || previous.is_followed_by(entry_id(entry), &entry.data)
 }
 
 impl History {
@@ -85,13 +86,14 @@ impl History {
     }
 
     /// The history of a new cluster whose log starts after this entry.
-    pub(crate) fn starting_at(position: (LogIndex, Term), cluster: ClusterId) -> Self {
-        let first = position.0.get();
-        let term = position.1.get();
-        let id = Checksum::default().next(position, &cluster.get());
+    pub(crate) fn starting_at(start: EntryId, cluster: ClusterId) -> Self {
+        let first = start.index.get();
+        let term = start.term.get();
+        let id = Checksum::default().next(start, &cluster.get());
         Self {
             timelines: [Timeline { first, term, id }].into(),
-            applied: (first, id),
+            applied: first,
+            applied_checksum: id,
             ..Self::default()
         }
     }
@@ -103,7 +105,7 @@ impl History {
 
     /// Index of the last entry.
     pub(crate) fn last(&self) -> u64 {
-        self.applied.0 + self.unapplied.len() as u64
+        self.applied + self.unapplied.len() as u64
     }
 
     /// Adds an entry. It replaces the entry with its index, and all later entries.
@@ -113,7 +115,7 @@ impl History {
     pub(crate) fn append(&mut self, entry: &Entry) {
         let previous = self.checksum(entry.index - 1).expect("the previous entry is the newest");
         let checksum = checksum_after(previous, entry);
-        self.unapplied.truncate((entry.index - 1 - self.applied.0) as usize);
+        self.unapplied.truncate((entry.index - 1 - self.applied) as usize);
         self.unapplied.push_back(checksum);
         self.timelines.truncate(self.n_timelines_upto(entry.index - 1));
         let is_of_term = |timeline: &&Timeline| timeline.term == entry.term;
@@ -125,18 +127,19 @@ impl History {
         }
     }
 
-    /// The entries up to the given entry are applied.
+    /// Records that the entries up to the given entry are applied.
     pub(crate) fn applied(&mut self, index: u64) {
         let Some(checksum) = self.checksum(index) else { return };
-        self.unapplied.drain(..(index - self.applied.0) as usize);
-        self.applied = (index, checksum);
+        self.unapplied.drain(..(index - self.applied) as usize);
+        self.applied = index;
+        self.applied_checksum = checksum;
         self.timelines.drain(..self.n_timelines_upto(index).saturating_sub(TIMELINES_MAX));
     }
 
     /// The checksum of the last applied entry, or of a later entry.
     pub(crate) fn checksum(&self, index: u64) -> Option<Checksum> {
-        match index.checked_sub(self.applied.0)? {
-            0 => Some(self.applied.1),
+        match index.checked_sub(self.applied)? {
+            0 => Some(self.applied_checksum),
             distance => self.unapplied.get(usize::try_from(distance - 1).ok()?).copied(),
         }
     }
@@ -193,7 +196,7 @@ impl History {
 
     /// Decodes the history of the checkpoint at this index.
     pub(crate) fn decode(index: LogIndex, reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let applied = (index.get(), Checksum::new(reader.u64()?));
+        let applied_checksum = Checksum::new(reader.u64()?);
         let mut timelines = VecDeque::<Timeline>::new();
         for _ in 0..reader.u32()? {
             let first = reader.u64()?;
@@ -204,7 +207,7 @@ impl History {
             }
             timelines.push_back(Timeline { first, term, id });
         }
-        Ok(Self { timelines, applied, ..Self::default() })
+        Ok(Self { timelines, applied: index.get(), applied_checksum, ..Self::default() })
     }
 }
 

@@ -50,7 +50,7 @@ pub enum Input {
     Propose(Vec<Proposal>),
     /// Adds or removes nodes. One change at a time.
     ChangeMembership {
-        /// Returned in [`Output::CommandApplied`], [`Output::ProposalRefused`] or
+        /// The token that is returned in [`Output::CommandApplied`], [`Output::ProposalRefused`] or
         /// [`Output::ProposalUnknown`].
         token: Token,
         change: MembershipChange,
@@ -71,7 +71,7 @@ pub enum Input {
         index: LogIndex,
         /// Start of the part in the file.
         at: u64,
-        /// `None` if it cannot be read.
+        /// The bytes of the part; `None` if it cannot be read.
         bytes: Option<Bytes>,
         /// Size of the whole file.
         total: u64,
@@ -79,7 +79,7 @@ pub enum Input {
     /// The snapshot of [`DiskTask::WriteSnapshot`] is durable.
     SnapshotWritten {
         index: LogIndex,
-        /// As returned by [`tidings_log::checkpoint::write_installed`].
+        /// The digest of the snapshot, as returned by [`tidings_log::checkpoint::write_installed`].
         digest: u64,
     },
     /// The snapshot of [`DiskTask::WriteSnapshot`] could not be written. The leader sends it again.
@@ -126,11 +126,11 @@ pub enum Input {
 /// A section for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Returned in the reply.
+    /// The token that is returned in the reply.
     pub token: Token,
     pub kind: SectionKind,
     pub body: Bytes,
-    /// The section may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
+    /// Whether the section may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
     pub may_wait: bool,
 }
 
@@ -161,7 +161,7 @@ pub enum Output {
     ProposalUnknown { token: Token },
     /// The replica has started or stopped leading.
     RoleChanged {
-        /// If it leads, everything that was committed before is applied.
+        /// Whether it leads. If so, everything that was committed before is applied.
         is_leader: bool,
         /// The term that it leads, or has led.
         term: Term,

@@ -13,8 +13,9 @@ use std::time::Duration;
 use raft::eraftpb::ConfState;
 
 use crate::membership::is_majority;
+use crate::wire::Leadership;
 
-/// An offer without a reply is lost after this time: links close earlier if they are silent.
+/// The time after which an offer without a reply is lost: links close earlier if they are silent.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The lease that the replies to the heartbeats of one term prove.
@@ -34,7 +35,7 @@ impl LeaderLease {
         }
     }
 
-    /// A peer has replied to a heartbeat of this term.
+    /// Records that a peer has replied to a heartbeat of this term.
     pub(crate) fn replied(&mut self, term: u64, from: u64, sent: Duration) {
         self.enter(term);
         let newest = self.replied.entry(from).or_default();
@@ -61,7 +62,7 @@ impl LeaderLease {
     /// Whether the leader of this term has the lease.
     pub(crate) fn is_valid(
         &self,
-        (node, term): (u64, u64),
+        Leadership { node, term }: Leadership,
         conf: &ConfState,
         now: Duration,
         lease: Duration,
@@ -104,7 +105,7 @@ mod tests {
     #[test]
     fn lease_needs_recent_replies_of_a_majority() {
         let is_valid = |leader_lease: &LeaderLease, conf: &ConfState, now| {
-            leader_lease.is_valid((1, 5), conf, at(now), LEADER_LEASE)
+            leader_lease.is_valid(Leadership { node: 1, term: 5 }, conf, at(now), LEADER_LEASE)
         };
         let three = conf(&[1, 2, 3], &[]);
         let mut leader_lease = LeaderLease::default();
@@ -116,7 +117,8 @@ mod tests {
         assert!(!is_valid(&leader_lease, &three, 1_250));
         assert!(!is_valid(&leader_lease, &three, 999), "sent after now");
         assert!(!is_valid(&leader_lease, &conf(&[1, 2, 3], &[3, 4, 5]), 1_100));
-        assert!(!leader_lease.is_valid((1, 6), &three, at(1_100), LEADER_LEASE), "another term");
+        let later = Leadership { node: 1, term: 6 };
+        assert!(!leader_lease.is_valid(later, &three, at(1_100), LEADER_LEASE), "another term");
         leader_lease.replied(6, 3, at(1_100));
         assert!(!is_valid(&leader_lease, &three, 1_100));
     }
@@ -127,7 +129,7 @@ mod tests {
         let three = conf(&[1, 2, 3], &[]);
         let mut leader_lease = LeaderLease::default();
         let is_valid = |leader_lease: &LeaderLease, now| {
-            leader_lease.is_valid((1, 5), &three, at(now), LEADER_LEASE)
+            leader_lease.is_valid(Leadership { node: 1, term: 5 }, &three, at(now), LEADER_LEASE)
         };
         leader_lease.offered(5, 2, at(1_000));
         leader_lease.replied(5, 3, at(1_100));

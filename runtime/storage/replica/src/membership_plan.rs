@@ -18,7 +18,7 @@ use tidings_types::retry::RetryClass;
 use crate::membership::{MembershipChange, MembershipStep, is_member};
 use crate::wire::node as name;
 
-/// More voters make each commit slower. Further nodes stay learners.
+/// The maximum number of voters. More voters make each commit slower. Further nodes stay learners.
 const VOTERS_MAX: usize = 7;
 
 /// Why nodes cannot be removed now.

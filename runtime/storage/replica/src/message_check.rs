@@ -11,7 +11,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
 use crate::interface::Damage;
-use crate::wire;
+use crate::wire::{self, Leadership};
 
 /// The state of this replica that messages are compared with.
 #[derive(Clone, Copy, Debug)]
@@ -27,13 +27,20 @@ pub(crate) struct LocalState {
     pub(crate) is_lone_voter: bool,
     /// Whether it is one of several voters, as of the last applied entry.
     pub(crate) shares_vote: bool,
-    /// As of the last applied entry, or one of the first voters before that.
+    /// Whether it is a voter as of the last applied entry, or one of the first voters before that.
     pub(crate) is_voter: bool,
     pub(crate) has_voted: bool,
-    /// The replica started less than one minimum election timeout ago.
+    /// Whether the replica started less than one minimum election timeout ago.
     pub(crate) is_new: bool,
-    /// Sender, term and send time of the newest heartbeat.
-    pub(crate) last_heartbeat: Option<(u64, u64, Duration)>,
+    pub(crate) last_heartbeat: Option<Heartbeat>,
+}
+
+/// A heartbeat that this replica has received.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Heartbeat {
+    pub(crate) leader: Leadership,
+    /// The send time, by the clock of the leader.
+    pub(crate) sent: Duration,
 }
 
 /// Why a message does not reach raft-rs.
@@ -117,15 +124,15 @@ pub(crate) fn check(local_state: &LocalState, message: &Message) -> Result<(), M
     }
 }
 
-/// Checks a part of a snapshot, which is also a message of a leader. `known` is whether the leader
-/// counts this replica as a voter, and the last entry that it has acknowledged.
+/// Checks a part of a snapshot, which is also a message of a leader. `is_to_voter` is whether the leader
+/// counts this replica as a voter, and `acked` is the last entry that this replica has acknowledged.
 pub(crate) fn check_snapshot(
     local_state: &LocalState,
     peer: NodeId,
     term: u64,
-    known: (bool, u64),
+    is_to_voter: bool,
+    acked: u64,
 ) -> Result<(), Damage> {
-    let (is_to_voter, acked) = known;
     check_wiped(local_state, peer, is_to_voter)?;
     if local_state.term <= term && local_state.last_index < acked {
         return Err(Damage::TailLost { leader: peer, known: LogIndex::new(acked) });
@@ -138,9 +145,9 @@ fn check_wiped(local_state: &LocalState, peer: NodeId, is_to_voter: bool) -> Res
     if local_state.last_index == 0 && is_wiped { Err(Damage::Wiped { peer }) } else { Ok(()) }
 }
 
-/// A replica with an empty log. If its cluster is new, there is no leader yet, and the first leader
-/// needs its vote. If it was added later, it does not vote before it has entries. A peer that
-/// expects more of it has known it before its directory was wiped.
+/// Checks a message to a replica with an empty log. If its cluster is new, there is no leader yet, and the first leader
+/// needs its vote. If it was added later, it does not vote before it has entries. A peer that expects more of it has
+/// known it before its directory was wiped.
 fn check_empty(local_state: &LocalState, message: &Message) -> Result<(), MessageRejection> {
     let peer = wire::node(message.from);
     let kind = message.get_msg_type();
@@ -170,11 +177,9 @@ fn check_empty(local_state: &LocalState, message: &Message) -> Result<(), Messag
 }
 
 fn is_offer_fresh(local_state: &LocalState, message: &Message) -> bool {
-    let last_heartbeat = local_state
-        .last_heartbeat
-        .filter(|&(from, term, _)| (from, term) == (message.from, message.term));
-    let newest = last_heartbeat.map(|(_, _, sent)| sent);
-    newest.zip(wire::stamp(message)).is_some_and(|(newest, sent)| newest <= sent)
+    let sender = Leadership { node: message.from, term: message.term };
+    let newest = local_state.last_heartbeat.filter(|it| it.leader == sender).map(|it| it.sent);
+    newest.zip(wire::stamp(message)).is_some_and(|(newest, sent)| sent >= newest)
 }
 
 #[cfg(test)]

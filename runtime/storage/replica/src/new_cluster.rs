@@ -6,7 +6,7 @@ use tidings_log::{Checkpoint, HardState};
 use tidings_state_machine::StateMachine;
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{ClusterId, NodeId};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::history::History;
 use crate::membership;
@@ -27,7 +27,7 @@ pub fn apply_whole_log(
     let (storage, applier) = open(node, RecoveredLog { hard_state, ..recovered }, &store)?;
     applier.filter_reads(&storage.log, LogIndex::ZERO);
     let applied = applier.state().applied();
-    let (newest, _) = store.newest();
+    let newest = store.newest().index;
     if applied < newest {
         return Err(StoreError::CatchingUp { applied, newest }.into());
     }
@@ -44,8 +44,9 @@ pub fn first_checkpoint(
 ) -> Checkpoint {
     let index = state.applied();
     let term = Term::new(1);
-    let members = (&membership::of_voters(&[node]), &BTreeSet::new());
-    let history = History::starting_at((index, term), cluster);
-    let consensus = ConsensusState::encode(members, (&history, index), store.flushed());
+    let conf = membership::of_voters(&[node]);
+    let history = History::starting_at(EntryId { index, term }, cluster);
+    let consensus =
+        ConsensusState::encode(&conf, &BTreeSet::new(), &history, index, store.flushed());
     Checkpoint { index, term, consensus, state: state.encode(), local: Vec::new() }
 }

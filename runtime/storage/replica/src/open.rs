@@ -15,7 +15,7 @@ use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::EntryData;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::retry::RetryClass;
 use tidings_types::version::UnknownVersion;
 
@@ -32,7 +32,7 @@ pub struct RecoveredLog {
     pub checkpoint: Option<Checkpoint>,
     pub hard_state: HardState,
     /// Index and term of the last purged entry.
-    pub purged: (LogIndex, Term),
+    pub purged: EntryId,
     /// The entries after the checkpoint.
     pub replay: Replay,
 }
@@ -153,9 +153,9 @@ pub(crate) fn open(
     let (mut applier, state) = start(log.first_voters(), checkpoint.as_ref(), store)?;
     let ConsensusState { mut conf, mut removed, mut history, last_write } = state;
     history.begin_with(node, log.first_voters());
-    let (started_at, _) = applier.applied();
+    let started_at = applier.applied().index;
     // A purge refers to a checkpoint, so everything up to it was committed.
-    let commit = hard_state.commit.max(purged.0).max(started_at);
+    let commit = hard_state.commit.max(purged.index).max(started_at);
 
     let mut last = started_at;
     let mut rest = Vec::new();
@@ -171,20 +171,20 @@ pub(crate) fn open(
             return Err(OpenError::BrokenChain { index: entry.index });
         }
         history.append(&of_raft);
-        if commit < entry.index {
+        if entry.index > commit {
             rest.push(entry);
             continue;
         }
-        let position = (entry.index, entry.term);
+        let id = entry.id();
         match wire::entry_type(entry.kind) {
-            Some(EntryType::EntryNormal) => applier.apply(position, &entry.data, &mut log)?,
+            Some(EntryType::EntryNormal) => applier.apply(id, &entry.data, &mut log)?,
             Some(_) => {
                 let change = MembershipChange::decode(entry.data)?;
                 if let Some(after) = membership::after(&conf, &change) {
                     conf = after;
                     removed.extend(change.removed());
                 }
-                applier.apply(position, &Bytes::new(), &mut log)?
+                applier.apply(id, &Bytes::new(), &mut log)?
             }
             None => return Err(UNKNOWN_KIND.into()),
         };
@@ -198,7 +198,7 @@ pub(crate) fn open(
     log.restore(rest);
     // raft-rs sends votes of term 0 and then panics about them, so the first term is 1. A Reset can
     // be durable without the hard state after it. In the term of its entry there was no vote yet.
-    let term = hard_state.term.max(purged.1).max(Term::new(1));
+    let term = hard_state.term.max(purged.term).max(Term::new(1));
     let vote = hard_state.vote.filter(|_| term == hard_state.term.max(Term::new(1)));
     let hard_state = storage::hard_state(term, vote, commit);
     let state = ConsensusState { conf, removed, history, last_write };
@@ -311,9 +311,15 @@ mod tests {
     fn checkpoint_of_another_entry_is_refused() {
         let index = LogIndex::new(7);
         let term = Term::new(1);
-        let members = (&membership::of_voters(&[NodeId::new(1)]), &BTreeSet::new());
-        let history = (&History::default(), LogIndex::ZERO);
-        let consensus = ConsensusState::encode(members, history, LogIndex::ZERO);
+        let conf = membership::of_voters(&[NodeId::new(1)]);
+        let history = History::default();
+        let consensus = ConsensusState::encode(
+            &conf,
+            &BTreeSet::new(),
+            &history,
+            LogIndex::ZERO,
+            LogIndex::ZERO,
+        );
         let state = StateMachine::new().encode();
         let local = Vec::new();
         let checkpoint = Checkpoint { index, term, consensus, state, local };

@@ -15,7 +15,7 @@ use tidings_types::version::ClusterVersion;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// Messages with entries that raft-rs may send to one follower in one step.
 pub(crate) const MESSAGES_AT_ONCE: usize = 4;
-/// On a full disk, these last bytes of the log are only for commands that free space.
+/// The last bytes of the log on a full disk, which are only for commands that free space.
 pub(crate) const LAST_LOG_BYTES: u64 = 2 << 20;
 /// Maximum size of the entries that are applied at once, so that a step stays short.
 const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -39,10 +39,10 @@ pub struct ReplicaOptions {
     pub wipe_within: Duration,
     /// The highest cluster version to which this node agrees.
     pub version_max: ClusterVersion,
-    /// The write buffer of the store is flushed at this size.
+    /// The size at which the write buffer of the store is flushed.
     pub flush_bytes: usize,
-    /// With this many bytes in the write buffer, a follower refuses entries. From half of it on, a leader slows
-    /// down the writers of many rows. At least twice `flush_bytes`.
+    /// The size of the write buffer at which a follower refuses entries. From half of it on, a leader slows down the
+    /// writers of many rows. At least twice `flush_bytes`.
     pub buffer_bytes_max: usize,
     /// The limits for a disk with these spare bytes. A simulation scales them down to the size of its events.
     pub share_limits: fn(u64) -> ShareLimits,

@@ -26,13 +26,13 @@ use tidings_types::limits::{
     ENTRIES_IN_FLIGHT, ENTRIES_IN_FLIGHT_MAX, ENTRY_BYTES_MAX, OUTCOMES_DELAY_MAX,
     PIPELINE_INTERVAL, SHARD_OUTCOMES_BYTES_MAX,
 };
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::EntryId;
 
 use crate::interface::{Output, Proposal, ProposeRefused};
 
-/// Sections of one entry. The entry header allows 65,535.
+/// The maximum number of sections in one entry. The entry header allows 65,535.
 const SECTIONS_MAX: usize = 8_192;
-/// Events are accepted up to this size, however little space the log has prepared.
+/// The uncommitted bytes up to which events are accepted, however little space the log has prepared.
 const UNCOMMITTED_BYTES_MIN: usize = 4 * ENTRY_BYTES_MAX;
 
 /// The receiver of the result of a section.
@@ -66,8 +66,7 @@ pub(crate) struct SealedEntry {
 
 #[derive(Debug)]
 struct InFlightEntry {
-    index: LogIndex,
-    term: Term,
+    id: EntryId,
     n_bytes: usize,
     recipients: Vec<ReplyTo>,
 }
@@ -75,9 +74,9 @@ struct InFlightEntry {
 /// All waiting and proposed sections when leadership ended.
 #[derive(Debug, Default)]
 pub(crate) struct LostProposals {
-    /// These sections may be in the log.
+    /// The sections that may be in the log.
     pub(crate) unknown: Vec<ReplyTo>,
-    /// These sections are certainly not in the log.
+    /// The sections that are certainly not in the log.
     pub(crate) refused: Vec<ReplyTo>,
 }
 
@@ -118,8 +117,8 @@ impl ProposalQueue {
         self.queue_bytes + self.in_flight_bytes
     }
 
-    /// Accepted events get at most half of the prepared space. If the disk becomes full, the rest is for the
-    /// entries that free space.
+    /// Adapts the limit to the prepared segments. Accepted events get at most half of the prepared space. If the disk
+    /// becomes full, the rest is for the entries that free space.
     pub(crate) fn fit_into(&mut self, prepared_bytes: u64) {
         self.n_bytes_prepared =
             usize::try_from(prepared_bytes / 2).unwrap_or(usize::MAX).max(UNCOMMITTED_BYTES_MIN);
@@ -205,30 +204,35 @@ impl ProposalQueue {
             entry.push(queued.proposal.kind, &queued.proposal.body);
             recipients.push(queued.reply_to);
         }
+        assert_eq!(
+            self.queue.is_empty(),
+            self.queue_bytes == 0,
+            "only waiting sections count as queued bytes"
+        );
         Some(SealedEntry { entry, n_bytes, recipients })
     }
 
-    /// The entry is in the leader's log.
-    pub(crate) fn appended(
-        &mut self,
-        (index, term): (LogIndex, Term),
-        n_bytes: usize,
-        recipients: Vec<ReplyTo>,
-    ) {
+    /// Records that the entry is in the leader's log.
+    pub(crate) fn appended(&mut self, id: EntryId, n_bytes: usize, recipients: Vec<ReplyTo>) {
+        assert!(self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX, "the entries in flight are limited");
+        assert!(
+            self.in_flight.back().is_none_or(|last| id.index > last.id.index),
+            "entries are in flight in log order"
+        );
         self.in_flight_bytes += n_bytes;
-        self.in_flight.push_back(InFlightEntry { index, term, n_bytes, recipients });
+        self.in_flight.push_back(InFlightEntry { id, n_bytes, recipients });
     }
 
-    /// An entry was applied. Returns the receivers of the results of its sections, if it was
-    /// proposed here.
-    pub(crate) fn applied(&mut self, index: LogIndex, term: Term) -> Vec<ReplyTo> {
+    /// Records that an entry was applied. Returns the receivers of the results of its sections, if it was proposed
+    /// here.
+    pub(crate) fn applied(&mut self, id: EntryId) -> Vec<ReplyTo> {
         match self.in_flight.front() {
-            Some(front) if front.index == index => {}
+            Some(front) if front.id.index == id.index => {}
             _ => return Vec::new(),
         }
         let Some(entry) = self.in_flight.pop_front() else { return Vec::new() };
         self.in_flight_bytes -= entry.n_bytes;
-        assert_eq!(entry.term, term, "leadership ends before another entry gets this index");
+        assert_eq!(entry.id.term, id.term, "leadership ends before another entry gets this index");
         entry.recipients
     }
 
@@ -241,7 +245,8 @@ impl ProposalQueue {
     }
 }
 
-/// A batch counts with its uncompressed size. The dispatcher limits its transactions in the same way.
+/// The size with which a section counts towards the limits. A batch counts with its uncompressed size. The dispatcher
+/// limits its transactions in the same way.
 fn section_bytes(Proposal { kind, body, .. }: &Proposal) -> usize {
     let is_batch = *kind == SectionKind::Records;
     SECTION_HEADER_BYTES + if is_batch { records_bytes(body) } else { body.len() }
@@ -254,7 +259,7 @@ fn is_dead_letter(proposal: &Proposal) -> bool {
     )
 }
 
-/// The sections of one entry were applied, with these effects.
+/// Reports the results of the sections of one entry, which was applied with these effects.
 pub(crate) fn report_applied(recipients: Vec<ReplyTo>, effects: &[Effect], out: &mut Vec<Output>) {
     // Replies are in the order of their sections.
     let mut replies = effects
@@ -279,14 +284,14 @@ pub(crate) fn report_applied(recipients: Vec<ReplyTo>, effects: &[Effect], out: 
     }
 }
 
-/// Leadership has ended, and these proposals get no result from the log.
+/// Reports the proposals that get no result from the log, because leadership has ended.
 pub(crate) fn report_lost(lost: LostProposals, out: &mut Vec<Output>) {
     let unknown = lost.unknown.into_iter().filter_map(token);
     out.extend(unknown.map(|token| Output::ProposalUnknown { token }));
     report_refused(lost.refused, ProposeRefused::NotLeader, out);
 }
 
-/// The proposals are certainly not in the log.
+/// Reports proposals that are certainly not in the log.
 pub(crate) fn report_refused(
     recipients: Vec<ReplyTo>,
     reason: ProposeRefused,
@@ -306,6 +311,7 @@ fn token(reply_to: ReplyTo) -> Option<Token> {
 #[cfg(test)]
 mod tests {
     use tidings_types::limits::SHARD_UNCOMMITTED_BYTES_MAX;
+    use tidings_types::offset::{LogIndex, Term};
 
     use super::*;
 
@@ -317,7 +323,7 @@ mod tests {
 
     fn append(proposals: &mut ProposalQueue, index: u64) -> Vec<ReplyTo> {
         let sealed = proposals.seal(NOW).expect("an entry is ready");
-        let position = (LogIndex::new(index), Term::new(1));
+        let position = EntryId { index: LogIndex::new(index), term: Term::new(1) };
         proposals.appended(position, sealed.n_bytes, sealed.recipients.clone());
         sealed.recipients
     }
@@ -334,7 +340,7 @@ mod tests {
         // Two halves and their headers exceed an entry, so each goes alone.
         assert_eq!(append(&mut proposals, 1), [ReplyTo::Records(Token::new(1))]);
         assert_eq!(append(&mut proposals, 2), [ReplyTo::Records(Token::new(2))]);
-        let first = proposals.applied(LogIndex::new(1), Term::new(1));
+        let first = proposals.applied(EntryId { index: LogIndex::new(1), term: Term::new(1) });
         assert_eq!(first, [ReplyTo::Records(Token::new(1))]);
         let both = [ReplyTo::Records(Token::new(3)), ReplyTo::Outcome(Token::new(4))];
         assert_eq!(append(&mut proposals, 3), both);
@@ -356,7 +362,7 @@ mod tests {
             assert_eq!(proposals.ready_at(), (number < ENTRIES_IN_FLIGHT_MAX).then_some(now));
             if let Some(sealed) = proposals.seal(now) {
                 proposals.appended(
-                    (LogIndex::new(number as u64), Term::new(1)),
+                    EntryId { index: LogIndex::new(number as u64), term: Term::new(1) },
                     99,
                     sealed.recipients,
                 );

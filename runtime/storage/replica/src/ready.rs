@@ -26,16 +26,17 @@ use raft::{INVALID_ID, RawNode, StateRole};
 use tidings_log::{Log, Persisted, WriteJob};
 use tidings_store::Store;
 use tidings_types::id::NodeId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::disk_health::DiskHealth;
-use crate::election_timeouts::ElectionTimeouts;
+use crate::election_timeouts::{ElectionState, ElectionTimeouts};
 use crate::first_election::FirstElection;
 use crate::followers::Followers;
 use crate::history::{History, checksum_after};
 use crate::interface::{DiskTask, Output};
 use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
+use crate::message_check::Heartbeat;
 use crate::options::{LAST_LOG_BYTES, ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::send_window::SendWindow;
@@ -78,8 +79,7 @@ pub(crate) struct Consensus {
     /// The time of this step.
     now: Duration,
     n_ticks: usize,
-    /// Sender, term and send time of the newest heartbeat.
-    last_heartbeat: Option<(u64, u64, Duration)>,
+    last_heartbeat: Option<Heartbeat>,
     /// The last committed entry that each follower has acknowledged to this node.
     acked: BTreeMap<u64, u64>,
     /// The latest report of each follower about its disk, and when it last reported a low buffer.
@@ -90,12 +90,12 @@ pub(crate) struct Consensus {
     n_deferred_ticks: usize,
     is_reading: bool,
     /// A follower that needs a snapshot, and the index and term of that snapshot.
-    wanted_snapshot: Option<(u64, (LogIndex, Term))>,
+    wanted_snapshot: Option<(u64, EntryId)>,
     /// The last applied membership change.
     last_change: LogIndex,
     /// Peers with another history, and an entry that each of them has committed.
     forks: BTreeMap<NodeId, LogIndex>,
-    /// Set until the replica has made up for a cut of its log.
+    /// The recovery of the tail, until the replica has made up for a cut of its log.
     recovery: Option<TailRecovery>,
     /// Identifies the reports that this start has asked for.
     nonce: u64,
@@ -109,8 +109,8 @@ pub(crate) struct Consensus {
 
 /// The work that remains to be done after a Ready.
 pub(crate) struct ReadyWork {
-    /// The log was replaced by the log of a snapshot.
-    pub(crate) restored: Option<(LogIndex, Term)>,
+    /// The last entry of the snapshot that has replaced the log, if there is one.
+    pub(crate) restored: Option<EntryId>,
     pub(crate) committed: Vec<Entry>,
 }
 
@@ -179,7 +179,8 @@ impl Consensus {
         if !self.is_leader() && self.has_unwritten() || self.defers_election() {
             return;
         }
-        let state = (self.raft.raft.term, self.raft.raft.state, self.raft.raft.leader_id);
+        let raft = &self.raft.raft;
+        let state = ElectionState { term: raft.term, role: raft.state, leader: raft.leader_id };
         // A damaged replica must reach the minimum without campaigning, so that it can defer.
         let n_ticks_min = self.timeouts.election_ticks_min() + usize::from(self.is_damaged());
         let n_ticks = self.elections.timeout(state).max(n_ticks_min);
@@ -214,17 +215,18 @@ impl Consensus {
     }
 
     /// Adds the checksum to the data of an entry, and appends the entry to the leader's log. Returns
-    /// its position, or `None` if that is not possible now.
-    pub(crate) fn propose(&mut self, data: Bytes) -> Option<(LogIndex, Term)> {
+    /// its id, or `None` if that is not possible now.
+    pub(crate) fn propose(&mut self, data: Bytes) -> Option<EntryId> {
         let history = self.history();
         let unstable = &self.raft.raft.raft_log.unstable;
         let stable = history.checksum(unstable.offset - 1).expect("unstable entries are unapplied");
         let previous = unstable.entries.iter().fold(stable, checksum_after);
-        let data = previous.chain((self.last_index().next(), self.term()), data);
+        let id = EntryId { index: self.last_index().next(), term: self.term() };
+        let data = previous.chain(id, data);
         self.propose_entry(Entry { data, ..Entry::default() })
     }
 
-    fn propose_entry(&mut self, entry: Entry) -> Option<(LogIndex, Term)> {
+    fn propose_entry(&mut self, entry: Entry) -> Option<EntryId> {
         // A follower would forward it, and its result would be unknown.
         if !self.is_leader() {
             return None;
@@ -236,10 +238,10 @@ impl Consensus {
         self.raft.raft.step(message).ok()?;
         self.commit_notice_at = None;
         let index = LogIndex::new(self.raft.raft.raft_log.last_index());
-        Some((index, self.term()))
+        Some(EntryId { index, term: self.term() })
     }
 
-    /// The writer has synced a job: sends the messages that have waited for it.
+    /// Sends the messages that have waited for a job, which the writer has synced.
     pub(crate) fn persisted(&mut self, done: &Persisted, out: &mut Vec<Output>) {
         self.n_idle_ticks = 0;
         self.log_mut().persisted(done);
@@ -315,17 +317,24 @@ impl Consensus {
             ends.map(|(first, last)| (LogIndex::new(first.index), LogIndex::new(last.index)));
         let storage = self.raft.mut_store();
         if let Some(hard_state) = ready.hs() {
-            storage.hard_state = hard_state.clone();
+            storage.set_hard_state(hard_state.clone());
         }
         // At its next start, a replica must not need the votes of nodes that it has removed.
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let must_write = must_sync || committed.iter().any(is_change);
         let commit = LogIndex::new(storage.hard_state.commit);
         let job = must_write.then(|| storage.append(entries));
+        let last = self.log().last_index();
+        assert_eq!(
+            last,
+            self.last_index(),
+            "the log has the entries of a Ready before it counts as taken"
+        );
+        assert_eq!(self.history().last(), last.get(), "the history ends where the log ends");
         self.raft.advance_append_async(ready);
 
         if let Some(job) = job {
-            let restored = restored.map(|(index, _)| index);
+            let restored = restored.map(|last| last.index);
             let since = self.now;
             let n_bytes = job.n_bytes();
             self.writes.push(PendingWrite {
@@ -374,7 +383,7 @@ impl Consensus {
     /// Membership and history, encoded for a checkpoint at the entry that is being applied.
     pub(crate) fn encode(&self, index: LogIndex, last_write: LogIndex) -> Vec<u8> {
         let RaftStorage { conf, removed, history, .. } = self.raft.store();
-        ConsensusState::encode((conf, removed), (history, index), last_write)
+        ConsensusState::encode(conf, removed, history, index, last_write)
     }
 
     pub(crate) fn is_lone_voter(&self) -> bool {

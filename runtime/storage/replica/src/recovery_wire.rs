@@ -11,7 +11,7 @@
 use bytes::{BufMut, Bytes};
 use tidings_types::layout::{ByteReader, Malformed};
 
-use crate::tail_recovery::ReplicaReport;
+use crate::tail_recovery::{LogEnd, ReplicaReport};
 use crate::wire::{self, VERSION, take_count, take_node};
 
 const ASK: u8 = 20;
@@ -50,7 +50,9 @@ pub(crate) fn encode(message: &RecoveryMessage) -> Bytes {
     bytes.put_u64_le(number);
     if let RecoveryMessage::Report { report, .. } = message {
         let ReplicaReport { term, end, has_leader_lease, voters, applied } = report;
-        [*term, end.0, end.1, *applied].into_iter().for_each(|count| bytes.put_u64_le(count));
+        [*term, end.term, end.index, *applied]
+            .into_iter()
+            .for_each(|count| bytes.put_u64_le(count));
         bytes.put_u32_le((*has_leader_lease).into());
         bytes.put_u32_le(u32::try_from(voters.len()).expect("node ids have 32 bits"));
         voters.iter().for_each(|&voter| bytes.put_u32_le(wire::node(voter).get()));
@@ -78,7 +80,7 @@ pub(crate) fn decode(bytes: Bytes) -> Result<RecoveryMessage, Malformed> {
 fn report(reader: &mut ByteReader) -> Result<ReplicaReport, Malformed> {
     Ok(ReplicaReport {
         term: take_count(reader)?,
-        end: (take_count(reader)?, take_count(reader)?),
+        end: LogEnd { term: take_count(reader)?, index: take_count(reader)? },
         applied: take_count(reader)?,
         has_leader_lease: reader.u32()? != 0,
         voters: (0..reader.u32()?).map(|_| take_node(reader)).collect::<Result<_, _>>()?,
@@ -92,8 +94,13 @@ mod tests {
     #[test]
     fn messages_have_their_golden_bytes() {
         let voters = [1, 3].into();
-        let report =
-            ReplicaReport { term: 4, end: (3, 9), has_leader_lease: true, voters, applied: 8 };
+        let report = ReplicaReport {
+            term: 4,
+            end: LogEnd { term: 3, index: 9 },
+            has_leader_lease: true,
+            voters,
+            applied: 8,
+        };
         let mut golden = b"\x01\x15\0\0".to_vec();
         [7_u64, 4, 3, 9, 8].iter().for_each(|count| golden.extend(count.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|number| golden.extend(number.to_le_bytes()));

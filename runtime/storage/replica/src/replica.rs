@@ -27,7 +27,7 @@ use tidings_types::disk_share::{DiskShares, ShareLimits};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::limits::TICK;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
 
@@ -39,6 +39,7 @@ use crate::cluster_clock::ClusterClock;
 use crate::disk_health::DiskHealth;
 use crate::flush_schedule::FlushSchedule;
 use crate::followers::MemberStatus;
+use crate::history::entry_id;
 use crate::interface::{Damage, DiskTask, Input, Output, ProposeRefused, StepTime};
 use crate::membership::{MembershipChange, is_member};
 use crate::membership_plan::RemovalRefused;
@@ -68,9 +69,9 @@ pub struct Replica {
     buffer_shares: BufferShares,
     /// The disks on which a commit depends, as of the last tick as leader or later.
     majority: DiskHealth,
-    /// The shares of the disk are checked at this time, or when this many bytes of log are applied.
+    /// The time and the applied bytes of log, at either of which the shares of the disk are checked.
     shares_due: (Duration, u64),
-    /// No other shares are proposed until these are applied or lost.
+    /// The shares that this leader has proposed. No other shares are proposed until these are applied or lost.
     proposed_shares: Option<DiskShares>,
     share_limits: fn(u64) -> ShareLimits,
     checkpoints: CheckpointSchedule,
@@ -89,11 +90,19 @@ pub struct Replica {
     elected: Option<Term>,
     /// Whether [`Output::RoleChanged`] has reported it as leader.
     is_leader: bool,
-    change_in_flight: Option<(LogIndex, Term, Token)>,
+    change_in_flight: Option<ChangeInFlight>,
     ticked_at: Option<Duration>,
     damage: Option<Damage>,
     /// Replies to entries of this step. They follow the effects.
     replies: Vec<Output>,
+}
+
+/// A membership change that this leader has proposed, and whose caller waits for a reply.
+#[derive(Clone, Copy)]
+struct ChangeInFlight {
+    /// The entry of the change, and later the entry that ends its joint configuration.
+    entry: EntryId,
+    token: Token,
 }
 
 impl Replica {
@@ -112,7 +121,7 @@ impl Replica {
         let (storage, applier) = open(options.node, recovered, &store)?;
         let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
         // A wipe purges its entries. So a later index belongs to another copy of the directory.
-        let wiped = Some(reader.read_wiped()?).filter(|&wiped| wiped <= storage.log.purged().0);
+        let wiped = Some(reader.read_wiped()?).filter(|&wiped| wiped <= storage.log.purged().index);
         let wipes = WipeSchedule::new(options.wipe_within, wiped.unwrap_or_default());
         applier.filter_reads(&storage.log, wipes.wiped());
         let mut replica = Self {
@@ -180,7 +189,7 @@ impl Replica {
             Input::Persisted(done) => self.persisted(&done, now, out),
             Input::EntriesRead(entries) => self.consensus.entries_read(entries),
             Input::CheckpointWritten { index } => {
-                let (purged, _) = self.consensus.log().purged();
+                let purged = self.consensus.log().purged().index;
                 self.checkpoints.written(index, purged);
                 self.consensus.log_mut().checkpointed(index);
             }
@@ -192,7 +201,7 @@ impl Replica {
                 }
             }
             Input::CheckpointRead { index, at, bytes, total } => {
-                self.snapshots.part_read((index, at), bytes, total, &mut self.consensus, out);
+                self.snapshots.part_read(index, at, bytes, total, &mut self.consensus, out);
             }
             Input::SnapshotWritten { index, digest } => {
                 self.snapshots.written(index, digest, &mut self.consensus);
@@ -213,7 +222,7 @@ impl Replica {
             }
             Input::EventsStored { is_ok } => self.snapshots.stored(is_ok, &self.consensus, out),
             Input::RowsImported { needed, next } => {
-                self.snapshots.rows_imported((needed, next), &self.consensus, out);
+                self.snapshots.rows_imported(needed, next, &self.consensus, out);
             }
             Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
             Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
@@ -256,7 +265,7 @@ impl Replica {
             leader: self.consensus.leader(),
             term: self.consensus.term(),
             commit: self.consensus.committed(),
-            applied: self.applier.applied().0,
+            applied: self.applier.applied().index,
             last_index: self.consensus.last_index(),
         }
     }
@@ -289,8 +298,9 @@ impl Replica {
         self.consensus.log().tail_cut()
     }
 
-    /// `Some` while the replica makes up for a cut of its log, and neither campaigns nor votes freely.
-    /// It then waits for a leader or for these nodes, which may have entries that it has lost.
+    /// The nodes for which a recovery waits. It is `Some` while the replica makes up for a cut of its log, and neither
+    /// campaigns nor votes freely. It then waits for a leader or for these nodes, which may have entries that it has
+    /// lost.
     pub fn awaited(&self) -> Option<Vec<NodeId>> {
         self.consensus.awaited()
     }
@@ -335,7 +345,7 @@ impl Replica {
     }
 
     fn wake(&mut self, now: StepTime) {
-        if self.consensus.commit_notice_at().is_some_and(|at| at <= now.mono) {
+        if self.consensus.commit_notice_at().is_some_and(|at| now.mono >= at) {
             self.consensus.announce_commit();
         }
     }
@@ -371,8 +381,8 @@ impl Replica {
     fn settle(&mut self, now: StepTime, out: &mut Vec<Output>) {
         loop {
             while let Some(work) = self.consensus.next_ready(out) {
-                if let Some((index, term)) = work.restored {
-                    self.restore(index, term, now, out);
+                if let Some(last) = work.restored {
+                    self.restore(last, now, out);
                 }
                 if let Err(damage) = self.apply(work.committed, now, out) {
                     return self.halt(damage, out);
@@ -396,8 +406,27 @@ impl Replica {
             self.purge(now, out);
             self.consensus.read_entries(out);
             if !self.propose_entries(now, out) {
-                return;
+                return self.check_invariants();
             }
+        }
+    }
+
+    /// Checks what holds whenever a replica that has not halted is settled.
+    fn check_invariants(&self) {
+        let applied = self.applier.applied();
+        assert!(applied.index <= self.consensus.committed(), "only committed entries are applied");
+        if self.is_leader {
+            assert!(self.consensus.is_leader(), "only an elected replica reports itself as leader");
+            assert_eq!(
+                applied.term,
+                self.consensus.term(),
+                "a leader has applied an entry of its own term"
+            );
+        } else {
+            assert!(
+                self.change_in_flight.is_none(),
+                "a change gets its result when leadership ends"
+            );
         }
     }
 
@@ -412,10 +441,10 @@ impl Replica {
         };
         let mut has_trimmed = false;
         for entry in committed {
-            let position = (LogIndex::new(entry.index), Term::new(entry.term));
+            let id = entry_id(&entry);
             if entry.get_entry_type() == EntryType::EntryNormal {
                 let log = self.consensus.log_mut();
-                let effects = self.applier.apply(position, &entry.data, log)?;
+                let effects = self.applier.apply(id, &entry.data, log)?;
                 let wants_checkpoint = effects.contains(&Effect::Checkpoint);
                 has_trimmed |= effects.iter().any(|effect| {
                     matches!(
@@ -425,19 +454,19 @@ impl Replica {
                             | Effect::Purge { .. }
                     )
                 });
-                let recipients = self.proposals.applied(position.0, position.1);
+                let recipients = self.proposals.applied(id);
                 report_applied(recipients, effects, &mut self.replies);
-                self.change_applied(position, false);
+                self.change_applied(id, false);
                 if wants_checkpoint {
                     self.checkpoint(now, out);
                 }
             } else {
-                let bad = Damage::BadEntry { index: position.0 };
+                let bad = Damage::BadEntry { index: id.index };
                 let change = MembershipChange::decode(entry.context).map_err(|_| bad)?;
-                let is_valid = self.consensus.apply_change(position.0, &change);
+                let is_valid = self.consensus.apply_change(id.index, &change);
                 let log = self.consensus.log_mut();
-                self.applier.apply(position, &Bytes::new(), log)?;
-                self.change_applied(position, is_valid);
+                self.applier.apply(id, &Bytes::new(), log)?;
+                self.change_applied(id, is_valid);
             }
         }
         if has_trimmed {
@@ -470,7 +499,7 @@ impl Replica {
         let mut has_proposed = false;
         while let Some(sealed) = self.proposals.seal(now.mono) {
             let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
-            let Some(position) = self.consensus.propose(data) else {
+            let Some(id) = self.consensus.propose(data) else {
                 // Leadership is being transferred.
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
@@ -478,7 +507,7 @@ impl Replica {
                 self.wipe_reports = WipeReports::default();
                 break;
             };
-            self.proposals.appended(position, sealed.n_bytes, sealed.recipients);
+            self.proposals.appended(id, sealed.n_bytes, sealed.recipients);
             has_proposed = true;
         }
         has_proposed
@@ -512,13 +541,17 @@ impl Replica {
         }
     }
 
-    /// The store has only rows of committed entries, and the log of a leader has all committed entries.
+    /// Checks that the store of a new leader is not ahead of its log. The store has only rows of committed entries, and
+    /// the log of a leader has all committed entries.
     fn check_store(&self) -> Result<(), Damage> {
         let is_elected = self.consensus.is_leader() && !self.is_leader;
-        let (applied, term) = self.applier.applied();
-        let newest = (is_elected && term == self.consensus.term()).then(|| self.store().newest());
+        let applied = self.applier.applied();
+        let newest =
+            (is_elected && applied.term == self.consensus.term()).then(|| self.store().newest());
         match newest {
-            Some((index, _)) if applied < index => Err(Damage::StoreAhead { index }),
+            Some(EntryId { index, .. }) if index > applied.index => {
+                Err(Damage::StoreAhead { index })
+            }
             _ => Ok(()),
         }
     }
@@ -530,7 +563,7 @@ impl Replica {
             self.clock.set_leader(false, now);
             self.elected = elected;
         }
-        let is_caught_up = Some(self.applier.applied().1) == elected;
+        let is_caught_up = Some(self.applier.applied().term) == elected;
         if elected.is_some() && !self.is_leader && is_caught_up {
             self.is_leader = true;
             // The clock already includes entries of earlier terms that this step has applied.
@@ -541,12 +574,15 @@ impl Replica {
         }
     }
 
-    /// Leadership has ended, or another term has started without a step in between.
+    /// Gives up all work of a leader, because leadership has ended, or another term has started without a step in
+    /// between.
     fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         report_lost(self.proposals.clear(), out);
-        (self.shares_due, self.proposed_shares, self.wipe_reports) = Default::default();
+        self.shares_due = Default::default();
+        self.proposed_shares = None;
+        self.wipe_reports = WipeReports::default();
         self.checkpoints.leadership_lost();
-        if let Some((_, _, token)) = self.change_in_flight.take() {
+        if let Some(ChangeInFlight { token, .. }) = self.change_in_flight.take() {
             out.push(Output::ProposalUnknown { token });
         }
         if self.is_leader {
@@ -558,21 +594,27 @@ impl Replica {
     }
 
     /// Replaces the log and the state by the log and the state of a snapshot.
-    fn restore(&mut self, index: LogIndex, term: Term, now: StepTime, out: &mut Vec<Output>) {
+    fn restore(&mut self, last: EntryId, now: StepTime, out: &mut Vec<Output>) {
         self.emit(out);
         let SnapshotContents { state, consensus } =
             self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");
-        self.applier = Applier::new(state, term, consensus.last_write, self.store().clone());
+        assert_eq!(
+            state.applied(),
+            last.index,
+            "the state and the log come from the same snapshot"
+        );
+        assert!(last.index >= self.state().applied(), "a snapshot undoes no applied entry");
+        self.applier = Applier::new(state, last.term, consensus.last_write, self.store().clone());
         self.applier.filter_reads(self.consensus.log(), self.wiped());
         self.trim_archive();
-        self.checkpoints.restored(index, now.mono);
-        self.consensus.log_mut().checkpointed(index);
+        self.checkpoints.restored(last.index, now.mono);
+        self.consensus.log_mut().checkpointed(last.index);
         let ts_ms = self.applier.state().ts_ms();
         self.clock.observe(ts_ms, now);
         out.push(Output::SnapshotInstalled);
     }
 
-    /// A Checkpoint entry was applied.
+    /// Starts the checkpoint for an applied Checkpoint entry, if one can start now.
     fn checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let keep = self.kept_checkpoints(now);
         if self.checkpoints.start(self.state().applied(), keep.clone(), now.mono) {
@@ -582,13 +624,13 @@ impl Replica {
 
     /// The older checkpoints that a purge or a new replica may need.
     fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
-        let (purged, _) = self.consensus.log().purged();
+        let purged = self.consensus.log().purged().index;
         let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
         self.state().checkpoints().chain([purged]).chain(steps).collect()
     }
 
     fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
-        let (index, term) = self.applier.applied();
+        let EntryId { index, term } = self.applier.applied();
         let last_write = self.applier.last_write();
         let task = DiskTask::WriteCheckpoint {
             index,
@@ -598,7 +640,7 @@ impl Replica {
             local: self.consensus.log_mut().local_part(),
             keep,
         };
-        self.flushes.start_checkpoint((last_write, task), self.consensus.store(), out);
+        self.flushes.start_checkpoint(last_write, task, self.consensus.store(), out);
     }
 
     /// Tells the archive which events it need not keep.
@@ -609,7 +651,7 @@ impl Replica {
 
     /// Takes the next step towards the purge that is wanted.
     fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
-        let (purged, _) = self.consensus.log().purged();
+        let purged = self.consensus.log().purged().index;
         let next = self.checkpoints.next_purge(purged, self.wanted_purge(now));
         // A follower that is getting a snapshot needs the entries after it next.
         let is_needed =
@@ -704,8 +746,8 @@ impl Replica {
             ProposeRefused::NotLeader
         } else if self.change_in_flight.is_some() || !is_valid {
             ProposeRefused::ChangeNotPossible
-        } else if let Some((index, term)) = self.consensus.propose_change(change) {
-            self.change_in_flight = Some((index, term, token));
+        } else if let Some(entry) = self.consensus.propose_change(change) {
+            self.change_in_flight = Some(ChangeInFlight { entry, token });
             return;
         } else {
             ProposeRefused::Busy
@@ -713,13 +755,13 @@ impl Replica {
         out.push(Output::ProposalRefused { token, reason });
     }
 
-    /// The entry of a membership change was applied, or the entry that ends a joint configuration.
-    /// If the change was invalid, raft-rs has replaced it by an empty entry.
-    fn change_applied(&mut self, position: (LogIndex, Term), is_valid: bool) {
-        let Some((index, term, token)) = self.change_in_flight else { return };
-        if is_valid && index <= position.0 {
-            self.change_in_flight = Some((position.0, position.1, token));
-        } else if (index, term) == position {
+    /// Records that the entry of a membership change was applied, or the entry that ends a joint configuration. If the
+    /// change was invalid, raft-rs has replaced it by an empty entry.
+    fn change_applied(&mut self, applied: EntryId, is_valid: bool) {
+        let Some(ChangeInFlight { entry, token }) = self.change_in_flight else { return };
+        if is_valid && applied.index >= entry.index {
+            self.change_in_flight = Some(ChangeInFlight { entry: applied, token });
+        } else if applied == entry {
             self.change_in_flight = None;
             let reason = ProposeRefused::ChangeNotPossible;
             self.replies.push(Output::ProposalRefused { token, reason });
@@ -728,11 +770,11 @@ impl Replica {
 
     /// Replies to a membership change as soon as the new voters can do without the old voters.
     fn settle_change(&mut self, out: &mut Vec<Output>) {
-        let applied = self.applier.applied().0;
-        let is_over = |&mut (index, ..): &mut (LogIndex, Term, Token)| {
-            index <= applied && self.consensus.is_change_over(index)
+        let applied = self.applier.applied().index;
+        let is_over = |change: &mut ChangeInFlight| {
+            change.entry.index <= applied && self.consensus.is_change_over(change.entry.index)
         };
-        if let Some((_, _, token)) = self.change_in_flight.take_if(is_over) {
+        if let Some(ChangeInFlight { token, .. }) = self.change_in_flight.take_if(is_over) {
             out.push(Output::CommandApplied { token, reply: Ok(CommandReply::Done) });
         }
     }

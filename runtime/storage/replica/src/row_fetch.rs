@@ -40,7 +40,7 @@ impl RowFetch {
         self.n_received_bytes
     }
 
-    /// `None` if the store has all rows. An earlier task must have ended before the next call.
+    /// The next action, or `None` if the store has all rows. An earlier task must have ended before the next call.
     pub(crate) fn next_step(&mut self) -> Option<RowStep> {
         match &mut self.phase {
             Phase::Storing(page) => Some(RowStep::Store(DiskTask::ImportRows {
@@ -52,7 +52,7 @@ impl RowFetch {
         }
     }
 
-    /// Returns whether the page answers the latest request.
+    /// Takes a page of the leader. Returns whether the page answers the latest request.
     pub(crate) fn received(&mut self, page: ExportedPage) -> bool {
         let is_wanted = matches!(&self.phase, Phase::Requesting(start) if *start == page.start);
         if is_wanted {

@@ -9,9 +9,10 @@ use tidings_types::limits::ENTRIES_IN_FLIGHT_MAX;
 
 use crate::options::{MESSAGE_BYTES_MAX, MESSAGES_AT_ONCE};
 
-/// This fills a network of 200 MiB/s with round trips of 20 ms.
+/// The bytes that may be in flight to one follower. This fills a network of 200 MiB/s with round trips of 20 ms.
 const WINDOW_BYTES: usize = 4 << 20;
-/// Heartbeats queue behind entries. On a slow network, the whole window would delay them beyond the leader lease.
+/// The window for a follower whose heartbeats are delayed. Heartbeats queue behind entries. On a slow network, the
+/// whole window would delay them beyond the leader lease.
 const SLOW_WINDOW_BYTES: usize = 1 << 20;
 
 /// The messages in flight to one follower: the index of the last entry, and the size.
@@ -27,7 +28,7 @@ impl SendWindow {
     /// has the entries up to `acked`.
     pub(crate) fn limit(&mut self, n_in_flight: usize, acked: u64, is_slow: bool) -> usize {
         self.0.drain(..self.0.len().saturating_sub(n_in_flight));
-        let open = self.0.iter().filter(|&&(last, _)| acked < last);
+        let open = self.0.iter().filter(|&&(last, _)| last > acked);
         let (n_open, n_bytes) =
             open.fold((0, 0), |(n_open, sum), (_, n_bytes)| (n_open + 1, sum + n_bytes));
         let room = if is_slow { SLOW_WINDOW_BYTES } else { WINDOW_BYTES }.saturating_sub(n_bytes);

@@ -11,19 +11,20 @@ use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use tidings_log::{Checkpoint, checkpoint};
 use tidings_state_machine::StateMachine;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::EntryId;
 
 use crate::event_fetch::EventFetch;
 use crate::membership;
 use crate::row_fetch::RowFetch;
 use crate::storage::ConsensusState;
+use crate::wire::Leadership;
 
 /// A snapshot that is being received.
 pub(crate) struct SnapshotReceiver {
     /// The sender and its term.
-    pub(crate) leader: (u64, u64),
+    pub(crate) leader: Leadership,
     /// Index and term of the snapshot.
-    pub(crate) position: (LogIndex, Term),
+    pub(crate) position: EntryId,
     total: u64,
     phase: Phase,
 }
@@ -48,15 +49,15 @@ pub(crate) struct SnapshotContents {
 }
 
 impl SnapshotReceiver {
-    pub(crate) const fn new(leader: (u64, u64), position: (LogIndex, Term), total: u64) -> Self {
+    pub(crate) const fn new(leader: Leadership, position: EntryId, total: u64) -> Self {
         Self { leader, position, total, phase: Phase::Collecting(Vec::new()) }
     }
 
     /// Whether a part belongs to this snapshot.
-    pub(crate) fn continues_with(&self, from: u64, position: (LogIndex, Term), total: u64) -> bool {
+    pub(crate) fn continues_with(&self, from: u64, position: EntryId, total: u64) -> bool {
         // The files of one state differ between nodes. Once the snapshot is complete, only its
         // position matters.
-        let is_same_file = self.leader.0 == from && self.total == total;
+        let is_same_file = self.leader.node == from && self.total == total;
         self.position == position && (is_same_file || !matches!(self.phase, Phase::Collecting(_)))
     }
 
@@ -95,7 +96,7 @@ impl SnapshotReceiver {
         self.total
     }
 
-    /// `None` unless the events or rows of the snapshot are being fetched.
+    /// The running fetch; `None` unless the events or rows of the snapshot are being fetched.
     pub(crate) fn fetch(&mut self) -> Option<&mut Fetch> {
         match &mut self.phase {
             Phase::Fetching(_, pending) => Some(&mut pending.1),
@@ -103,7 +104,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// The archive has all events, and the store all rows. Returns the checkpoint, which must be written now.
+    /// Ends the fetch, once the archive has all events, and the store all rows. Returns the checkpoint, which must be
+    /// written now.
     pub(crate) fn fetched(&mut self) -> Option<Checkpoint> {
         let (phase, checkpoint) =
             match std::mem::replace(&mut self.phase, Phase::Collecting(Vec::new())) {
@@ -149,12 +151,9 @@ impl SnapshotReceiver {
 }
 
 /// Refuses a snapshot that is damaged or belongs to another entry.
-fn validate(
-    position: (LogIndex, Term),
-    bytes: &[u8],
-) -> Result<(SnapshotContents, Checkpoint), String> {
+fn validate(position: EntryId, bytes: &[u8]) -> Result<(SnapshotContents, Checkpoint), String> {
     let sent = checkpoint::parse(bytes).ok_or("it is damaged")?;
-    if (sent.index, sent.term) != position {
+    if sent.index != position.index || sent.term != position.term {
         return Err("it belongs to another entry".to_owned());
     }
     let state = StateMachine::decode(&sent.state).map_err(|error| error.to_string())?;

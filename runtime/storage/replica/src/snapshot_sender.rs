@@ -11,7 +11,7 @@
 //! of every failure.
 
 use bytes::Bytes;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::EntryId;
 
 use crate::snapshot_wire::{PART_BYTES_MAX, SNAPSHOT_BYTES_MAX, Wanted};
 
@@ -32,12 +32,12 @@ pub(crate) struct SnapshotSender {
     /// The id of the follower in raft-rs.
     pub(crate) to: u64,
     /// Index and term of the snapshot.
-    pub(crate) position: (LogIndex, Term),
+    pub(crate) position: EntryId,
     /// Size of the file, once a part was read.
     total: Option<u64>,
     /// Start of the next part.
     next: u64,
-    /// The follower has everything before this.
+    /// The number of bytes that the follower has received.
     received: u64,
     /// The latest request, and whether it is waiting for its answer.
     request: Option<(Wanted, bool)>,
@@ -58,7 +58,7 @@ pub(crate) enum SenderTick {
 }
 
 impl SnapshotSender {
-    pub(crate) const fn new(to: u64, position: (LogIndex, Term)) -> Self {
+    pub(crate) const fn new(to: u64, position: EntryId) -> Self {
         Self {
             to,
             position,
@@ -84,7 +84,7 @@ impl SnapshotSender {
         is_open.then_some(self.next)
     }
 
-    /// A part was read. Returns whether it is the next part to send.
+    /// Records that a part was read. Returns whether it is the next part to send.
     pub(crate) fn part_read(
         &mut self,
         at: u64,
@@ -106,10 +106,10 @@ impl SnapshotSender {
         Ok(true)
     }
 
-    /// The follower has everything before `at`.
+    /// Records that the follower has everything before `at`.
     pub(crate) fn received(&mut self, at: u64) {
         self.silent_ticks = 0;
-        if self.total.is_none_or(|total| total < at) || at == self.received {
+        if self.total.is_none_or(|total| at > total) || at == self.received {
             return;
         }
         // Less than before: the follower has restarted.
@@ -119,7 +119,7 @@ impl SnapshotSender {
         self.stalled_ticks = 0;
     }
 
-    /// The follower needs events or rows.
+    /// Records that the follower needs events or rows.
     pub(crate) fn requested(&mut self, wanted: Wanted) {
         self.silent_ticks = 0;
         if self.request.as_ref().is_none_or(|(latest, _)| *latest != wanted) {
@@ -166,12 +166,14 @@ impl SnapshotSender {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::offset::{LogIndex, Term};
+
     use super::*;
 
     const PART: u64 = PART_BYTES_MAX as u64;
 
     fn sender() -> SnapshotSender {
-        SnapshotSender::new(2, (LogIndex::new(9), Term::new(1)))
+        SnapshotSender::new(2, EntryId { index: LogIndex::new(9), term: Term::new(1) })
     }
 
     fn read(sender: &mut SnapshotSender, total: u64) {

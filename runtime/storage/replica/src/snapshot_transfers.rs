@@ -23,16 +23,16 @@ use crate::snapshot_wire::{
     self, EVENTS_BYTES_MAX, PART_BYTES_MAX, ROW_PAGE_BYTES_MAX, SnapshotMessage, SnapshotPayload,
     Wanted,
 };
-use crate::wire;
+use crate::wire::{self, Leadership};
 
 /// The snapshots that are being sent and received.
 #[derive(Default)]
 pub(crate) struct SnapshotTransfers {
     sender: Option<SnapshotSender>,
-    /// A part, events or rows are being read. They may belong to a transfer that was given up.
+    /// Whether a part, events or rows are being read. They may belong to a transfer that was given up.
     is_reading: bool,
     receiver: Option<SnapshotReceiver>,
-    /// Received events or rows are being stored. They may belong to a transfer that was given up.
+    /// Whether received events or rows are being stored. They may belong to a transfer that was given up.
     is_storing: bool,
     /// The peer and the snapshot of each failure that was logged. A transfer that fails is repeated
     /// ten times a second.
@@ -53,8 +53,8 @@ impl SnapshotTransfers {
     /// Gives up a snapshot that this applied entry has overtaken. Returns whether no more data from before that
     /// entry can reach the disk.
     pub(crate) fn drop_older(&mut self, applied: LogIndex) -> bool {
-        self.receiver.take_if(|it| it.position.0 <= applied && !it.is_being_written());
-        !self.is_storing && self.receiver.as_ref().is_none_or(|it| applied < it.position.0)
+        self.receiver.take_if(|it| it.position.index <= applied && !it.is_being_written());
+        !self.is_storing && self.receiver.as_ref().is_none_or(|it| applied < it.position.index)
     }
 
     pub(crate) fn tick(&mut self, consensus: &mut Consensus, out: &mut Vec<Output>) {
@@ -101,16 +101,18 @@ impl SnapshotTransfers {
             (Some(Wanted::Rows { start }), _) => {
                 DiskTask::ExportRows { start, max_bytes: ROW_PAGE_BYTES_MAX }
             }
-            (None, Some(at)) => {
-                DiskTask::ReadCheckpoint { index: sender.position.0, at, max_bytes: PART_BYTES_MAX }
-            }
+            (None, Some(at)) => DiskTask::ReadCheckpoint {
+                index: sender.position.index,
+                at,
+                max_bytes: PART_BYTES_MAX,
+            },
             (None, None) => return,
         };
         self.is_reading = true;
         out.push(Output::Run(task));
     }
 
-    /// Requested events or rows were read, or cannot be read.
+    /// Sends the requested events or rows, or ends the transfer if they cannot be read.
     pub(crate) fn answer_read(
         &mut self,
         answer: Option<SnapshotPayload>,
@@ -125,17 +127,20 @@ impl SnapshotTransfers {
         }
     }
 
-    /// A part was read, or cannot be read.
+    /// Sends a part that was read, or ends the transfer if it cannot be read.
     pub(crate) fn part_read(
         &mut self,
-        (index, at): (LogIndex, u64),
+        index: LogIndex,
+        at: u64,
         bytes: Option<Bytes>,
         total: u64,
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
     ) {
         self.is_reading = false;
-        let Some(sender) = self.sender.as_mut().filter(|it| it.position.0 == index) else { return };
+        let Some(sender) = self.sender.as_mut().filter(|it| it.position.index == index) else {
+            return;
+        };
         match sender.part_read(at, bytes.as_ref(), total) {
             Ok(true) => out.push(part_message(consensus, sender, at, bytes.unwrap_or_default())),
             Ok(false) => {}
@@ -146,7 +151,7 @@ impl SnapshotTransfers {
     fn fail(&mut self, consensus: &mut Consensus, reason: &'static str) {
         let Some(sender) = self.sender.take() else { return };
         let to = wire::node(sender.to);
-        let index = sender.position.0;
+        let index = sender.position.index;
         if self.is_first_failure(to, index) {
             tracing::warn!(%to, %index, reason, "snapshot transfer failed; it will be repeated");
         }
@@ -180,7 +185,7 @@ impl SnapshotTransfers {
         };
         match (&message.payload, self.sender.as_mut().filter(is_it)) {
             (&SnapshotPayload::Part { total, acked, ref bytes, is_voter }, _) => {
-                consensus.check_snapshot_from(from, message.term, (is_voter, acked))?;
+                consensus.check_snapshot_from(from, message.term, is_voter, acked)?;
                 return self.receive_part(&message, total, bytes, consensus, out);
             }
             (&SnapshotPayload::Trimmed { topic, start }, _) => {
@@ -230,27 +235,28 @@ impl SnapshotTransfers {
         consensus: &Consensus,
         out: &mut Vec<Output>,
     ) {
-        let leader = (u64::from(message.from.get()), message.term);
+        let leader = Leadership { node: message.from.get().into(), term: message.term };
         let receiver = self
             .receiver
             .as_mut()
-            .filter(|it| (it.leader, it.position) == (leader, message.position));
+            .filter(|it| it.leader == leader && it.position == message.position);
         if receiver.and_then(SnapshotReceiver::fetch).is_some_and(take) {
             self.fetch(consensus, out);
         }
     }
 
-    /// Received events or rows are durable. Otherwise the leader sends the snapshot again.
+    /// Continues the fetch if the received events or rows are durable. Otherwise the leader sends the snapshot again.
     pub(crate) fn stored(&mut self, is_ok: bool, consensus: &Consensus, out: &mut Vec<Output>) {
         self.is_storing = false;
         self.receiver.take_if(|receiver| !is_ok && receiver.fetch().is_some());
         self.fetch(consensus, out);
     }
 
-    /// The store has taken a page, and needs the page at `next`.
+    /// Continues the fetch: the store has taken a page, and needs the page at `next`.
     pub(crate) fn rows_imported(
         &mut self,
-        (needed, next): (LogIndex, Option<Bytes>),
+        needed: LogIndex,
+        next: Option<Bytes>,
         consensus: &Consensus,
         out: &mut Vec<Output>,
     ) {
@@ -263,7 +269,7 @@ impl SnapshotTransfers {
     /// Requests or stores the next events of the snapshot, then the next rows, and finally writes the snapshot.
     fn fetch(&mut self, consensus: &Consensus, out: &mut Vec<Output>) {
         let Some(receiver) = self.receiver.as_mut().filter(|_| !self.is_storing) else { return };
-        let (leader, term) = receiver.leader;
+        let Leadership { node: leader, term } = receiver.leader;
         let position = receiver.position;
         let total = receiver.total();
         let Some(Fetch { events, rows }) = receiver.fetch() else { return };
@@ -301,7 +307,7 @@ impl SnapshotTransfers {
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
     ) -> Result<(), Damage> {
-        let from = u64::from(message.from.get());
+        let leader = Leadership { node: message.from.get().into(), term: message.term };
         let position = message.position;
         if message.term < consensus.term().get() {
             return Ok(());
@@ -309,18 +315,18 @@ impl SnapshotTransfers {
         if consensus.has_entry(position) {
             // The replica only needs to learn that this entry is committed.
             self.receiver = self.receiver.take().filter(SnapshotReceiver::is_being_written);
-            consensus.commit_known_snapshot((from, message.term), position);
+            consensus.commit_known_snapshot(leader, position);
             return Ok(());
         }
         let known = self.receiver.as_ref();
-        if !known.is_some_and(|known| known.continues_with(from, position, total)) {
+        if !known.is_some_and(|known| known.continues_with(leader.node, position, total)) {
             if known.is_some_and(SnapshotReceiver::is_being_written) {
                 return Ok(());
             }
-            self.receiver = Some(SnapshotReceiver::new((from, message.term), position, total));
+            self.receiver = Some(SnapshotReceiver::new(leader, position, total));
         }
         let Some(receiver) = &mut self.receiver else { return Ok(()) };
-        receiver.leader = (from, message.term);
+        receiver.leader = leader;
         let added = receiver.add_part(message.at, bytes);
         let at = receiver.n_received().unwrap_or(total);
         let payload = match added {
@@ -331,7 +337,7 @@ impl SnapshotTransfers {
                 SnapshotPayload::Received
             }
             Err(reason) => {
-                let index = position.0;
+                let index = position.index;
                 if self.is_first_failure(message.from, index) {
                     tracing::warn!(from = %message.from, %index, reason, "snapshot refused");
                 }
@@ -350,18 +356,18 @@ impl SnapshotTransfers {
         Ok(())
     }
 
-    /// The received snapshot is durable.
+    /// Gives the received snapshot to raft-rs, now that it is durable.
     pub(crate) fn written(&mut self, index: LogIndex, digest: u64, consensus: &mut Consensus) {
-        let is_it = |it: &mut SnapshotReceiver| it.position.0 == index && it.is_being_written();
+        let is_it = |it: &mut SnapshotReceiver| it.position.index == index && it.is_being_written();
         if let Some(receiver) = self.receiver.take_if(is_it) {
             self.receiver = Some(receiver.installed(digest));
             self.restore(consensus);
         }
     }
 
-    /// The received snapshot could not be written. The leader sends it again.
+    /// Drops the received snapshot, which could not be written. The leader sends it again.
     pub(crate) fn write_failed(&mut self, index: LogIndex) {
-        self.receiver.take_if(|it| it.position.0 == index && it.is_being_written());
+        self.receiver.take_if(|it| it.position.index == index && it.is_being_written());
     }
 
     /// Gives a durable snapshot to raft-rs, as a message of the current leader. If the term is
@@ -371,7 +377,7 @@ impl SnapshotTransfers {
         let (Some(digest), Some(contents)) = (receiver.digest(), receiver.contents()) else {
             return;
         };
-        if receiver.leader.1 < consensus.term().get() {
+        if receiver.leader.term < consensus.term().get() {
             return;
         }
         if !consensus.restore(receiver.leader, receiver.position, &contents.consensus, digest) {

@@ -21,7 +21,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::limits::CHECKPOINT_BYTES_MAX;
-use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::offset::{EntryId, LogIndex, Offset, Term};
 
 use crate::wire::{COUNT_MAX, FLAG_VOTER, SHARD, VERSION};
 
@@ -52,7 +52,7 @@ pub(crate) struct SnapshotMessage {
     /// The leader's term.
     pub(crate) term: u64,
     /// Index and term of the snapshot.
-    pub(crate) position: (LogIndex, Term),
+    pub(crate) position: EntryId,
     /// Start of the part. In a reply, the bytes that the follower has received.
     pub(crate) at: u64,
     pub(crate) payload: SnapshotPayload,
@@ -116,8 +116,8 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
     bytes.put_u32_le(message.to.get());
     bytes.put_u32_le(SHARD);
     bytes.put_u64_le(message.term);
-    bytes.put_u64_le(message.position.0.get());
-    bytes.put_u64_le(message.position.1.get());
+    bytes.put_u64_le(message.position.index.get());
+    bytes.put_u64_le(message.position.term.get());
     bytes.put_u64_le(message.at);
     match &message.payload {
         SnapshotPayload::Part { total, acked, bytes: part, .. } => {
@@ -156,13 +156,13 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
         return Err(reader.malformed("unknown shard"));
     }
     let term = reader.u64()?;
-    let position = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
+    let position = EntryId { index: LogIndex::new(reader.u64()?), term: Term::new(reader.u64()?) };
     let at = reader.u64()?;
     let is_counted = |count: u64| (1..=COUNT_MAX).contains(&count);
-    if !is_counted(position.1.get()) || !is_counted(position.0.get()) || term > COUNT_MAX {
+    if !is_counted(position.term.get()) || !is_counted(position.index.get()) || term > COUNT_MAX {
         return Err(reader.malformed("number out of range"));
     }
-    if term < position.1.get() {
+    if term < position.term.get() {
         return Err(reader.malformed("the snapshot is from a later term"));
     }
     let payload = match kind {
@@ -203,7 +203,7 @@ fn take_part(
     if !(1..=SNAPSHOT_BYTES_MAX).contains(&total) {
         return Err(reader.malformed("the snapshot is empty or too large"));
     }
-    if n_bytes > PART_BYTES_MAX || total < at || total - at < n_bytes as u64 {
+    if n_bytes > PART_BYTES_MAX || at > total || total - at < n_bytes as u64 {
         return Err(reader.malformed("the part exceeds its snapshot"));
     }
     Ok(SnapshotPayload::Part { total, acked, bytes: reader.bytes(n_bytes)?, is_voter })
@@ -221,7 +221,7 @@ mod tests {
             from: NodeId::new(1),
             to: NodeId::new(2),
             term: 7,
-            position: (LogIndex::new(9), Term::new(5)),
+            position: EntryId { index: LogIndex::new(9), term: Term::new(5) },
             at: 4,
             payload: SnapshotPayload::Part { total: 8, acked: 3, bytes, is_voter: true },
         }
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(refused(|m| m.at = 6), "the part exceeds its snapshot");
         assert_eq!(refused(|m| m.at = u64::MAX), "the part exceeds its snapshot");
         assert_eq!(refused(|m| m.term = 4), "the snapshot is from a later term");
-        assert_eq!(refused(|m| m.position.0 = LogIndex::ZERO), "number out of range");
+        assert_eq!(refused(|m| m.position.index = LogIndex::ZERO), "number out of range");
         assert_eq!(refused(|m| m.from = NodeId::new(0)), "there is no node 0");
         let mut message = part();
         total(&mut message, SNAPSHOT_BYTES_MAX + 1);

@@ -17,11 +17,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
-use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
+use raft::{Error, GetEntriesContext, INVALID_ID, RaftState, Storage, StorageError};
 use tidings_log::{Checkpoint, Log, WriteJob};
 use tidings_types::id::NodeId;
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::history::History;
 use crate::{membership, wire};
@@ -46,8 +46,10 @@ pub(crate) struct ConsensusState {
 impl ConsensusState {
     /// Encodes the fields for a checkpoint at the entry `index`.
     pub(crate) fn encode(
-        (conf, removed): (&ConfState, &BTreeSet<u64>),
-        (history, index): (&History, LogIndex),
+        conf: &ConfState,
+        removed: &BTreeSet<u64>,
+        history: &History,
+        index: LogIndex,
         last_write: LogIndex,
     ) -> Vec<u8> {
         let mut bytes = membership::encode(conf, removed);
@@ -93,10 +95,21 @@ impl RaftStorage {
     }
 
     /// Replaces the log by an installed snapshot.
-    pub(crate) fn reset(&mut self, (index, term): (LogIndex, Term), digest: u64) -> WriteJob {
+    pub(crate) fn reset(&mut self, last: EntryId, digest: u64) -> WriteJob {
         self.fetched.clear();
         self.requests.take();
-        self.log.reset(index, term, digest)
+        self.log.reset(last, digest)
+    }
+
+    /// Replaces the hard state, which is written with the next job.
+    pub(crate) fn set_hard_state(&mut self, new: HardState) {
+        let old = &self.hard_state;
+        assert!(new.term >= old.term, "the term never moves back");
+        assert!(new.commit >= old.commit, "the commit index never moves back");
+        if new.term == old.term && old.vote != INVALID_ID {
+            assert_eq!(new.vote, old.vote, "a replica votes once in a term");
+        }
+        self.hard_state = new;
     }
 
     /// The first entry of the oldest request.
@@ -135,7 +148,12 @@ impl RaftStorage {
             vote: (self.hard_state.vote != 0).then(|| wire::node(self.hard_state.vote)),
             commit: LogIndex::new(self.hard_state.commit),
         };
-        self.log.append(entries, Some(hard_state))
+        let job = self.log.append(entries, Some(hard_state));
+        assert!(
+            hard_state.commit <= self.log.last_index(),
+            "the log has every entry that it records as committed"
+        );
+        job
     }
 
     fn entry(&self, index: u64) -> Option<Entry> {
@@ -212,7 +230,7 @@ impl Storage for RaftStorage {
         if let Some(term) = self.log.term(LogIndex::new(index)) {
             return Ok(term.get());
         }
-        let (purged, term) = self.log.purged();
+        let EntryId { index: purged, term } = self.log.purged();
         if index == purged.get() {
             return Ok(term.get());
         }
@@ -230,7 +248,7 @@ impl Storage for RaftStorage {
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let (index, term) = self.log.purged();
+        let EntryId { index, term } = self.log.purged();
         let is_busy = self.sending.get().is_some_and(|other| other != to);
         if is_busy || index == LogIndex::ZERO {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::EntryBuilder;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::history::History;
 use crate::message_check::LocalState;
@@ -16,7 +16,7 @@ pub(crate) fn next_entry(history: &History, term: u64, ts_ms: Option<u64>) -> En
     let previous = history.checksum(history.last()).unwrap();
     let data = ts_ms.map_or_else(Bytes::new, |ts_ms| {
         let data = EntryBuilder::with_capacity(0).finish(NodeId::new(1), ts_ms, ts_ms);
-        previous.chain((LogIndex::new(index), Term::new(term)), data)
+        previous.chain(EntryId { index: LogIndex::new(index), term: Term::new(term) }, data)
     });
     Entry { index, ..wire::entry(EntryType::EntryNormal, term, data) }
 }

@@ -19,7 +19,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Term and index of the last entry of a log. The more up-to-date log compares greater.
-pub(crate) type LogEnd = (u64, u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogEnd {
+    pub(crate) term: u64,
+    pub(crate) index: u64,
+}
 
 /// A replica's report about itself to a replica that recovers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,7 +100,7 @@ impl TailRecovery {
     /// fall back behind the target, if it crashes before its last entries are durable.
     pub(crate) fn awaited(&self) -> Vec<u64> {
         let has_target = |(node, report): &(&u64, &ReplicaReport)| {
-            **node != self.node && self.target.is_some_and(|target| target <= report.end)
+            **node != self.node && self.target.is_some_and(|target| report.end >= target)
         };
         let nodes: Vec<_> = self.reports.iter().filter(has_target).map(|(&node, _)| node).collect();
         if nodes.is_empty() { self.missing().collect() } else { nodes }
@@ -112,7 +116,8 @@ impl TailRecovery {
         self.voters().filter(|it| !self.reports.contains_key(it) && !self.excluded.contains(it))
     }
 
-    /// Each target is safe by itself. The lowest is kept, because logs grow meanwhile.
+    /// Sets the target from the reports so far. Each target is safe by itself. The lowest is kept, because logs grow
+    /// meanwhile.
     fn update_target(&mut self) {
         let of_leaders = self.reports.values().filter(|it| it.has_leader_lease).map(|it| it.end);
         let is_complete = self.voters().next().is_some() && self.missing().next().is_none();
@@ -126,21 +131,25 @@ impl TailRecovery {
 mod tests {
     use super::*;
 
+    fn end(term: u64, index: u64) -> LogEnd {
+        LogEnd { term, index }
+    }
+
     fn report(end: LogEnd) -> ReplicaReport {
-        ReplicaReport { term: end.0, end, voters: [1, 2, 3].into(), ..ReplicaReport::default() }
+        ReplicaReport { term: end.term, end, voters: [1, 2, 3].into(), ..ReplicaReport::default() }
     }
 
     fn recovery() -> TailRecovery {
-        TailRecovery::new(2, report((4, 9)))
+        TailRecovery::new(2, report(end(4, 9)))
     }
 
     #[test]
     fn target_needs_the_reports_of_all_voters() {
         let mut recovery = recovery();
-        recovery.add_report(3, report((4, 9)));
+        recovery.add_report(3, report(end(4, 9)));
         assert_eq!((recovery.target(), recovery.awaited()), (None, vec![1]));
-        recovery.add_report(1, ReplicaReport { term: 6, ..report((4, 10)) });
-        assert_eq!((recovery.target(), recovery.awaited()), (Some((4, 10)), vec![1]));
+        recovery.add_report(1, ReplicaReport { term: 6, ..report(end(4, 10)) });
+        assert_eq!((recovery.target(), recovery.awaited()), (Some(end(4, 10)), vec![1]));
         assert_eq!(recovery.newest_term(), 6);
     }
 
@@ -148,36 +157,37 @@ mod tests {
     fn leader_with_a_lease_is_enough_and_its_growing_log_does_not_move_the_target() {
         let mut recovery = recovery();
         for index in [12, 20] {
-            recovery.add_report(1, ReplicaReport { has_leader_lease: true, ..report((5, index)) });
-            assert_eq!(recovery.target(), Some((5, 12)));
+            recovery
+                .add_report(1, ReplicaReport { has_leader_lease: true, ..report(end(5, index)) });
+            assert_eq!(recovery.target(), Some(end(5, 12)));
         }
     }
 
     #[test]
     fn missing_voter_is_awaited_again_if_the_leader_loses_its_last_entries() {
         let mut recovery = recovery();
-        recovery.add_report(1, ReplicaReport { has_leader_lease: true, ..report((5, 12)) });
-        recovery.add_report(1, report((5, 11)));
+        recovery.add_report(1, ReplicaReport { has_leader_lease: true, ..report(end(5, 12)) });
+        recovery.add_report(1, report(end(5, 11)));
         assert_eq!(recovery.awaited(), [3]);
         recovery.exclude([3]);
-        assert_eq!(recovery.target(), Some((5, 11)));
+        assert_eq!(recovery.target(), Some(end(5, 11)));
     }
 
     #[test]
     fn excluded_node_is_not_awaited_even_if_it_has_reported() {
         let mut recovery = recovery();
-        recovery.add_report(1, report((4, 10)));
+        recovery.add_report(1, report(end(4, 10)));
         recovery.exclude([1]);
         assert_eq!((recovery.target(), recovery.awaited()), (None, vec![3]));
-        recovery.add_report(3, report((4, 8)));
-        assert_eq!(recovery.target(), Some((4, 9)));
+        recovery.add_report(3, report(end(4, 8)));
+        assert_eq!(recovery.target(), Some(end(4, 9)));
     }
 
     #[test]
     fn newest_membership_decides_who_is_awaited() {
         let mut recovery = recovery();
         let voters = [1, 2, 4].into();
-        recovery.add_report(1, ReplicaReport { voters, applied: 9, ..report((4, 9)) });
+        recovery.add_report(1, ReplicaReport { voters, applied: 9, ..report(end(4, 9)) });
         assert_eq!(recovery.awaited(), [4]);
     }
 
@@ -185,8 +195,8 @@ mod tests {
     fn lone_voter_waits_for_nobody_and_a_new_node_for_a_report() {
         let with = |voters: &[u64]| {
             let voters = voters.iter().copied().collect();
-            TailRecovery::new(2, ReplicaReport { voters, ..report((4, 9)) }).target()
+            TailRecovery::new(2, ReplicaReport { voters, ..report(end(4, 9)) }).target()
         };
-        assert_eq!((with(&[2]), with(&[])), (Some((4, 9)), None));
+        assert_eq!((with(&[2]), with(&[])), (Some(end(4, 9)), None));
     }
 }

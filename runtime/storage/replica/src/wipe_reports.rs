@@ -17,12 +17,13 @@ use crate::wire::{VERSION, take_count};
 
 const KIND: u8 = 30;
 
-/// A replica repeats its report until the replicated state and the log agree with it.
+/// A replica's report about its wipes. A replica repeats its report until the replicated state and the log agree with
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WipeReport {
     /// The last entry that a finished wipe has covered.
     pub(crate) wiped: LogIndex,
-    /// The running wipe waits for this entry, which a quiet cluster would never write.
+    /// The entry for which the running wipe waits, and which a quiet cluster would never write.
     pub(crate) needed: LogIndex,
 }
 
@@ -56,7 +57,7 @@ impl WipeReport {
 #[derive(Debug, Default)]
 pub(crate) struct WipeReports {
     by_node: BTreeMap<NodeId, WipeReport>,
-    /// No command follows before this entry is applied.
+    /// The entry that must be applied before another command follows.
     awaited: LogIndex,
 }
 

@@ -18,20 +18,20 @@ use tidings_types::offset::LogIndex;
 
 use crate::wipe_task::WipeTask;
 
-/// The pause after a step that has failed doubles, from the first value to the second.
+/// The pause after a step that has failed. It doubles, from the first value to the second.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
-/// The entries before the checkpoint stay this long. Only a leader knows whether a follower needs them, but this
-/// replica may be about to lead, and a backup may be reading them.
+/// The time for which the entries before the checkpoint stay. Only a leader knows whether a follower needs them, but
+/// this replica may be about to lead, and a backup may be reading them.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
-/// Unless an erasure is urgent, the purge also waits for this fraction of the delay of a wipe, by default five
-/// minutes. So a node that restarts just then needs no snapshot.
+/// The fraction of a wipe's delay for which the purge also waits unless an erasure is urgent, by default five minutes.
+/// So a node that restarts just then needs no snapshot.
 const RESTART_FRACTION: u32 = 6;
 
 /// The wipes of one replica. One wipe runs at a time.
 #[derive(Debug)]
 pub(crate) struct WipeSchedule {
-    /// A wipe begins this long after its oldest erasure.
+    /// The time from the oldest erasure of a wipe to its start.
     delay: Duration,
     /// The last entry that a finished wipe has covered.
     wiped: LogIndex,
@@ -81,7 +81,8 @@ pub(crate) enum WipeStep {
 }
 
 impl WipeSchedule {
-    /// Half of the time `within` collects erasures, and the other half is for the work.
+    /// A schedule without a running wipe. Half of the time `within` collects erasures, and the other half is for the
+    /// work.
     pub(crate) fn new(within: Duration, wiped: LogIndex) -> Self {
         Self { delay: within / 2, wiped, due: None, due_for: None, running: None }
     }
@@ -130,19 +131,19 @@ impl WipeSchedule {
         let wipe = self.running.as_mut()?;
         let needed = wipe.needed();
         match wipe.phase {
-            Phase::Checkpointing if needed <= log.checkpoint => {
+            Phase::Checkpointing if log.checkpoint >= needed => {
                 wipe.phase = Phase::Purging;
                 wipe.paused_until = now + PURGE_DELAY;
                 None
             }
             _ if now < wipe.paused_until => None,
             Phase::RollDue => Some(WipeStep::Roll),
-            Phase::Checkpointing if needed <= log.applied && log.can_checkpoint => {
+            Phase::Checkpointing if log.applied >= needed && log.can_checkpoint => {
                 // The pause matters only if the checkpoint fails.
                 wipe.back_off(now);
                 Some(WipeStep::Checkpoint)
             }
-            Phase::Purging if needed <= log.purged => Some(wipe.run(WipeTask::RewriteStore)),
+            Phase::Purging if log.purged >= needed => Some(wipe.run(WipeTask::RewriteStore)),
             Phase::TaskDue(task) => Some(wipe.run(task)),
             Phase::Rolling { .. }
             | Phase::TaskRunning(_)
@@ -158,9 +159,9 @@ impl WipeSchedule {
 
     /// Whether the log must now be purged up to [`WipeSchedule::needed`] or further.
     pub(crate) fn wants_purge(&self, now: Duration) -> bool {
-        let wants = |wipe: &Wipe| matches!(wipe.phase, Phase::Purging) && wipe.paused_until <= now;
+        let wants = |wipe: &Wipe| matches!(wipe.phase, Phase::Purging) && now >= wipe.paused_until;
         self.running.as_ref().is_some_and(wants)
-            && self.due_for.is_none_or(|time| self.delay / RESTART_FRACTION <= time)
+            && self.due_for.is_none_or(|time| time >= self.delay / RESTART_FRACTION)
     }
 
     pub(crate) const fn roll_started(&mut self, job: u64) {
@@ -180,7 +181,7 @@ impl WipeSchedule {
         }
     }
 
-    /// The running task has succeeded, and `rest` continues it. Returns whether the wipe has ended.
+    /// Records that the running task has succeeded, and `rest` continues it. Returns whether the wipe has ended.
     pub(crate) fn task_done(&mut self, rest: Option<WipeTask>, now: Duration) -> bool {
         let Some(wipe) = &mut self.running else { return false };
         let Wipe { phase: Phase::TaskRunning(task), through, rolled, .. } = *wipe else {

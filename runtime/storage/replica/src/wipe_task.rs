@@ -3,8 +3,7 @@
 use thiserror::Error;
 use tidings_log::{DiskSpace, ReadError, Reader, Rolled};
 use tidings_store::{Store, StoreError};
-use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, TopicOffset};
 
 /// One step of a wipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +11,7 @@ pub enum WipeTask {
     /// Find out whether the disk has room for another segment, after the log could not be rolled.
     CheckSpace,
     /// Call [`Reader::wipe_archive_file`].
-    RewriteArchive { from: (TopicId, Offset) },
+    RewriteArchive { from: TopicOffset },
     /// Call [`Store::rewrite`].
     RewriteStore,
     /// Call [`Reader::finish_wipe`].
@@ -31,7 +30,7 @@ pub enum WipeError {
 }
 
 impl WipeTask {
-    /// Returns the task that continues this task, if work remains.
+    /// Runs the task, and returns the task that continues this task, if work remains.
     pub(crate) fn run(self, reader: &Reader, store: &Store) -> Result<Option<Self>, WipeError> {
         Ok(match self {
             Self::CheckSpace => {

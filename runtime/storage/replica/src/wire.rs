@@ -40,7 +40,7 @@ const HEADER_BYTES: usize = 96;
 const ENTRY_HEADER_BYTES: usize = 16;
 const FLAG_REJECT: u8 = 1;
 const FLAG_TRANSFER: u8 = 2;
-/// The leader counts the receiver as a voter.
+/// The flag that says that the leader counts the receiver as a voter.
 pub(crate) const FLAG_VOTER: u8 = 4;
 /// See [`Lineage::is_forked`].
 const FLAG_FORKED: u8 = 32;
@@ -62,6 +62,13 @@ const KINDS: [(u8, MessageType); 9] = [
     (9, MessageType::MsgTimeoutNow),
 ];
 
+/// A leader and the term that it leads, as raft-rs numbers them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    pub(crate) node: u64,
+    pub(crate) term: u64,
+}
+
 /// A message's description of the history of its sender's log; see [`history`](crate::history). A
 /// timeline is `None` if the sender does not know it, which is 0 on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,7 +80,7 @@ pub(crate) struct Lineage {
     pub(crate) index_timeline: Option<Checksum>,
     /// From a leader: its log lacks the entry that the receiver has committed at the message's index.
     pub(crate) is_forked: bool,
-    /// The sender counts itself as the only voter.
+    /// Whether the sender counts itself as the only voter.
     pub(crate) is_lone: bool,
 }
 

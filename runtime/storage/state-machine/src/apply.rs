@@ -48,11 +48,12 @@ use tidings_types::layout::Malformed;
 use tidings_types::layout::acks::{AckRange, Acks, cut_message};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
-use tidings_types::layout::entry::{EntryData, SectionKind};
+use tidings_types::layout::entry::{EntryData, Section, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
 use tidings_types::layout::reply;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::retention::EventsSize;
 use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -98,7 +99,7 @@ impl StateMachine {
         data: &Bytes,
         effects: &mut Vec<Effect>,
     ) -> Result<(), ApplyError> {
-        assert!(self.applied < index, "entries are applied once and in order");
+        assert!(index > self.applied, "entries are applied once and in order");
         if data.is_empty() {
             self.applied = index;
             return Ok(());
@@ -129,7 +130,7 @@ impl StateMachine {
                     keyed_state::apply_key_transactions(self, section.at, body, effects)
                 }
                 SectionKind::Command => {
-                    let reply = command::apply(self, (section.at, &body), entry.stored_ms, effects);
+                    let reply = command::apply(self, section.at, &body, entry.stored_ms, effects);
                     effects.push(Effect::CommandApplied { section: number, reply });
                     Ok(())
                 }
@@ -146,6 +147,7 @@ impl StateMachine {
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
             self.purge_points.add(self.purge_point());
+            self.check_invariants();
         }
         Ok(())
     }
@@ -179,7 +181,7 @@ fn apply_records(
             let room = state.disk_shares.check_topic(records.topic, EventTiming::Immediate);
             let answer = room.and_then(|()| accept_records(state, at, &records, effects));
             let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
-            state.producers.record((producer, sequence), kept, state.ts_ms);
+            state.producers.record(producer, sequence, kept, state.ts_ms);
             answer
         }
     };
@@ -205,19 +207,20 @@ fn accept_records(
         return Err(Refused::Malformed);
     }
     check_topic_records(state, records)?;
-    Ok(append_records(state, at, (records, None), effects))
+    Ok(append_records(state, at, records, None, effects))
 }
 
 /// Appends a section to its topic without its duplicates, after [`check_topic_records`].
 fn append_records(
     state: &mut StateMachine,
     at: u32,
-    (records, emitter): (&Records, Option<GroupId>),
+    records: &Records,
+    emitter: Option<GroupId>,
     effects: &mut Vec<Effect>,
 ) -> (OffsetRange, Vec<Duplicate>) {
     let topic = records.topic;
     let first = state.topics.end(records.topic);
-    let duplicates = admit_ids(state, (records, emitter), first);
+    let duplicates = admit_ids(state, records, emitter, first);
     let index = state.applied;
     let stored = records.stored();
     let mut all = OffsetRange { topic, first, n_events: 0 };
@@ -233,15 +236,20 @@ fn append_records(
         let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
         effects.push(Effect::Accepted(accepted));
     }
+    debug_assert_eq!(
+        all.n_events as usize + duplicates.len(),
+        records.n_events as usize,
+        "each event gets an offset or is a duplicate"
+    );
     if all.n_events > 0 {
         // The share of the duplicates in the stored bytes is garbage. It is rounded down, because a span must have bytes.
         let n_bytes = (uncompressed_bytes * records.stored_bytes()).div_ceil(records.n_bytes());
-        state.topics.assign_offsets(
-            topic,
-            all.n_events,
-            (n_bytes, uncompressed_bytes),
-            state.ts_ms,
-        );
+        let size = EventsSize {
+            n_events: all.n_events.into(),
+            stored_bytes: n_bytes as u64,
+            uncompressed_bytes: uncompressed_bytes as u64,
+        };
+        state.topics.assign_offsets(topic, size, state.ts_ms);
     }
     (all, duplicates)
 }
@@ -249,7 +257,8 @@ fn append_records(
 /// Remembers the chosen ids of a section whose events are numbered from `first` on, and returns its duplicates.
 fn admit_ids(
     state: &mut StateMachine,
-    (records, emitter): (&Records, Option<GroupId>),
+    records: &Records,
+    emitter: Option<GroupId>,
     first: Offset,
 ) -> Vec<Duplicate> {
     let share = || {
@@ -260,7 +269,7 @@ fn admit_ids(
     };
     // An event from another cell names its emitter only in its source, which is compared anyway.
     let emitter = emitter.filter(|_| state.lineage(records.topic).is_none());
-    state.recent_ids.admit((records, emitter), (first, state.ts_ms), &state.requests, share)
+    state.recent_ids.admit(records, emitter, first, state.ts_ms, &state.requests, share)
 }
 
 /// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The
@@ -268,17 +277,22 @@ fn admit_ids(
 fn emit_records(
     state: &mut StateMachine,
     at: u32,
-    (records, group): (&Records, GroupId),
+    records: &Records,
+    group: GroupId,
     effects: &mut Vec<Effect>,
 ) {
     if let Some((offset, json)) = reply::parse(records) {
-        return state.set_answer(group, (records.topic, offset), Answer::Replied(json));
+        return state.set_answer(
+            group,
+            TopicOffset::new(records.topic, offset),
+            Answer::Replied(json),
+        );
     }
     state.charge_overdraft(group, records);
     let duplicates = if records.is_scheduled() {
-        scheduled::add_without_duplicates(state, (records, Some(group)), effects)
+        scheduled::add_without_duplicates(state, records, Some(group), effects)
     } else {
-        append_records(state, at, (records, Some(group)), effects).1
+        append_records(state, at, records, Some(group), effects).1
     };
     if duplicates.is_empty() {
         return; // The events need not be decompressed.
@@ -289,7 +303,7 @@ fn emit_records(
     effects.extend(dropped.map(|(_, event)| Effect::DuplicateEmitted { group, topic, event }));
 }
 
-/// [`check_records`], and checks that the topic of the section exists and is not internal.
+/// Runs [`check_records`], and checks that the topic of the section exists and is not internal.
 fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Refused> {
     check_records(records)?;
     let topic = records.topic;
@@ -377,7 +391,7 @@ fn apply_transaction(
         effects.push(Effect::OutcomeRefused { group, topic, offset, why });
         return Ok(());
     }
-    accept_emitted(state, at, (&emitted, group), effects);
+    accept_emitted(state, at, &emitted, group, effects);
     let found = group_mut(&mut state.groups, group).expect("just checked");
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
@@ -397,13 +411,14 @@ fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refuse
 fn accept_emitted(
     state: &mut StateMachine,
     at: u32,
-    (emitted, group): (&[Records], GroupId),
+    emitted: &[Records],
+    group: GroupId,
     effects: &mut Vec<Effect>,
 ) {
     let mut at = at + TRANSACTION_HEADER_BYTES;
     for records in emitted {
         at += EMITTED_HEADER_BYTES;
-        emit_records(state, at, (records, group), effects);
+        emit_records(state, at, records, group, effects);
         at += records.stored_bytes() as u32;
     }
 }
@@ -415,7 +430,8 @@ fn accept_emitted(
 /// If the group does not exist or the dead letter does not contain its event.
 fn apply_dead_letter(
     state: &mut StateMachine,
-    (dead_letter, wall_ms): (DeadLetter, u64),
+    dead_letter: DeadLetter,
+    wall_ms: u64,
     is_forced: bool,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
@@ -452,7 +468,7 @@ fn apply_dead_letter(
         Ok(row) => {
             state.set_answer(
                 group,
-                (topic, offset),
+                TopicOffset { topic, offset },
                 Answer::DeadLetter(row.message.as_str().into()),
             );
             effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)])
@@ -463,28 +479,28 @@ fn apply_dead_letter(
     Ok(CommandReply::Done)
 }
 
-/// Applies the command that dead-letters an event and publishes these sections, each with its start
-/// in the entry's data. Sections of topics that were removed meanwhile are dropped, and so are scheduled
-/// events beyond their quota, and a reply.
+/// Applies the command that dead-letters an event and publishes these sections. Sections of topics that were removed
+/// meanwhile are dropped, and so are scheduled events beyond their quota, and a reply.
 ///
 /// # Errors
 /// As [`apply_dead_letter`].
 fn apply_reaction(
     state: &mut StateMachine,
-    dead_letter: (DeadLetter, u64),
-    sections: Vec<(u32, Bytes)>,
+    dead_letter: DeadLetter,
+    wall_ms: u64,
+    sections: Vec<Section>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let n_before = effects.len();
-    let group = dead_letter.0.group;
-    let reply = apply_dead_letter(state, dead_letter, false, effects)?;
+    let group = dead_letter.group;
+    let reply = apply_dead_letter(state, dead_letter, wall_ms, false, effects)?;
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
-        for (at, section) in sections {
-            if let Ok(records) = Records::parse(section)
+        for Section { at, body, .. } in sections {
+            if let Ok(records) = Records::parse(body)
                 && check_topic_records(state, &records).is_ok()
                 && state.schedule.check_room(&records, true).is_ok()
             {
-                emit_records(state, at, (&records, group), effects);
+                emit_records(state, at, &records, group, effects);
             }
         }
     }

@@ -13,9 +13,9 @@ use tidings_types::retention::{ArchivedSize, EventsSize};
 use crate::purge_points::TopicEnd;
 use crate::state::StateMachine;
 
-/// The topics of one command.
+/// The largest number of topics in one command.
 const TOPICS_AT_ONCE: usize = 128;
-/// A size may be too large by this fraction and these bytes.
+/// The tolerance of a size: it may be too large by this fraction and these bytes.
 const TOLERATED_FRACTION: u64 = 64;
 const TOLERATED_BYTES: u64 = 4 << 10;
 
@@ -52,14 +52,14 @@ impl StateMachine {
         let Some(purged) = purged.filter(|purged| purged.offset == end) else { return };
         let Some(topic) = self.topics.get_mut(topic).filter(|it| it.start < end) else { return };
         let sum_from = |offset: Offset, count: fn(&EventsSize) -> u64| {
-            let later = parts.iter().filter(|(first, _)| offset <= *first);
+            let later = parts.iter().filter(|(first, _)| *first >= offset);
             later.map(|(_, size)| count(size)).fold(0, u64::saturating_add)
         };
         let n_events = sum_from(topic.start, |size| size.n_events);
         topic.n_removed = end.since(topic.start).saturating_sub(n_events);
         let bytes_from = |offset| sum_from(offset, |size| size.stored_bytes);
         let bytes_before = topic.spans.n_bytes();
-        topic.spans.shrink(topic.start, (end, purged.n_bytes), bytes_from);
+        topic.spans.shrink(topic.start..end, purged.n_bytes, bytes_from);
         let freed_bytes = bytes_before.saturating_sub(topic.spans.n_bytes());
         // Without gaps, the known sizes are exact.
         if topic.n_removed > 0 {

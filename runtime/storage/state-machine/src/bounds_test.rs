@@ -21,7 +21,8 @@ use crate::quota::FAILED_MESSAGE_BYTES_MAX;
 use crate::schedule::{HANDLERS_FACTOR, ScheduledTotals};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, apply, command, create_group, event_state, filters, names, with_events,
+    GROUP, TOPIC, ack, apply, command, create_group, event_state, events_size, filters, names,
+    with_events,
 };
 use crate::view::EventState;
 
@@ -102,12 +103,12 @@ fn number_of_producers_is_limited() {
     let mut producers = Producers::default();
     for number in 0..PRODUCERS_MAX {
         assert_eq!(producers.check(producer(number), first, 1), SequenceCheck::Next);
-        producers.record((producer(number), first), Ok(offset_range), 1);
+        producers.record(producer(number), first, Ok(offset_range), 1);
     }
     // The producer that would be replaced first sends a batch.
     assert_eq!(producers.check(producer(0), first, 2), SequenceCheck::Known(Ok(offset_range)));
     assert_eq!(producers.check(producer(PRODUCERS_MAX), first, 3), SequenceCheck::Next);
-    producers.record((producer(PRODUCERS_MAX), first), Ok(offset_range), 3);
+    producers.record(producer(PRODUCERS_MAX), first, Ok(offset_range), 3);
     let numbers = 0..=PRODUCERS_MAX;
     let checks = numbers.map(|number| producers.check(producer(number), second, 3));
     let mut gone = checks.zip(0..).filter(|(check, _)| *check != SequenceCheck::Next);
@@ -124,7 +125,7 @@ fn idle_producer_expires_after_an_hour() {
     let mut producers = Producers::default();
     let first = Sequence::new(0);
     let second = Sequence::new(1);
-    producers.record((producer, first), Ok(offset_range), 5);
+    producers.record(producer, first, Ok(offset_range), 5);
     producers.expire(5 + 3_600_000);
     let known = producers.clone().check(producer, first, 5 + 3_600_000);
     assert_eq!(known, SequenceCheck::Known(Ok(offset_range)));
@@ -245,7 +246,7 @@ mod slow {
     fn cursor_bears_a_million_gaps() {
         const N_GAPS: u64 = 1_000_000;
         let mut state = with_events(1);
-        state.topics.assign_offsets(TOPIC, 200 * N_GAPS as u32 - 1, (99, 99), state.ts_ms);
+        state.topics.assign_offsets(TOPIC, events_size(200 * N_GAPS - 1, 99), state.ts_ms);
         let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
         for first in (0..N_GAPS).step_by(50_000) {
             let ranges = (first..first + 50_000).map(range).collect();

@@ -13,12 +13,12 @@ use crate::lineage::Lineage;
 use crate::state::StateMachine;
 
 impl StateMachine {
-    /// `None` unless the cluster is a cell.
+    /// The place of the cluster among the cells. `None` unless the cluster is a cell.
     pub const fn cell(&self) -> Option<Cell> {
         self.topics.cell
     }
 
-    /// `None` unless the topic is shared with other cells.
+    /// The lineage of a topic. `None` unless the topic is shared with other cells.
     pub fn lineage(&self, topic: TopicId) -> Option<&Lineage> {
         self.topics.get(topic)?.lineage.as_deref()
     }
@@ -32,6 +32,8 @@ impl StateMachine {
         })
     }
 
+    /// Checks that this cell has the state of a key.
+    ///
     /// # Errors
     /// If the group reads a shared topic, and another cell has the state of this key.
     pub fn check_key(&self, group: GroupId, key: &[u8]) -> Result<(), ForeignKey> {
@@ -44,6 +46,8 @@ impl StateMachine {
         topics.any(|&topic| self.lineage(topic).is_some())
     }
 
+    /// Checks the cell settings of a node against this state.
+    ///
     /// # Errors
     /// If a node with these settings must not run with this state.
     pub fn check_cell(&self, settings: Option<&CellSettings>) -> Result<(), CellConflict> {

@@ -57,7 +57,7 @@ fn only_the_new_events_of_a_restored_cell_get_a_new_branch() {
     join(&mut state, CELL, "shared", 2).unwrap();
 
     let [[old, new], [_, again]] = [7, 8].map(|wall_ms| {
-        let restored = state.clone().for_new_cluster(("lost", wall_ms), &mut Vec::new());
+        let restored = state.clone().for_new_cluster("lost", wall_ms, &mut Vec::new());
         [1, 2].map(|offset| restored.lineage(TOPIC).unwrap().branch_of(Offset::new(offset)))
     });
     assert!(old == first && new != first && again != new);

@@ -32,20 +32,20 @@ use crate::state::StateMachine;
 
 /// The length before a text or a list.
 const LENGTH_BYTES: usize = 8;
-/// A batch result: a variant and its fields.
+/// Size of a batch result: a variant and its fields.
 const ANSWER_BYTES: usize = 24;
-/// The end of a topic at a purge point.
+/// Size of the end of a topic at a purge point.
 const END_BYTES: usize = 20;
-/// A span of a topic.
+/// Size of a span of a topic.
 const SPAN_BYTES: usize = 40;
 /// Upper bound of a record's numbers and lengths.
 const FIELDS_BYTES: usize = 64;
-/// An event that was read and is not settled: its gap in the cursor, and its failed attempts.
+/// Size of an event that was read and is not settled: its gap in the cursor, and its failed attempts.
 const UNSETTLED_EVENT_BYTES: usize = 8 + 40;
-/// Such events that a checkpoint has room for while everything else is at its limit too. The leader
-/// reads 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
+/// The number of such events that a checkpoint has room for while everything else is at its limit too. The leader reads
+/// 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
 const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
-/// A member of a group, and the count of its removals.
+/// Size of a member of a group, with the count of its removals.
 const MEMBER_BYTES: usize = 28;
 /// The groups of an average instance that a checkpoint has room for.
 const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
@@ -99,7 +99,7 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
-    /// Always [`RetryClass::Never`]: use another checkpoint.
+    /// Whether to retry, which is always [`RetryClass::Never`]: use another checkpoint.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }
@@ -144,7 +144,7 @@ impl StateMachine {
         }
         let mut quota = Quota::default();
         for (&id, group) in &state.groups {
-            if state.last_group < id || !group.is_sound(&state.topics, &mut quota) {
+            if id > state.last_group || !group.is_sound(&state.topics, &mut quota) {
                 return Err(unsound("groups"));
             }
         }
@@ -177,10 +177,10 @@ mod tests {
     use super::*;
     use crate::group::group_mut;
     use crate::purge_points::PurgePoint;
-    use crate::support_test::filters;
+    use crate::support_test::{events_size, filters};
 
     fn add_event(state: &mut StateMachine) {
-        state.topics.assign_offsets(TopicId::new(1), 1, (99, 99), state.ts_ms);
+        state.topics.assign_offsets(TopicId::new(1), events_size(1, 99), state.ts_ms);
     }
 
     fn sample() -> StateMachine {

@@ -16,7 +16,8 @@ use tidings_types::offset::Offset;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CronSchedule {
     pub definition: Definition,
-    /// It changes with the definition and with `next_ms`. No other schedule ever has the same revision.
+    /// The number of this version of the schedule. It changes with the definition and with `next_ms`. No other schedule
+    /// ever has the same revision.
     pub revision: u64,
     pub next_ms: u64,
     pub last: Option<LastTick>,
@@ -46,7 +47,8 @@ impl CronTable {
         &mut self,
         name: ScheduleName,
         definition: Definition,
-        (wall_ms, first_ms): (u64, u64),
+        wall_ms: u64,
+        first_ms: u64,
     ) {
         let old = self.schedules.get(&name);
         if old.is_some_and(|old| old.definition == definition) {

@@ -19,13 +19,21 @@ use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, ack, command, create_group, names};
 
 const NAME: &str = "shop.nightly";
-const OF_GROUP: (Option<GroupId>, TopicId) = (Some(GROUP), TOPIC);
+const OF_GROUP: Owner = Owner { group: Some(GROUP), topic: TOPIC };
+
+/// The group of a schedule, or `None` for an operator, with the topic of its ticks.
+#[derive(Clone, Copy, Debug)]
+struct Owner {
+    group: Option<GroupId>,
+    topic: TopicId,
+}
 
 /// Stores schedules that are first due 100 ms after `wall_ms`.
 fn store(
     names: &[impl AsRef<str>],
-    (group, topic): (Option<GroupId>, TopicId),
-    (expression, wall_ms): (&str, u64),
+    Owner { group, topic }: Owner,
+    expression: &str,
+    wall_ms: u64,
 ) -> Command {
     let schedules = names.iter().map(|name| {
         let name = ScheduleName::new(name.as_ref()).unwrap();
@@ -39,7 +47,7 @@ fn store(
 fn with_schedule() -> StateMachine {
     let mut state = StateMachine::new();
     create_group(&mut state, "shop", &["tidings.schedules.shop".to_owned()]).unwrap();
-    command(&mut state, store(&[NAME], OF_GROUP, ("first", 0))).unwrap();
+    command(&mut state, store(&[NAME], OF_GROUP, "first", 0)).unwrap();
     state
 }
 
@@ -73,7 +81,7 @@ fn a_repeated_tick_is_refused_also_after_a_restart_and_a_restore() {
     let tick = next_tick(&state);
     command(&mut state, tick.clone()).unwrap();
     let restarted = StateMachine::decode(&state.encode()).unwrap();
-    let restored = restarted.clone().for_new_cluster(("lost", 1), &mut Vec::new());
+    let restored = restarted.clone().for_new_cluster("lost", 1, &mut Vec::new());
     for mut state in [state, restarted, restored] {
         assert_eq!(command(&mut state, tick.clone()), Err(ScheduleRefused::Outdated.into()));
         assert!(state.awaits_last_tick(&schedule(&state)));
@@ -91,13 +99,13 @@ fn storing_again_changes_nothing_and_a_new_expression_keeps_an_overdue_tick() {
     let before = schedule(&state);
     let tick = next_tick(&state);
     for wall_ms in [50, 5_000] {
-        command(&mut state, store(&[NAME], OF_GROUP, ("first", wall_ms))).unwrap();
+        command(&mut state, store(&[NAME], OF_GROUP, "first", wall_ms)).unwrap();
         assert_eq!(schedule(&state), before);
     }
-    command(&mut state, store(&[NAME], OF_GROUP, ("second", 5_000))).unwrap();
+    command(&mut state, store(&[NAME], OF_GROUP, "second", 5_000)).unwrap();
     assert_eq!(schedule(&state).next_ms, 100);
     assert_eq!(command(&mut state, tick), Err(ScheduleRefused::Outdated.into()));
-    command(&mut state, store(&[NAME], OF_GROUP, ("third", 50))).unwrap();
+    command(&mut state, store(&[NAME], OF_GROUP, "third", 50)).unwrap();
     assert_eq!(schedule(&state).next_ms, 150);
 }
 
@@ -121,7 +129,7 @@ fn a_schedule_needs_its_topic_and_ends_with_its_group() {
     let mut state = with_schedule();
     let topic = TopicId::new(2);
     command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
-    command(&mut state, store(&["report"], (None, topic), ("", 0))).unwrap();
+    command(&mut state, store(&["report"], Owner { group: None, topic }, "", 0)).unwrap();
     for (removal, name) in [
         (Command::RemoveTopic { topic }, "report"),
         (Command::Unsubscribe { group: GROUP, topic: TOPIC }, NAME),
@@ -131,12 +139,12 @@ fn a_schedule_needs_its_topic_and_ends_with_its_group() {
     }
     // No owner can take the name or the topic of another owner.
     for (name, owner) in [
-        (NAME, (None, topic)),
-        ("x", (None, TOPIC)),
+        (NAME, Owner { group: None, topic }),
+        ("x", Owner { group: None, topic: TOPIC }),
         ("report", OF_GROUP),
-        (NAME, (Some(GROUP), topic)),
+        (NAME, Owner { group: Some(GROUP), topic }),
     ] {
-        assert!(command(&mut state, store(&[name], owner, ("", 0))).is_err(), "{name} {owner:?}");
+        assert!(command(&mut state, store(&[name], owner, "", 0)).is_err(), "{name} {owner:?}");
     }
     command(&mut state, Command::RemoveGroup { group: GROUP }).unwrap();
     assert!(state.was_topic_removed(TOPIC));
@@ -164,20 +172,20 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
         let create =
             Command::CreateGroup { name: group, topics, start: GroupStart::Earliest, types };
         command(&mut state, create.on_behalf_of(Some(&name))).unwrap();
-        let owner = (Some(GroupId::new(number)), TopicId::new(number));
+        let owner = Owner { group: Some(GroupId::new(number)), topic: TopicId::new(number) };
         assert_eq!(
-            command(&mut state, store(&own, owner, ("", 0))),
+            command(&mut state, store(&own, owner, "", 0)),
             Err(ScheduleRefused::TooMany.into())
         );
-        let refused = command(&mut state, store(&own[1..], owner, ("", 0))).err();
+        let refused = command(&mut state, store(&own[1..], owner, "", 0)).err();
         assert_eq!(refused, (number == 6).then(|| exceeded.into()));
     }
     command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
-    let owner = (None, state.last_topic_id());
+    let owner = Owner { group: None, topic: state.last_topic_id() };
     let rest = names("job", SCHEDULES_MAX - 499);
     assert_eq!(
-        command(&mut state, store(&rest, owner, ("", 0))),
+        command(&mut state, store(&rest, owner, "", 0)),
         Err(ScheduleRefused::TooMany.into())
     );
-    command(&mut state, store(&rest[1..], owner, ("", 0))).unwrap();
+    command(&mut state, store(&rest[1..], owner, "", 0)).unwrap();
 }

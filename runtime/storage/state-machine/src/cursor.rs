@@ -77,6 +77,8 @@ impl Cursor {
             self.ranges.insert(start, end);
             self.n_acked_above += end.since(start);
         }
+        assert!(self.n_acked_above >= self.ranges.len() as u64, "no settled range is empty");
+        debug_assert!(!self.is_acked(self.floor), "the event at the ack floor is not settled");
     }
 
     /// Number of settled events above the ack floor.
@@ -258,7 +260,7 @@ mod tests {
                 for number in 0..48 {
                     prop_assert_eq!(cursor.is_acked(Offset::new(number)), model.contains(&number));
                 }
-                let n_above = model.iter().filter(|&&number| floor < number).count();
+                let n_above = model.iter().filter(|&&number| number > floor).count();
                 prop_assert_eq!(cursor.n_acked_above(), n_above as u64);
                 let n_within = model.range(start..start + len + 7).count();
                 prop_assert_eq!(cursor.n_acked_in(range(start, start + len + 7)), n_within as u64);

@@ -28,18 +28,18 @@ use tidings_types::layout::records::only_event;
 use tidings_types::limits::{
     GROUP_DEAD_LETTER_BYTES_DEFAULT, GROUP_REDRIVEN_BYTES_MAX, GROUP_REDRIVEN_EVENTS_MAX,
 };
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::quota::Quota;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeadLetters {
-    /// Only topics that have rows.
+    /// The rows of each topic that has any.
     stored: BTreeMap<TopicId, StoredRows>,
     /// The last entry that removed or replaced a row.
     removed_at: LogIndex,
-    redriven: BTreeMap<(TopicId, Offset), Redriving>,
-    /// Numbers the redriven events in order.
+    redriven: BTreeMap<TopicOffset, Redriving>,
+    /// The number of all redrives so far, which gives the redriven events their order.
     n_ever_redriven: u64,
     /// The quota that the redriven events hold.
     redriven_bytes: u64,
@@ -51,7 +51,7 @@ pub(crate) struct DeadLetters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredRows {
     totals: DeadLetterTotals,
-    /// All rows have lower offsets.
+    /// An offset above the offsets of all rows.
     end: Offset,
     /// The last entry that added a row.
     added_at: LogIndex,
@@ -66,7 +66,7 @@ struct Redriving {
 }
 
 impl Redriving {
-    fn as_effect(&self, (topic, offset): (TopicId, Offset)) -> RedrivenEvent {
+    fn as_effect(&self, TopicOffset { topic, offset }: TopicOffset) -> RedrivenEvent {
         RedrivenEvent {
             topic,
             offset,
@@ -120,7 +120,7 @@ impl DeadLetters {
         mut row: DeadLetterRow,
         quota: &mut Quota,
     ) -> Option<DeadLetterRow> {
-        if let Some(redriving) = self.end_redrive((row.topic, row.offset), quota) {
+        if let Some(redriving) = self.end_redrive(TopicOffset::new(row.topic, row.offset), quota) {
             row.records = redriving.records;
             row.original = redriving.original;
         } else if !self.has_room(row.n_bytes()) {
@@ -135,24 +135,24 @@ impl DeadLetters {
 
     /// Checks that the rows which the store had after the entry `read_at` are still there, unchanged.
     pub(crate) fn check_read(&self, read_at: LogIndex) -> Result<(), Refused> {
-        if self.removed_at <= read_at { Ok(()) } else { Err(Refused::DeadLettersChanged) }
+        if read_at >= self.removed_at { Ok(()) } else { Err(Refused::DeadLettersChanged) }
     }
 
     /// The totals of all rows of a topic from this offset on, if their count is still true. Here, new
     /// rows are a conflict too.
     pub(crate) fn check_count(
         &self,
-        (topic, from): (TopicId, Offset),
+        from: TopicOffset,
         count: DeadLetterCount,
     ) -> Result<DeadLetterTotals, Refused> {
-        match self.stored.get(&topic).filter(|rows| from < rows.end) {
+        match self.stored.get(&from.topic).filter(|rows| from.offset < rows.end) {
             None => Ok(DeadLetterTotals::default()),
             Some(rows) if count.read_at < rows.added_at => Err(Refused::DeadLettersChanged),
             Some(_) => self.check_read(count.read_at).map(|()| count.totals),
         }
     }
 
-    /// The entry `index` removes rows of a topic.
+    /// Subtracts the rows of a topic that the entry `index` removes.
     pub(crate) fn remove(&mut self, topic: TopicId, removed: DeadLetterTotals, index: LogIndex) {
         let Some(rows) = self.stored.get_mut(&topic) else { return };
         rows.totals = rows.totals.minus(removed);
@@ -162,7 +162,7 @@ impl DeadLetters {
         self.removed_at = index;
     }
 
-    /// The entry `index` replaces a row that held `n_bytes_before` by this row.
+    /// Counts this row in place of a row that held `n_bytes_before`, which the entry `index` replaces.
     pub(crate) fn replace(&mut self, n_bytes_before: u64, row: &DeadLetterRow, index: LogIndex) {
         let Some(rows) = self.stored.get_mut(&row.topic) else { return };
         let others = rows.totals.minus(DeadLetterTotals::one(n_bytes_before));
@@ -189,8 +189,13 @@ impl DeadLetters {
         assert!(quota.reserve_redriven(redriving.n_bytes()), "checked by the caller");
         self.redriven_bytes += redriving.n_bytes();
         self.n_ever_redriven += 1;
-        let effect = redriving.as_effect((topic, offset));
-        self.redriven.insert((topic, offset), redriving);
+        let effect = redriving.as_effect(TopicOffset { topic, offset });
+        let earlier = self.redriven.insert(TopicOffset { topic, offset }, redriving);
+        assert!(earlier.is_none(), "an event is redriven once at a time");
+        assert!(
+            self.redriven.len() <= GROUP_REDRIVEN_EVENTS_MAX,
+            "redriven events fit into their window"
+        );
         effect
     }
 
@@ -201,33 +206,31 @@ impl DeadLetters {
 
     /// Number of redriven events of a topic from this offset on.
     pub(crate) fn n_redriven_from(&self, topic: TopicId, from: Offset) -> usize {
-        self.redriven.range((topic, from)..=(topic, Offset::new(u64::MAX))).count()
+        let last = TopicOffset::new(topic, Offset::new(u64::MAX));
+        self.redriven.range(TopicOffset::new(topic, from)..=last).count()
     }
 
     /// The payload of a redriven event that is not settled yet.
     pub(crate) fn redriven_records(&self, topic: TopicId, offset: Offset) -> Option<&Bytes> {
-        self.redriven.get(&(topic, offset)).map(|redriving| &redriving.records)
+        self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| &redriving.records)
     }
 
     /// The redriven events of these keys and topics.
-    pub(crate) fn redriven_in(
-        &self,
-        scope: &ErasureScope,
-    ) -> impl Iterator<Item = (TopicId, Offset)> {
-        self.redriven.iter().filter_map(move |(&(topic, offset), redriving)| {
+    pub(crate) fn redriven_in(&self, scope: &ErasureScope) -> impl Iterator<Item = TopicOffset> {
+        self.redriven.iter().filter_map(move |(&address, redriving)| {
             let event = only_event(redriving.records.clone())?;
-            scope.contains(topic, &event).then_some((topic, offset))
+            scope.contains(address.topic, &event).then_some(address)
         })
     }
 
     /// Whether the event was redriven and is not settled yet.
     pub(crate) fn is_redriven(&self, topic: TopicId, offset: Offset) -> bool {
-        self.redriven.contains_key(&(topic, offset))
+        self.redriven.contains_key(&TopicOffset { topic, offset })
     }
 
     /// The failed attempts on a redriven event.
     pub(crate) fn failures(&self, topic: TopicId, offset: Offset) -> Option<FailureRecord> {
-        self.redriven.get(&(topic, offset)).map(|redriving| redriving.failures)
+        self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| redriving.failures)
     }
 
     /// Records a failed attempt on a redriven event and returns all its failures since the redrive.
@@ -237,37 +240,36 @@ impl DeadLetters {
         failed_attempt: &FailedAttempt,
         now_ms: u64,
     ) -> Option<FailureRecord> {
-        let redriving = self.redriven.get_mut(&(topic, failed_attempt.offset))?;
+        let redriving = self.redriven.get_mut(&TopicOffset::new(topic, failed_attempt.offset))?;
         redriving.failures.add(failed_attempt.is_counted, failed_attempt.next, now_ms);
         Some(redriving.failures)
     }
 
     /// Retries a redriven event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, topic: TopicId, offset: Offset) -> bool {
-        let redriving = self.redriven.get_mut(&(topic, offset));
+        let redriving = self.redriven.get_mut(&TopicOffset { topic, offset });
         let redriving = redriving.filter(|redriving| redriving.failures.next.is_waiting());
         redriving.map(|redriving| redriving.failures.next = NextAttempt::NOW).is_some()
     }
 
     /// Settles the redriven events in this range.
     pub(crate) fn settle(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
-        let event_refs = (topic, events.start)..(topic, events.end);
-        if self.redriven.is_empty() || event_refs.end <= event_refs.start {
+        let addresses = TopicOffset::range(topic, events);
+        if self.redriven.is_empty() || addresses.is_empty() {
             return;
         }
-        while let Some((&event_ref, _)) = self.redriven.range(event_refs.clone()).next() {
-            self.end_redrive(event_ref, quota);
+        while let Some((&address, _)) = self.redriven.range(addresses.clone()).next() {
+            self.end_redrive(address, quota);
         }
     }
 
-    fn end_redrive(
-        &mut self,
-        event_ref: (TopicId, Offset),
-        quota: &mut Quota,
-    ) -> Option<Redriving> {
-        let redriving = self.redriven.remove(&event_ref)?;
+    fn end_redrive(&mut self, address: TopicOffset, quota: &mut Quota) -> Option<Redriving> {
+        let redriving = self.redriven.remove(&address)?;
         quota.release_redriven(redriving.n_bytes());
         self.redriven_bytes -= redriving.n_bytes();
+        if self.redriven.is_empty() {
+            assert_eq!(self.redriven_bytes, 0, "only redriven events hold this quota");
+        }
         Some(redriving)
     }
 
@@ -275,7 +277,7 @@ impl DeadLetters {
     pub(crate) fn redriven(&self) -> Vec<RedrivenEvent> {
         let mut redriven: Vec<_> = self.redriven.iter().collect();
         redriven.sort_by_key(|(_, redriving)| redriving.order);
-        redriven.into_iter().map(|(&event_ref, redriving)| redriving.as_effect(event_ref)).collect()
+        redriven.into_iter().map(|(&address, redriving)| redriving.as_effect(address)).collect()
     }
 
     /// Validates decoded dead letters and reserves the memory of the redriven events.

@@ -8,8 +8,8 @@ use tidings_types::name::{CredentialName, GroupName};
 
 use crate::state::StateMachine;
 
-/// The topics that an outbox has created take about this many shares together: each is also charged this fraction of
-/// the others. With a single share, one full topic would stop the whole outbox.
+/// The approximate number of shares that the topics which an outbox has created take together: each is also charged
+/// this fraction of the others. With a single share, one full topic would stop the whole outbox.
 const OUTBOX_SHARES: u64 = 4;
 
 impl StateMachine {
@@ -80,7 +80,7 @@ impl StateMachine {
         let used_up =
             self.charged_usage(share_bytes).into_iter().filter_map(|(holder, n_bytes)| {
                 let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
-                (share_bytes - slack <= n_bytes).then_some(holder)
+                (n_bytes >= share_bytes - slack).then_some(holder)
             });
         let due = DiskShares {
             share_bytes,
@@ -89,7 +89,7 @@ impl StateMachine {
             is_disk_full,
         };
         // Errors name the share, so it must not be far from the truth.
-        let has_moved = current.share_bytes / 4 < current.share_bytes.abs_diff(share_bytes);
+        let has_moved = current.share_bytes.abs_diff(share_bytes) > current.share_bytes / 4;
         let differs = due.used_up != current.used_up
             || due.overdrafts != current.overdrafts
             || due.is_disk_full != current.is_disk_full;

@@ -11,7 +11,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use crate::naive_test::records;
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, add_dead_letter, apply, command, create_group, names, with_events,
+    GROUP, TOPIC, add_dead_letter, apply, command, create_group, events_size, names, with_events,
 };
 
 /// Returns whether the decision has changed.
@@ -25,7 +25,7 @@ fn decide(state: &mut StateMachine, spare_mib: u64) -> bool {
 fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
     let mut state = StateMachine::new();
     create_group(&mut state, "group", &names("topic", 2)).unwrap();
-    state.topics.assign_offsets(TOPIC, 1, (40 << 20, 40 << 20), state.ts_ms);
+    state.topics.assign_offsets(TOPIC, events_size(1, 40 << 20), state.ts_ms);
     let publish = |state: &mut StateMachine, topic, sequence| {
         let section = records(topic, 1, ProducerId::new([1; 16]), Sequence::new(sequence));
         let Some(Effect::BatchReply(reply)) = apply(state, SectionKind::Records, &section).pop()
@@ -66,8 +66,8 @@ fn with_full_topics() -> StateMachine {
     for group in ["greedy", "modest"] {
         create_group(&mut state, group, &names("topic", 2)).unwrap();
     }
-    state.topics.assign_offsets(TOPIC, 1, (40 << 20, 40 << 20), state.ts_ms);
-    state.topics.assign_offsets(OTHER_TOPIC, 1, (400 << 20, 400 << 20), state.ts_ms);
+    state.topics.assign_offsets(TOPIC, events_size(1, 40 << 20), state.ts_ms);
+    state.topics.assign_offsets(OTHER_TOPIC, events_size(1, 400 << 20), state.ts_ms);
     decide(&mut state, 40);
     state
 }

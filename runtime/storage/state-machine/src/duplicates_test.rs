@@ -112,8 +112,7 @@ fn an_id_is_remembered_for_the_window() {
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
     let end_ms = state.ts_ms() + millis(DUPLICATE_WINDOW);
     let mut state =
-        StateMachine::decode(&state.for_new_cluster(("lost", 0), &mut Vec::new()).encode())
-            .unwrap();
+        StateMachine::decode(&state.for_new_cluster("lost", 0, &mut Vec::new()).encode()).unwrap();
     advance_to(&mut state, end_ms);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
     advance_to(&mut state, end_ms + 1);

@@ -14,7 +14,7 @@ use tidings_types::name::TopicName;
 
 /// The room in the replicated state: about 200,000 keys.
 pub(crate) const ERASED_KEYS_BYTES_MAX: usize = 4 << 20;
-/// A digest, and the number of its erasure.
+/// Size of a digest with the number of its erasure.
 const KEY_BYTES: usize = size_of::<KeyDigest>() + size_of::<u32>();
 
 /// The erased keys whose old events must not enter the cluster. Clones are cheap.
@@ -29,7 +29,8 @@ pub struct ErasedKeys {
 /// Where an erasure applies, and up to when.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reach {
-    /// `None` for all topics. Ids would not do, because this cluster gives its new topics other ids.
+    /// The names of its topics, or `None` for all topics. Ids would not do, because this cluster gives its new topics
+    /// other ids.
     topics: Option<BTreeSet<TopicName>>,
     wall_ms: u64,
 }

@@ -15,16 +15,17 @@ use tidings_types::erasure::{ALL_ERASURES_BYTES_MAX, Erasure, ErasureScope};
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
-/// Copies from before an erasure can be cleaned for this time: backups, and directories that were put back.
+/// The time for which an erasure is remembered. For so long, copies from before it can be cleaned: backups, and
+/// directories that were put back.
 pub(crate) const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
-/// Late data is compared with this many of the newest pending and wiped erasures, which bounds its cost.
+/// The number of the newest pending and wiped erasures with which late data is compared, which bounds the cost.
 const WATCHED_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Erasures {
-    /// Oldest first.
+    /// The erasures whose bytes some node may still have, oldest first.
     pub(crate) pending: Arc<Vec<Arc<Erasure>>>,
-    /// Oldest first.
+    /// The erasures that every member has wiped, oldest first.
     wiped: Arc<Vec<Arc<Erasure>>>,
     /// The last entry with late data, by the index of its pending erasure.
     late: Arc<BTreeMap<LogIndex, LogIndex>>,
@@ -82,7 +83,8 @@ impl Erasures {
         self.late.get(&erasure.index).copied().unwrap_or(erasure.index)
     }
 
-    /// The entry `index` has data of the recent erasures that `is_concerned` chooses. They need another wipe.
+    /// Notes that the entry `index` has data of the recent erasures that `is_concerned` chooses. They need another
+    /// wipe.
     pub(crate) fn note_late_data(
         &mut self,
         index: LogIndex,
@@ -103,7 +105,7 @@ impl Erasures {
     pub(crate) fn report(&mut self, by_node: BTreeMap<NodeId, LogIndex>, now_ms: u64) {
         let everywhere = by_node.values().copied().min().unwrap_or_default();
         self.by_node = by_node;
-        Arc::make_mut(&mut self.late).retain(|_, last| everywhere < *last);
+        Arc::make_mut(&mut self.late).retain(|_, last| *last > everywhere);
         transfer(&mut self.pending, &mut self.wiped, |erasure| {
             erasure.index <= everywhere && !self.late.contains_key(&erasure.index)
         });

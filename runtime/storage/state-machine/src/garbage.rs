@@ -14,8 +14,8 @@ use tidings_types::seam::millis;
 use crate::purge_points::{PurgePoint, TopicEnd};
 use crate::state::StateMachine;
 
-/// The newest entries stay for followers that are behind: they are purged only after this time, or once
-/// [`FOLLOWER_BYTES`] have followed.
+/// The time for which the newest entries stay for followers that are behind. They are purged only after this time, or
+/// once [`FOLLOWER_BYTES`] have followed.
 const FOLLOWER_MS: u64 = 5_000;
 const FOLLOWER_BYTES: u64 = CHECKPOINT_EVERY_BYTES / 2;
 
@@ -43,21 +43,21 @@ impl StateMachine {
             |point: &PurgePoint, age_ms: u64| point.ts_ms.saturating_add(age_ms) <= now_ms;
         let horizons = self.compaction_horizons();
         let is_kept =
-            |end: &&TopicEnd| horizons.get(&end.topic).is_none_or(|it| it.end < end.offset);
+            |end: &&TopicEnd| horizons.get(&end.topic).is_none_or(|it| end.offset > it.end);
         let whole = self.size_up_to(&self.purge_point(), is_kept);
         let is_wasteful = |purged: Size| {
             let garbage_bytes = whole.garbage_bytes.saturating_sub(purged.garbage_bytes);
             garbage_bytes > garbage_min
-                && (whole.all_bytes - purged.all_bytes) / tolerated_share < garbage_bytes
+                && garbage_bytes > (whole.all_bytes - purged.all_bytes) / tolerated_share
         };
         let mut due = None;
         let mut purged = Size { all_bytes: 0, garbage_bytes: 0 };
-        for point in self.purge_points.iter().filter(|point| self.purged < point.index) {
+        for point in self.purge_points.iter().filter(|point| point.index > self.purged) {
             if !is_older(point, FOLLOWER_MS) && self.log_bytes - point.log_bytes < FOLLOWER_BYTES {
                 break;
             }
             let size = self.size_up_to(point, is_kept);
-            let is_cheap = garbage_min / 16 < size.garbage_bytes
+            let is_cheap = size.garbage_bytes > garbage_min / 16
                 && size.all_bytes - size.garbage_bytes <= size.all_bytes / 16;
             // This bounds the time for which expired events stay on the disk of a quiet cluster.
             let is_stale = is_older(point, millis(retention.age).saturating_mul(2));
@@ -73,13 +73,13 @@ impl StateMachine {
     /// the copies of each such step must fit into `spare_bytes`.
     pub fn due_archiving(&self, age: Duration, now_ms: u64, spare_bytes: u64) -> Option<LogIndex> {
         let age_ms = millis(age).max(FOLLOWER_MS);
-        let points = self.purge_points.iter().filter(|point| self.purged < point.index);
+        let points = self.purge_points.iter().filter(|point| point.index > self.purged);
         let mut due = None;
         let mut copied_bytes = 0;
         for point in points.take_while(|point| point.ts_ms.saturating_add(age_ms) <= now_ms) {
             let size = self.size_up_to(point, |_| true);
             let n_bytes = (size.all_bytes - size.garbage_bytes).saturating_sub(copied_bytes);
-            if spare_bytes < n_bytes {
+            if n_bytes > spare_bytes {
                 break;
             }
             copied_bytes += n_bytes;
@@ -93,7 +93,7 @@ impl StateMachine {
         let newest = self.purge_points.iter().last();
         let end_of = |topic| newest.and_then(|it| it.end_of(topic)).map(|end| end.offset);
         newest.is_none_or(|point| point.ts_ms.saturating_add(millis(age)) <= now_ms)
-            && self.topics.iter().any(|(id, topic)| end_of(id).unwrap_or_default() < topic.end)
+            && self.topics.iter().any(|(id, topic)| topic.end > end_of(id).unwrap_or_default())
     }
 
     /// The size of the entries between the last purge and a later point.

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused};
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::name::{CredentialName, GroupName};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::balances::Balances;
 use crate::cursor::Cursor;
@@ -34,7 +34,7 @@ pub(crate) type Removals = BTreeMap<NodeId, (Incarnation, u32)>;
 
 /// Possible poison events: unsettled events that were running when a process crashed, each with its
 /// number of crashes.
-pub(crate) type PoisonEvents = BTreeMap<(TopicId, Offset), u32>;
+pub(crate) type PoisonEvents = BTreeMap<TopicOffset, u32>;
 
 /// Gives mutable access to a group, which copies it if a clone shares it.
 pub(crate) fn group_mut(groups: &mut Groups, group: GroupId) -> Result<&mut Group, Refused> {
@@ -59,12 +59,12 @@ pub(crate) struct Group {
     pub(crate) last_old_topic: TopicId,
     pub(crate) epoch: GroupEpoch,
     pub(crate) dead_letters: DeadLetters,
-    /// Paused by an operator.
+    /// Whether an operator has paused the group.
     pub(crate) is_paused: bool,
     pub(crate) poison_events: PoisonEvents,
     /// Cluster time at which its last member has left, or an operator has last resumed or moved it. Only valid without members.
     pub(crate) idle_since_ms: u64,
-    /// `None` unless the group is stateful.
+    /// The size of its keyed state. `None` unless the group is stateful.
     pub(crate) state: Option<StateTotals>,
     /// The limit that an operator has set for the state. The leader enforces it.
     pub(crate) state_bytes_max: Option<u64>,
@@ -73,8 +73,8 @@ pub(crate) struct Group {
     /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
     /// subscription continues there, so that no event is handled twice.
     pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
-    /// A stateful group has emitted an event that it handles itself. A reset would apply that event twice: as it
-    /// is in the log, and as it is emitted again.
+    /// Whether a stateful group has emitted an event that it handles itself. A reset would apply that event twice: as
+    /// it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
 }
 
@@ -149,7 +149,7 @@ impl Group {
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
     }
 
-    /// Redriven events count too.
+    /// Whether the group has dead letters of a topic. Redriven events count too.
     pub(crate) fn has_dead_letters_of(&self, topic: TopicId) -> bool {
         self.dead_letters.stored_of(topic).n_rows > 0
             || self.dead_letters.n_redriven_from(topic, Offset::ZERO) > 0
@@ -187,13 +187,10 @@ impl Group {
     }
 
     /// The subscriptions with unsettled events below the new starts of their topics.
-    pub(crate) fn behind(
-        &self,
-        start_of: impl Fn(TopicId) -> Option<Offset>,
-    ) -> Vec<(TopicId, Offset)> {
+    pub(crate) fn behind(&self, start_of: impl Fn(TopicId) -> Option<Offset>) -> Vec<TopicOffset> {
         let subscriptions = self.subscriptions.iter().filter_map(|(&topic, subscription)| {
             let start = start_of(topic)?;
-            (subscription.cursor().floor() < start).then_some((topic, start))
+            (subscription.cursor().floor() < start).then_some(TopicOffset::new(topic, start))
         });
         subscriptions.collect()
     }
@@ -220,7 +217,7 @@ impl Group {
         topics: &Topics,
     ) -> Result<(), OutcomeRefused> {
         let subscription = self.subscriptions.get(&topic).ok_or(OutcomeRefused::NoSuchEvent)?;
-        if topics.end(topic) <= offset {
+        if offset >= topics.end(topic) {
             return Err(OutcomeRefused::NoSuchEvent);
         }
         if subscription.cursor().is_acked(offset) && !self.dead_letters.is_redriven(topic, offset) {
@@ -303,9 +300,8 @@ impl Group {
         subscription.fail(failed_attempt, now_ms, quota)
     }
 
-    /// A process crashed while it handled an event. Returns the number of such crashes and the
-    /// failures of the event; `None` if the crash does not count or there are too many possible
-    /// poison events.
+    /// Counts that a process has crashed while it handled an event. Returns the number of such crashes and the failures
+    /// of the event; `None` if the crash does not count or there are too many possible poison events.
     pub(crate) fn count_crash(
         &mut self,
         poison_event: &PoisonEvent,
@@ -316,7 +312,7 @@ impl Group {
         let &PoisonEvent { topic, offset, n_crashes: n_known, .. } = poison_event;
         self.check_open(topic, offset, topics).ok()?;
         let failures = self.failures_of(topic, offset);
-        if let Some(n_crashes) = self.poison_events.get_mut(&(topic, offset)) {
+        if let Some(n_crashes) = self.poison_events.get_mut(&TopicOffset { topic, offset }) {
             if n_known < *n_crashes {
                 return None;
             }
@@ -337,7 +333,7 @@ impl Group {
         if !quota.reserve_poison_event() {
             return None;
         }
-        self.poison_events.insert((topic, offset), 1);
+        self.poison_events.insert(TopicOffset { topic, offset }, 1);
         Some((1, failures))
     }
 
@@ -349,7 +345,7 @@ impl Group {
         quota: &mut Quota,
     ) -> Option<(u32, FailureRecord)> {
         let &PoisonEvent { topic, offset, n_crashes: n_before, .. } = poison_event;
-        let n_crashes = self.poison_events.get_mut(&(topic, offset));
+        let n_crashes = self.poison_events.get_mut(&TopicOffset { topic, offset });
         *n_crashes.filter(|it| it.checked_sub(1) == Some(n_before))? = n_before;
         if n_before == 0 {
             self.clear_poison_events(topic, offset..offset.next(), quota);
@@ -368,7 +364,8 @@ impl Group {
             return;
         }
         let n_before = self.poison_events.len();
-        self.poison_events.retain(|(of, offset), _| *of != topic || !events.contains(offset));
+        self.poison_events
+            .retain(|event, _| event.topic != topic || !events.contains(&event.offset));
         quota.release_poison_events(n_before - self.poison_events.len());
     }
 
@@ -413,7 +410,7 @@ impl Group {
     /// If the group is not subscribed to the topic or the offset is out of range.
     pub(crate) fn seek(
         &mut self,
-        (topic, to): (TopicId, Offset),
+        TopicOffset { topic, offset: to }: TopicOffset,
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), Refused> {
@@ -422,7 +419,7 @@ impl Group {
         let found = topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
         let start = found.start;
         let end = found.end;
-        if to < start || end < to {
+        if to < start || to > end {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
         subscription.seek(to, quota);
@@ -461,7 +458,7 @@ impl Group {
             poison_events: self
                 .poison_events
                 .iter()
-                .map(|(&(topic, at), &n)| (topic, at, n))
+                .map(|(event, &n_crashes)| (event.topic, event.offset, n_crashes))
                 .collect(),
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
@@ -483,8 +480,8 @@ impl Group {
             .collect()
     }
 
-    fn members(&self) -> Vec<(NodeId, Incarnation)> {
-        self.members.iter().map(|(&node, &start)| (node, start)).collect()
+    pub(crate) fn members(&self) -> Vec<ProcessId> {
+        self.members.iter().map(|(&node, &incarnation)| ProcessId { node, incarnation }).collect()
     }
 
     /// Validates a decoded group and reserves its quota.
@@ -494,7 +491,7 @@ impl Group {
             topics
                 .get(topic)
                 .is_some_and(|found| subscription.is_sound(found.start..found.end, quota))
-        }) && self.poison_events.iter().all(|(&(topic, offset), &n_crashes)| {
+        }) && self.poison_events.iter().all(|(&TopicOffset { topic, offset }, &n_crashes)| {
             let is_open = self.check_open(topic, offset, topics).is_ok();
             n_crashes > 0 && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)

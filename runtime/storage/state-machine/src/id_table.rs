@@ -20,8 +20,8 @@ pub(crate) const KNOWN_ID_BYTES: usize = 50;
 /// A hash of the names of the credentials that may publish to a topic.
 pub(crate) type Share = u64;
 
-/// Equal for an event and its duplicates. Events with different ids would have to collide in both hashes. Topic
-/// and emitter are not hashed, so nobody can craft a collision with the events of another topic or group.
+/// The identity of an event, which is equal for its duplicates. Events with different ids would have to collide in both
+/// hashes. Topic and emitter are not hashed, so nobody can craft a collision with the events of another topic or group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Fingerprint {
     pub(crate) id_hash: u64,
@@ -29,14 +29,15 @@ pub(crate) struct Fingerprint {
     pub(crate) is_scheduled: bool,
     /// The group whose outcome has the event. `None` for a published event, whatever its headers say.
     pub(crate) emitter: Option<GroupId>,
-    /// Covers everything that the check compares.
+    /// A hash of everything that the check compares.
     pub(crate) hash: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownId {
     pub(crate) fingerprint: Fingerprint,
-    /// As in [`Duplicate::original`](tidings_types::duplicate::Duplicate::original).
+    /// The offset or the due time of the original, as in
+    /// [`Duplicate::original`](tidings_types::duplicate::Duplicate::original).
     pub(crate) original: u64,
     /// Cluster time at which the original was stored.
     pub(crate) stored_ms: u64,
@@ -44,9 +45,9 @@ pub(crate) struct KnownId {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct IdTable {
-    /// By a number that counts up, so the oldest id is first.
+    /// The ids by a number that counts up, so the oldest id is first.
     queue: ChunkedMap<KnownId>,
-    /// Only topics that have ids.
+    /// The ids of each topic that has any.
     topics: BTreeMap<TopicId, TopicIds>,
     /// The number of each fingerprint.
     #[serde(skip)]
@@ -77,7 +78,7 @@ impl Fingerprint {
 /// A map from fingerprints to numbers or offsets. Clones share its shards until they change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FingerprintIndex {
-    /// No shard is empty.
+    /// The entries by the first byte of their `id_hash`. No shard is empty.
     shards: BTreeMap<u8, Arc<BTreeMap<Fingerprint, Offset>>>,
 }
 
@@ -86,7 +87,7 @@ impl FingerprintIndex {
         self.shards.get(&fingerprint.shard())?.get(fingerprint).copied()
     }
 
-    /// Returns the value that the fingerprint had before.
+    /// Adds or replaces an entry. Returns the value that the fingerprint had before.
     pub(crate) fn insert(&mut self, fingerprint: Fingerprint, value: Offset) -> Option<Offset> {
         let shard = self.shards.entry(fingerprint.shard()).or_default();
         Arc::make_mut(shard).insert(fingerprint, value)
@@ -129,6 +130,7 @@ impl IdTable {
             self.queue.remove(replaced);
             self.change_topic(id.fingerprint.topic, |numbers| _ = numbers.remove(replaced));
         }
+        self.check_invariants();
     }
 
     pub(crate) fn remove(&mut self, number: Offset) -> Option<KnownId> {
@@ -136,6 +138,7 @@ impl IdTable {
         let fingerprint = id.fingerprint;
         self.index.remove(&fingerprint);
         self.change_topic(fingerprint.topic, |numbers| _ = numbers.remove(number));
+        self.check_invariants();
         Some(id)
     }
 
@@ -164,7 +167,13 @@ impl IdTable {
             && self.topics.len() == self.topics_by_size.len()
     }
 
-    /// Returns the number that the fingerprint had before.
+    /// Checks that the orders by size are complete, because an eviction relies on them.
+    fn check_invariants(&self) {
+        assert_eq!(self.topics_by_size.len(), self.topics.len(), "each topic has one size");
+        assert_eq!(self.shares_by_size.len(), self.share_sizes.len(), "each share has one size");
+    }
+
+    /// Adds an id to the derived fields. Returns the number that the fingerprint had before.
     fn add_to_index(&mut self, number: Offset, fingerprint: Fingerprint) -> Option<Offset> {
         self.change_topic(fingerprint.topic, |numbers| numbers.insert(number, ()));
         self.index.insert(fingerprint, number)

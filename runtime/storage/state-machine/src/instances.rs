@@ -16,10 +16,10 @@ pub type Credentials = BTreeMap<CredentialName, Arc<Credential>>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     pub incarnation: Incarnation,
-    /// `None` for a client over HTTP that has the rights of an operator.
+    /// The credential with which it has opened. `None` for a client over HTTP that has the rights of an operator.
     pub credential: Option<CredentialName>,
-    /// Proves that a connection comes from this instance. It must not be shown.
+    /// The secret which proves that a connection comes from this instance. It must not be shown.
     pub nonce: InstanceNonce,
-    /// `None` if the instance is a process of its own.
+    /// The node that runs the instance for a client. `None` if the instance is a process of its own.
     pub host: Option<InstanceHost>,
 }

@@ -12,7 +12,7 @@ use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, R
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::TIMER_TYPE;
@@ -44,7 +44,7 @@ fn declare(state: &mut StateMachine, types: &[&str]) {
 fn after_first_event(types: &[&str], row: Bytes) -> StateMachine {
     let mut state = stateful();
     declare(&mut state, types);
-    let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], (Bytes::new(), row))]);
+    let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], Bytes::new(), row)]);
     apply(&mut state, SectionKind::KeyTransactions, &body);
     state
 }
@@ -62,10 +62,13 @@ fn row(timers: &[&str]) -> Bytes {
         .encode()
 }
 
-fn transaction(key: &'static str, offsets: &[u64], (old, new): (Bytes, Bytes)) -> KeyTransaction {
+fn transaction(key: &'static str, offsets: &[u64], old: Bytes, new: Bytes) -> KeyTransaction {
     KeyTransaction {
         key: key.into(),
-        events: offsets.iter().map(|&offset| (TOPIC, Offset::new(offset))).collect(),
+        events: offsets
+            .iter()
+            .map(|&offset| TopicOffset::new(TOPIC, Offset::new(offset)))
+            .collect(),
         write: Some(RowWrite::new(&old, new).unwrap()),
         emitted: vec![emitted(TOPIC, 1)],
     }
@@ -89,19 +92,16 @@ fn totals(state: &StateMachine) -> Option<StateTotals> {
 #[test]
 fn refused_transaction_changes_nothing_and_harms_no_other() {
     let mut state = stateful();
-    let new = || (Bytes::new(), row(&[]));
-    let first = section(GroupEpoch::FIRST, vec![transaction("a", &[0], new())]);
+    let new = |key, offsets: &[u64]| transaction(key, offsets, Bytes::new(), row(&[]));
+    let first = section(GroupEpoch::FIRST, vec![new("a", &[0])]);
     apply(&mut state, SectionKind::KeyTransactions, &first);
-    let stale = section(GroupEpoch::ZERO, vec![transaction("b", &[1], new())]);
+    let stale = section(GroupEpoch::ZERO, vec![new("b", &[1])]);
     assert_eq!(apply(&mut state, SectionKind::KeyTransactions, &stale), []);
 
-    let half_settled = transaction("a", &[0, 1], new());
-    let to_nowhere = KeyTransaction {
-        emitted: vec![emitted(TopicId::new(9), 1)],
-        ..transaction("b", &[2], new())
-    };
-    let body =
-        section(GroupEpoch::FIRST, vec![half_settled, to_nowhere, transaction("c", &[3], new())]);
+    let half_settled = new("a", &[0, 1]);
+    let to_nowhere =
+        KeyTransaction { emitted: vec![emitted(TopicId::new(9), 1)], ..new("b", &[2]) };
+    let body = section(GroupEpoch::FIRST, vec![half_settled, to_nowhere, new("c", &[3])]);
     let effects = apply(&mut state, SectionKind::KeyTransactions, &body);
 
     let is_acked = [0, 1, 2, 3].map(|offset| event_state(&state, offset) == EventState::Settled);
@@ -120,8 +120,9 @@ fn refused_transaction_changes_nothing_and_harms_no_other() {
 #[test]
 fn index_of_timers_gets_only_the_differences() {
     let mut state = stateful();
-    let rows = (row(&["kept", "old"]), row(&["kept", "new"]));
-    let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], rows)]);
+    let old = row(&["kept", "old"]);
+    let new = row(&["kept", "new"]);
+    let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], old, new)]);
     let table = Table::Timers(GROUP);
     let key = |name| timer(name).index_key(b"a");
     let expected = [
@@ -135,7 +136,7 @@ fn index_of_timers_gets_only_the_differences() {
 fn reset_refuses_the_transactions_that_were_validated_before() {
     let mut state = stateful();
     command(&mut state, Command::ResetState { group: GROUP }).unwrap();
-    let late = section(GroupEpoch::FIRST, vec![transaction("a", &[0], (row(&[]), row(&["t"])))]);
+    let late = section(GroupEpoch::FIRST, vec![transaction("a", &[0], row(&[]), row(&["t"]))]);
     assert_eq!(apply(&mut state, SectionKind::KeyTransactions, &late), []);
 }
 
@@ -240,7 +241,7 @@ fn id_that_two_handlers_schedule_is_stored_once() {
     let later = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0));
     let scheduling = |key, offset| KeyTransaction {
         emitted: vec![later.clone()],
-        ..transaction(key, &[offset], (Bytes::new(), row(&[])))
+        ..transaction(key, &[offset], Bytes::new(), row(&[]))
     };
     let mut state = stateful();
     let both = vec![scheduling("a", 0), scheduling("b", 1)];

@@ -15,6 +15,9 @@
 //!     commands      groups: members, epoch, event types
 //! ```
 //!
+//! A panic in [`StateMachine::apply`] would stop every replica, and again after each restart. So bad content of an
+//! entry is refused with an error, and assertions state only what this crate itself guarantees.
+//!
 //! The `README.md` of this crate explains duplicates, replies, dead letters, schemas and retention.
 
 // In reading order; each module uses only the modules above it.

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use tidings_types::offset::Offset;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// An event that stays unsent through more restores than this may reach its owner twice.
+/// The number of earlier branches that a lineage remembers. An event that stays unsent through more restores than this
+/// may reach its owner twice.
 pub(crate) const EARLIER_BRANCHES_MAX: usize = 4;
 /// The low bits of a branch, which a restore changes. The other bits are the root of all branches of a lineage.
 const FORK_BITS: u32 = 32;
@@ -16,8 +17,16 @@ const FORK_BITS: u32 = 32;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     current: u64,
-    /// Each with the offset at which the next branch has left it. The oldest is first.
-    earlier: Vec<(u64, Offset)>,
+    /// The branches before the last restores, the oldest first.
+    earlier: Vec<EarlierBranch>,
+}
+
+/// A branch that a restore has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct EarlierBranch {
+    branch: u64,
+    /// The offset at which the next branch has left it.
+    end: Offset,
 }
 
 impl Lineage {
@@ -30,7 +39,7 @@ impl Lineage {
         if self.earlier.len() == EARLIER_BRANCHES_MAX {
             self.earlier.remove(0);
         }
-        self.earlier.push((self.current, end));
+        self.earlier.push(EarlierBranch { branch: self.current, end });
         self.current ^=
             xxh3_64_with_seed(&wall_ms.to_le_bytes(), self.current) >> (u64::BITS - FORK_BITS);
     }
@@ -42,7 +51,7 @@ impl Lineage {
 
     /// The branch of the event that has this offset here.
     pub fn branch_of(&self, offset: Offset) -> u64 {
-        self.earlier.iter().find(|(_, end)| offset < *end).map_or(self.current, |it| it.0)
+        self.earlier.iter().find(|it| offset < it.end).map_or(self.current, |it| it.branch)
     }
 
     /// Whether a branch belongs to this cell: before a restore, or after another restore of the same backup.

@@ -23,9 +23,9 @@ pub enum LossCause {
     /// The group was moved past them.
     Seek,
     Unsubscribed,
-    /// The count includes the dead letters of the group.
+    /// The group was removed. The count includes the dead letters of the group.
     GroupRemoved,
-    /// The count is an upper bound.
+    /// The group has forgotten their type. The count is an upper bound.
     TypeForgotten,
     /// They were scheduled for a topic that was removed.
     TopicRemoved,
@@ -34,7 +34,7 @@ pub enum LossCause {
 /// Events that were accepted, and are never handled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// `None` for scheduled events, which belong to no group yet.
+    /// The group that has lost them. `None` for scheduled events, which belong to no group yet.
     pub group: Option<GroupName>,
     /// The topic of the events; with [`LossCause::TypeForgotten`], their type.
     pub source: String,

@@ -25,7 +25,7 @@ use tidings_types::layout::entry::{
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::store::{StoreWrite, Table};
@@ -147,7 +147,7 @@ enum Op {
         incarnation: u64,
     },
     ReportCrash {
-        events: Vec<(u32, u32, u64, u32)>,
+        events: Vec<PoisonEvent>,
     },
     Checkpoint,
     /// Names one of the last checkpoints, or an entry that is not a checkpoint.
@@ -180,7 +180,18 @@ enum Op {
     },
 }
 
-type Entries = Vec<(u64, Vec<Op>, bool)>;
+/// An entry of the log, and what happens around it.
+#[derive(Clone, Debug)]
+struct Entry {
+    /// The time since the last entry.
+    step_ms: u64,
+    /// Its sections.
+    ops: Vec<Op>,
+    /// Whether one replica restarts after it.
+    restarts: bool,
+}
+
+type Entries = Vec<Entry>;
 
 /// How many epochs ago the event of an outcome was delivered.
 type Fence = u32;
@@ -296,7 +307,14 @@ fn other() -> impl Strategy<Value = Op> {
         prop_oneof![Just(GroupStart::Earliest), Just(GroupStart::Now), Just(GroupStart::Replay)];
     let topics = prop::collection::vec(0_u8..4, 0..4);
     let member = (group_number(), 1_u32..4, 1_u64..4);
-    let events = (group_number(), topic_number(), 0_u64..10, 0_u32..4);
+    let events = (group_number(), topic_number(), 0_u64..10, 0_u32..4).prop_map(
+        |(group, topic, offset, n_crashes)| PoisonEvent {
+            group: GroupId::new(group),
+            topic: TopicId::new(topic),
+            offset: Offset::new(offset),
+            n_crashes,
+        },
+    );
     let kinds =
         [SectionKind::Records, SectionKind::Acks, SectionKind::Transaction, SectionKind::Command];
     let garbage = (prop::sample::select(kinds.to_vec()), prop::collection::vec(9_u8.., 0..16));
@@ -340,16 +358,18 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// An entry: the time since the last entry (sometimes an hour), its sections, and whether one
-/// replica restarts after it.
-fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
+/// A random entry. It sometimes comes an hour after the last entry.
+fn entry() -> impl Strategy<Value = Entry> {
     let step = prop_oneof![20 => 0_u64..1_000, 1 => 3_599_000_u64..3_602_000];
     let ops = prop::collection::vec(op(), 0..5);
-    (
-        step,
-        prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down(), 1 => Just(late_repeat()), 1 => Just(early_retry())],
-        any::<bool>(),
-    )
+    let ops = prop_oneof![
+        36 => ops,
+        4 => sweep(),
+        1 => wind_down(),
+        1 => Just(late_repeat()),
+        1 => Just(early_retry()),
+    ];
+    (step, ops, any::<bool>()).prop_map(|(step_ms, ops, restarts)| Entry { step_ms, ops, restarts })
 }
 
 /// Removes every member of a group, a subscription and a topic, which random operations rarely do.
@@ -408,7 +428,8 @@ fn entries() -> impl Strategy<Value = Entries> {
         types: DeclaredTypes::Add(filters("topic-0", ["t.v1"])),
     };
     let join = |group| Op::Join { group, node: 1, incarnation: 1, n_removals: 0 };
-    let setup = (0, vec![group(0), group(1), join(1), join(2)], false);
+    let setup =
+        Entry { step_ms: 0, ops: vec![group(0), group(1), join(1), join(2)], restarts: false };
     let setup = prop_oneof![4 => Just(vec![setup]), 1 => Just(Vec::new())];
     (setup, prop::collection::vec(entry(), 0..60)).prop_map(|(mut entries, more)| {
         entries.extend(more);
@@ -422,7 +443,7 @@ fn dead_letter_entries() -> impl Strategy<Value = Entries> {
     let types = DeclaredTypes::default();
     let group = Op::CreateGroup { name: 0, topics: vec![0, 1], start, types };
     let records = |topic| Op::Records { producer: 0, behind: 3, topic, n_events: 10 };
-    let setup = (0, vec![group, records(1), records(2)], false);
+    let setup = Entry { step_ms: 0, ops: vec![group, records(1), records(2)], restarts: false };
     let dead_letter = (1_u32..3, 0_u64..10).prop_map(|(topic, offset)| Op::DeadLetter {
         group: 1,
         topic,
@@ -435,7 +456,8 @@ fn dead_letter_entries() -> impl Strategy<Value = Entries> {
         matches!(op, Redrive { .. } | Discard { .. } | Edit { .. } | Seek { .. } | SetQuota { .. })
     });
     let op = prop_oneof![8 => dead_letter, 16 => change, 1 => erasing(), 1 => other()];
-    let entry = (Just(1), prop::collection::vec(op, 1..4), prop::bool::weighted(0.1));
+    let entry = (prop::collection::vec(op, 1..4), prop::bool::weighted(0.1))
+        .prop_map(|(ops, restarts)| Entry { step_ms: 1, ops, restarts });
     prop::collection::vec(entry, 40).prop_map(move |more| [vec![setup.clone()], more].concat())
 }
 
@@ -516,13 +538,6 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
     }
 }
 
-fn poison_event((group, topic, offset, n_crashes): (u32, u32, u64, u32)) -> PoisonEvent {
-    let group = GroupId::new(group);
-    let topic = TopicId::new(topic);
-    let offset = Offset::new(offset);
-    PoisonEvent { group, topic, offset, n_crashes }
-}
-
 fn command(op: Op, model: &Model) -> Command {
     match op {
         Op::DeadLetter { group, topic, offset, fence, is_whole } => {
@@ -575,12 +590,8 @@ fn command(op: Op, model: &Model) -> Command {
             node: NodeId::new(node),
             incarnation: Incarnation::new(incarnation),
         },
-        Op::ReportCrash { events } if events.len() == 7 => {
-            Command::RetractCrash { events: events.into_iter().map(poison_event).collect() }
-        }
-        Op::ReportCrash { events } => {
-            Command::ReportCrash { events: events.into_iter().map(poison_event).collect() }
-        }
+        Op::ReportCrash { events } if events.len() == 7 => Command::RetractCrash { events },
+        Op::ReportCrash { events } => Command::ReportCrash { events },
         Op::Skip(events) => Command::SkipEvents { events: event_refs(&events) },
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },
@@ -723,8 +734,11 @@ fn purge_point(n_back: usize, model: &Model) -> LogIndex {
     index.unwrap_or(LogIndex::new(n_back as u64))
 }
 
-fn event_refs(event_refs: &[(u32, u64)]) -> Vec<(TopicId, Offset)> {
-    event_refs.iter().map(|&(topic, offset)| (TopicId::new(topic), Offset::new(offset))).collect()
+fn event_refs(event_refs: &[(u32, u64)]) -> Vec<TopicOffset> {
+    event_refs
+        .iter()
+        .map(|&(topic, offset)| TopicOffset::new(TopicId::new(topic), Offset::new(offset)))
+        .collect()
 }
 
 fn epoch(model: &Model, group: u32, n_ago: Fence) -> GroupEpoch {
@@ -801,7 +815,7 @@ fn compare_doctored(
     let mut restarted = StateMachine::new();
     let mut checkpoint = (state.clone(), state.encode());
     let mut dead_letters = StoredDeadLetters::new();
-    for (number, (step_ms, ops, restarts)) in (1..).zip(entries) {
+    for (number, Entry { step_ms, ops, restarts }) in (1..).zip(entries) {
         let index = LogIndex::new(number);
         model.begin(index, step_ms);
         let mut builder = EntryBuilder::with_capacity(0);

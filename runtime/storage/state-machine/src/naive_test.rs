@@ -12,7 +12,7 @@ use tidings_types::effect::{
 use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
@@ -24,7 +24,7 @@ use tidings_types::limits::{
     DEAD_LETTER_OVERHEAD_BYTES, GROUP_DEAD_LETTER_BYTES_DEFAULT, PURGE_POINTS_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
@@ -98,7 +98,7 @@ struct Group {
     /// The originals of redriven events that were edited.
     originals: BTreeMap<EventRef, Bytes>,
     /// All removals ever.
-    removals: Vec<(NodeId, Incarnation)>,
+    removals: Vec<ProcessId>,
     members: BTreeMap<NodeId, Incarnation>,
     /// When the last member left.
     idle_since_ms: u64,
@@ -251,7 +251,8 @@ impl Model {
             Err(Refused::ResultExpired { sequence })
         } else if number < next {
             let answer = self.producers[&producer].answers[number as usize].clone();
-            answer.and_then(|answer| self.answer_again(&records, answer))
+            answer
+                .and_then(|(offsets, duplicates)| self.answer_again(&records, offsets, duplicates))
         } else {
             let answer = self.accept(at, body.clone());
             let producer = self.producers.entry(producer).or_default();
@@ -279,8 +280,12 @@ impl Model {
     }
 
     /// A batch with duplicates gets its answer again only while its ids are known.
-    fn answer_again(&self, records: &Records, answer: (OffsetRange, Vec<Duplicate>)) -> Answer {
-        let (offsets, mut duplicates) = answer;
+    fn answer_again(
+        &self,
+        records: &Records,
+        offsets: OffsetRange,
+        mut duplicates: Vec<Duplicate>,
+    ) -> Answer {
         if duplicates.is_empty() {
             return Ok((offsets, duplicates));
         }
@@ -412,9 +417,14 @@ impl Model {
             let effect = match self.refusal(id, event_ref, failure.epoch) {
                 Some(why) => Effect::OutcomeRefused { group: id, topic, offset, why },
                 None => {
-                    let failure = (failure.is_counted, next, failure.message);
                     let now_ms = self.ts_ms;
-                    let failures = self.group(id).unwrap().fail(event_ref, failure, now_ms);
+                    let failures = self.group(id).unwrap().fail(
+                        event_ref,
+                        failure.is_counted,
+                        next,
+                        failure.message,
+                        now_ms,
+                    );
                     Effect::Failed { group: id, topic, offset, failures }
                 }
             };
@@ -492,7 +502,8 @@ impl Model {
     /// The command ends at `end` in its entry.
     fn remove_scheduled(
         &mut self,
-        (read_at, events): (LogIndex, Vec<ScheduledRef>),
+        read_at: LogIndex,
+        events: Vec<ScheduledRef>,
         released: Vec<Vec<u8>>,
         end: u32,
     ) -> Result<CommandReply, Refused> {
@@ -516,7 +527,8 @@ impl Model {
     /// A dead letter with which events are published. `at` is the start of the command.
     fn reaction(
         &mut self,
-        (dead_letter, wall_ms): (DeadLetter, u64),
+        dead_letter: DeadLetter,
+        wall_ms: u64,
         emitted: Vec<Vec<u8>>,
         mut end: u32,
     ) -> Result<CommandReply, Refused> {
@@ -575,11 +587,11 @@ impl Model {
                 self.dead_letter(dead_letter, wall_ms, is_forced)
             }
             Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
-                self.reaction((dead_letter, wall_ms), emitted, at + body.len() as u32)
+                self.reaction(dead_letter, wall_ms, emitted, at + body.len() as u32)
             }
             Command::Schedule { records } => self.schedule(records.into()),
             Command::RemoveScheduled { read_at, events, released } => {
-                self.remove_scheduled((read_at, events), released, at + body.len() as u32)
+                self.remove_scheduled(read_at, events, released, at + body.len() as u32)
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
@@ -642,9 +654,9 @@ impl Model {
         }
     }
 
-    fn skip(&mut self, events: &[(TopicId, Offset)]) -> CommandReply {
+    fn skip(&mut self, events: &[TopicOffset]) -> CommandReply {
         for group in self.existing().map(|(id, _)| id).collect::<Vec<_>>() {
-            for &(topic, offset) in events {
+            for &TopicOffset { topic, offset } in events {
                 let state =
                     self.event_state(&self.groups[group.get() as usize - 1], (topic, offset.get()));
                 if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
@@ -729,11 +741,11 @@ impl Model {
     fn retry_now(
         &mut self,
         group: GroupId,
-        events: Vec<(TopicId, Offset)>,
+        events: Vec<TopicOffset>,
     ) -> Result<CommandReply, Refused> {
         let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
         let mut effects = Vec::new();
-        for (topic, offset) in events {
+        for TopicOffset { topic, offset } in events {
             let event_ref = (topic, offset.get());
             let redriven = found.redriven_idx(event_ref).map(|idx| &mut found.redriven[idx]);
             let next = match redriven {
@@ -792,7 +804,7 @@ impl Model {
             if n_crashes > 1 {
                 let message = "the process crashed while it handled the event".to_owned();
                 let next = failures.next.given_up().map_or(NextAttempt::NOW, |_| failures.next);
-                failures = found.fail(event_ref, (true, next, message), now_ms);
+                failures = found.fail(event_ref, true, next, message, now_ms);
             }
             self.effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
         }
@@ -811,10 +823,10 @@ impl Model {
             return Err(Refused::StaleIncarnation);
         }
         found.members.remove(&node);
-        found.removals.push((node, member));
+        found.removals.push(ProcessId { node, incarnation: member });
         found.idle_since_ms = now_ms;
         let epoch = found.next_epoch();
-        let members = found.members.clone().into_iter().collect();
+        let members = found.processes();
         let removals = found.removal_counts();
         self.effects.push(Effect::MembersChanged { group, epoch, members, removals });
         Ok(CommandReply::Done)
@@ -834,7 +846,8 @@ impl Model {
         }
         self.nodes.insert(node, incarnation);
         let found = self.group(group).unwrap();
-        let n_actual = found.removals.iter().filter(|it| **it == (node, incarnation)).count();
+        let n_actual =
+            found.removals.iter().filter(|it| **it == ProcessId { node, incarnation }).count();
         let n_actual = n_actual as u32;
         if n_removals != n_actual {
             return Err(Refused::OutdatedJoin { n_removals: n_actual });
@@ -842,7 +855,7 @@ impl Model {
         let before = found.members.insert(node, incarnation);
         if before != Some(incarnation) {
             let epoch = found.next_epoch();
-            let members = found.members.clone().into_iter().collect();
+            let members = found.processes();
             let removals = found.removal_counts();
             self.effects.push(Effect::MembersChanged { group, epoch, members, removals });
         }
@@ -1255,7 +1268,7 @@ impl Model {
                 .collect(),
             filters: group.filters.clone(),
             epoch: GroupEpoch::new(group.epoch),
-            members: group.members.clone().into_iter().collect(),
+            members: group.processes(),
             removals: group.removal_counts(),
             redriven: group.redriven.clone(),
             poison_events: (group.poison_events.iter())
@@ -1374,12 +1387,16 @@ impl Group {
         event_ref.1 < self.starts[&event_ref.0] || self.settled.contains(&event_ref)
     }
 
+    fn processes(&self) -> Vec<ProcessId> {
+        self.members.iter().map(|(&node, &incarnation)| ProcessId { node, incarnation }).collect()
+    }
+
     /// For each node the incarnation that was removed last, and how often.
     fn removal_counts(&self) -> Vec<(NodeId, Incarnation, u32)> {
-        let nodes: BTreeSet<NodeId> = self.removals.iter().map(|(node, _)| *node).collect();
+        let nodes: BTreeSet<NodeId> = self.removals.iter().map(|it| it.node).collect();
         let count = |node: NodeId| {
-            let last = self.removals.iter().rfind(|(of, _)| *of == node).unwrap();
-            (node, last.1, self.removals.iter().filter(|it| *it == last).count() as u32)
+            let last = self.removals.iter().rfind(|it| it.node == node).unwrap();
+            (node, last.incarnation, self.removals.iter().filter(|it| *it == last).count() as u32)
         };
         nodes.into_iter().map(count).collect()
     }
@@ -1427,7 +1444,9 @@ impl Group {
     fn fail(
         &mut self,
         event_ref: EventRef,
-        (is_counted, next, message): (bool, NextAttempt, String),
+        is_counted: bool,
+        next: NextAttempt,
+        message: String,
         now_ms: u64,
     ) -> FailureRecord {
         let failures = match self.redriven_idx(event_ref) {
@@ -1453,10 +1472,23 @@ impl Group {
     }
 }
 
-/// The fields that an edit must not change: topic, id, type and key.
-fn unchangeable(records: &Bytes) -> Option<(TopicId, String, String, Vec<u8>)> {
+/// The fields of an event that an edit must not change.
+#[derive(PartialEq)]
+struct Unchangeable {
+    topic: TopicId,
+    id: String,
+    kind: String,
+    key: Vec<u8>,
+}
+
+fn unchangeable(records: &Bytes) -> Option<Unchangeable> {
     let records = Records::parse(records.clone()).ok()?;
     let event = records.events().next()?.ok()?;
     let event = event.as_new();
-    Some((records.topic, event.id.to_owned(), event.kind.to_owned(), event.key.to_vec()))
+    Some(Unchangeable {
+        topic: records.topic,
+        id: event.id.to_owned(),
+        kind: event.kind.to_owned(),
+        key: event.key.to_vec(),
+    })
 }

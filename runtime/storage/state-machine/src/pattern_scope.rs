@@ -59,7 +59,7 @@ impl<'a> PatternScope<'a> {
 }
 
 impl StateMachine {
-    /// `None` unless the group has a pattern.
+    /// How far the patterns of a group reach. `None` unless the group has a pattern.
     pub fn pattern_scope(&self, group: GroupId) -> Option<PatternScopeView> {
         let group = self.groups.get(&group).filter(|it| !it.filters.patterns().is_empty())?;
         let unread = |scope: &PatternScope<'_>| -> BTreeSet<TopicId> {
@@ -97,7 +97,8 @@ impl StateMachine {
         group.filters.patterns().into_iter().find(|it| it.matches(name)).cloned()
     }
 
-    /// `None` if the group has lost all of its credentials. Nobody knows then what its next member may read.
+    /// The parts of the patterns of a group that its credentials allow. `None` if the group has lost all of its
+    /// credentials. Nobody knows then what its next member may read.
     pub(crate) fn scope_of<'a>(&'a self, group: &'a Group) -> Option<PatternScope<'a>> {
         let credentials = self.credentials_of(group);
         (group.credentials.is_empty() || !credentials.is_empty())

@@ -313,7 +313,7 @@ fn a_pattern_survives_a_restore_and_matches_no_internal_topic() {
     cluster.allow("team", "*");
     cluster.declare("team", "*").unwrap();
     assert!(matches!(cluster.declare("team", "tidings.*"), Err(Refused::Forbidden(_))));
-    let mut cluster = Cluster(cluster.0.for_new_cluster(("lost", 0), &mut Vec::new()));
+    let mut cluster = Cluster(cluster.0.for_new_cluster("lost", 0, &mut Vec::new()));
     let name = GroupName::new("saga").unwrap();
     let topics = vec![name.timer_topic().unwrap(), TopicName::new("orders").unwrap()];
     let start = GroupStart::Earliest;

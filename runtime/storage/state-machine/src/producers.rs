@@ -24,7 +24,7 @@ use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::limits::{PRODUCER_IDLE_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX};
 use tidings_types::seam::millis;
 
-/// One shard per value of the first byte, so that their order is the order of ids.
+/// The number of shards: one for each value of the first byte, so that their order is the order of ids.
 const SHARDS: usize = 256;
 
 /// The result of a batch.
@@ -47,8 +47,12 @@ pub(crate) struct Producers {
     idle: BTreeSet<IdleSince>,
 }
 
-/// Cluster time of a producer's last batch, and its id.
-type IdleSince = (u64, ProducerId);
+/// A producer with the cluster time of its last batch. The longest idle producer is the smallest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct IdleSince {
+    heard_ms: u64,
+    producer: ProducerId,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Shard {
@@ -71,7 +75,7 @@ impl ProducerState {
         if sequence == expected {
             return SequenceCheck::Next;
         }
-        if expected < sequence {
+        if sequence > expected {
             return SequenceCheck::Known(Err(Refused::SequenceGap { sequence, expected }));
         }
         let n_back = usize::try_from(expected.get() - sequence.get()).ok();
@@ -94,11 +98,11 @@ impl Producers {
     /// Removes producers that were idle for too long.
     pub(crate) fn expire(&mut self, ts_ms: u64) {
         let idle_ms = millis(PRODUCER_IDLE_MAX);
-        while let Some(&(heard_ms, producer)) = self.idle.first() {
-            if ts_ms <= heard_ms.saturating_add(idle_ms) {
+        while let Some(&longest) = self.idle.first() {
+            if ts_ms <= longest.heard_ms.saturating_add(idle_ms) {
                 return;
             }
-            self.forget((heard_ms, producer));
+            self.forget(longest);
         }
     }
 
@@ -118,8 +122,8 @@ impl Producers {
         let heard_ms = producer_state.heard_ms;
         if heard_ms != ts_ms {
             self.change(producer, |shard| {
-                shard.by_idle_time.remove(&(heard_ms, producer));
-                shard.by_idle_time.insert((ts_ms, producer));
+                shard.by_idle_time.remove(&IdleSince { heard_ms, producer });
+                shard.by_idle_time.insert(IdleSince { heard_ms: ts_ms, producer });
                 let producer_state = shard.by_id.get_mut(&producer).expect("just found");
                 Arc::make_mut(producer_state).heard_ms = ts_ms;
             });
@@ -131,7 +135,8 @@ impl Producers {
     /// [`SequenceCheck::Next`].
     pub(crate) fn record(
         &mut self,
-        (producer, sequence): (ProducerId, Sequence),
+        producer: ProducerId,
+        sequence: Sequence,
         answer: AppendResult,
         ts_ms: u64,
     ) {
@@ -139,6 +144,7 @@ impl Producers {
         if let Some(producer_state) = shard.by_id.get_mut(&producer) {
             return Arc::make_mut(producer_state).record(sequence, answer);
         }
+        assert_eq!(sequence, Sequence::new(0), "a producer begins with its first batch");
         if self.n_producers >= PRODUCERS_MAX {
             let &longest = self.idle.first().expect("the limit is positive");
             self.forget(longest);
@@ -147,9 +153,13 @@ impl Producers {
         let producer_state = ProducerState { next: sequence.next(), heard_ms: ts_ms, answers };
         self.change(producer, |shard| {
             shard.by_id.insert(producer, Arc::new(producer_state));
-            shard.by_idle_time.insert((ts_ms, producer));
+            shard.by_idle_time.insert(IdleSince { heard_ms: ts_ms, producer });
         });
         self.n_producers += 1;
+        assert!(
+            self.n_producers <= PRODUCERS_MAX,
+            "a new producer displaces an idle one at the limit"
+        );
     }
 
     /// Rebuilds derived fields after decoding. `false`: the decoded producers are invalid.
@@ -160,7 +170,10 @@ impl Producers {
         };
         for shard in &mut self.shards {
             let shard = Arc::make_mut(shard);
-            let idle_since = shard.by_id.iter().map(|(&id, producer)| (producer.heard_ms, id));
+            let idle_since = shard
+                .by_id
+                .iter()
+                .map(|(&producer, it)| IdleSince { heard_ms: it.heard_ms, producer });
             shard.by_idle_time = idle_since.collect();
             self.idle.extend(shard.by_idle_time.first());
         }
@@ -185,6 +198,7 @@ impl Producers {
         let shard = Arc::make_mut(self.shard_mut(producer));
         let before = shard.by_idle_time.first().copied();
         change(shard);
+        assert_eq!(shard.by_id.len(), shard.by_idle_time.len(), "each producer has one idle time");
         let after = shard.by_idle_time.first().copied();
         if before != after {
             before.map(|longest| self.idle.remove(&longest));
@@ -192,10 +206,10 @@ impl Producers {
         }
     }
 
-    fn forget(&mut self, (heard_ms, producer): IdleSince) {
-        self.change(producer, |shard| {
-            shard.by_idle_time.remove(&(heard_ms, producer));
-            shard.by_id.remove(&producer);
+    fn forget(&mut self, idle: IdleSince) {
+        self.change(idle.producer, |shard| {
+            shard.by_idle_time.remove(&idle);
+            shard.by_id.remove(&idle.producer);
         });
         self.n_producers -= 1;
     }
@@ -224,7 +238,7 @@ impl Serialize for Producers {
     }
 }
 
-/// The result is incomplete until [`Producers::restore`] is called.
+/// Decodes the producers. The result is incomplete until [`Producers::restore`] is called.
 impl<'de> Deserialize<'de> for Producers {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let by_id = BTreeMap::<ProducerId, Arc<ProducerState>>::deserialize(deserializer)?;

@@ -24,7 +24,7 @@ pub(crate) struct PurgePoint {
     pub(crate) ts_ms: u64,
     /// Bytes of all entries up to this entry.
     pub(crate) log_bytes: u64,
-    /// Sorted by topic. Shared between clones.
+    /// The ends of all topics, sorted by topic. Clones share them.
     pub(crate) ends: Arc<Vec<TopicEnd>>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct TopicEnd {
 }
 
 impl PurgePoint {
-    /// `None` if the topic did not exist.
+    /// The end of a topic at this point. `None` if the topic did not exist.
     pub(crate) fn end_of(&self, topic: TopicId) -> Option<&TopicEnd> {
         self.ends.get(self.ends.binary_search_by_key(&topic, |end| end.topic).ok()?)
     }
@@ -47,6 +47,13 @@ impl PurgePoint {
 impl PurgePoints {
     /// Adds a Checkpoint entry, after all its sections were applied.
     pub(crate) fn add(&mut self, point: PurgePoint) {
+        if let Some((_, newest)) = self.0.back() {
+            assert!(point.index > newest.index, "purge points are in the order of the log");
+            assert!(
+                point.log_bytes >= newest.log_bytes,
+                "the count of applied bytes never decreases"
+            );
+        }
         let number = self.0.back().map_or(0, |(number, _)| number + 1);
         self.0.push_back((number, point));
         if self.0.len() > PURGE_POINTS_MAX {
@@ -64,7 +71,7 @@ impl PurgePoints {
         }
     }
 
-    /// Oldest first.
+    /// The purge points, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &PurgePoint> {
         self.0.iter().map(|(_, point)| point)
     }
@@ -75,7 +82,7 @@ impl PurgePoints {
 
     /// Drops the purge points below a purged entry.
     pub(crate) fn drop_before(&mut self, index: LogIndex) {
-        self.0.retain(|(_, point)| index <= point.index);
+        self.0.retain(|(_, point)| point.index >= index);
     }
 
     /// Validates decoded purge points against the point after the last applied entry.
@@ -88,10 +95,9 @@ impl PurgePoints {
                 && point.ends.iter().all(is_past)
         };
         self.0.len() <= PURGE_POINTS_MAX
-            && self
-                .0
-                .iter()
-                .is_sorted_by(|left, right| left.0 < right.0 && left.1.index < right.1.index)
+            && self.0.iter().is_sorted_by(|(number, point), (next_number, next)| {
+                number < next_number && point.index < next.index
+            })
             && self.iter().chain([now]).is_sorted_by_key(|point| point.log_bytes)
             && self.iter().all(is_real)
     }

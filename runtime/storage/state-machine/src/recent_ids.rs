@@ -31,7 +31,7 @@ use crate::request_table::RequestTable;
 
 /// Expired ids that one entry removes, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
-/// Unit tests reach a lower limit in less time.
+/// The largest number of ids of scheduled events that wait. Unit tests reach a lower limit in less time.
 pub(crate) const WAITING_MAX: usize = if cfg!(test) { 1_000 } else { WAITING_IDS_MAX };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,10 +50,7 @@ pub(crate) struct RecentIds {
 }
 
 impl Fingerprint {
-    pub(crate) fn of(
-        (records, emitter): (&Records, Option<GroupId>),
-        event: &Event,
-    ) -> Option<Self> {
+    pub(crate) fn of(records: &Records, emitter: Option<GroupId>, event: &Event) -> Option<Self> {
         let content = [event.kind().as_bytes(), event.key(), event.payload()];
         let time = event.time_ms.to_le_bytes();
         let (content, time): (&[&[u8]], &[u8]) = match event.check {
@@ -77,8 +74,10 @@ impl RecentIds {
     /// offsets from `first` on, or these sequences if they are scheduled. `share` gives the share of their topic.
     pub(crate) fn admit(
         &mut self,
-        (records, emitter): (&Records, Option<GroupId>),
-        (first, now_ms): (Offset, u64),
+        records: &Records,
+        emitter: Option<GroupId>,
+        first: Offset,
+        now_ms: u64,
         requests: &RequestTable,
         share: impl Fn() -> Share,
     ) -> Vec<Duplicate> {
@@ -87,7 +86,7 @@ impl RecentIds {
             return duplicates;
         }
         for (idx, event) in (0_u32..).zip(records.events().flatten()) {
-            let Some(fingerprint) = Fingerprint::of((records, emitter), &event) else {
+            let Some(fingerprint) = Fingerprint::of(records, emitter, &event) else {
                 continue;
             };
             let original = self.original(&fingerprint, now_ms);
@@ -133,7 +132,7 @@ impl RecentIds {
         }
         let mut next = offsets.first;
         for (idx, event) in (0_u32..).zip(records.events().flatten()) {
-            if let Some(fingerprint) = Fingerprint::of((records, None), &event) {
+            if let Some(fingerprint) = Fingerprint::of(records, None, &event) {
                 let original = self.original(&fingerprint, now_ms);
                 let original = original.or_else(|| kept_request(requests, &event, &fingerprint))?;
                 if original != next.get() || !offsets.contains(next) {
@@ -146,7 +145,8 @@ impl RecentIds {
         (next == offsets.first.plus(offsets.n_events.into())).then_some(duplicates)
     }
 
-    /// A scheduled event no longer waits. After a cancellation, its id can be scheduled for another time at once.
+    /// Notes that a scheduled event no longer waits. After a cancellation, its id can be scheduled for another time at
+    /// once.
     pub(crate) fn end_wait(&mut self, event: &ScheduledRef, is_cancelled: bool) {
         self.waiting.remove(Offset::new(event.key.sequence));
         if is_cancelled {
@@ -156,7 +156,7 @@ impl RecentIds {
         }
     }
 
-    /// The following entries free the ids of the topic. `is_topic` tells which topics are left.
+    /// Notes that a topic was removed. The following entries free its ids. `is_topic` tells which topics are left.
     pub(crate) fn remove_topic(&mut self, topic: TopicId, is_topic: impl Fn(TopicId) -> bool) {
         self.removed_topics.push(topic);
         self.evicted_ms.retain(|&topic, _| is_topic(topic));
@@ -191,7 +191,10 @@ impl RecentIds {
 
     /// The topics with scheduled events after this wall time whose ids are forgotten.
     pub(crate) fn with_forgotten_waits(&self, wall_ms: u64) -> impl Iterator<Item = TopicId> {
-        self.unknown_until_ms.iter().filter(move |it| wall_ms < *it.1).map(|(&topic, _)| topic)
+        self.unknown_until_ms
+            .iter()
+            .filter(move |&(_, &until_ms)| until_ms > wall_ms)
+            .map(|(&topic, _)| topic)
     }
 
     /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid.

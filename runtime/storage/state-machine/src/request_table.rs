@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::chunked_map::ChunkedMap;
 use crate::id_table::{Fingerprint, FingerprintIndex};
 
-/// Unit tests reach a lower limit in less time.
+/// The largest size of the table. Unit tests reach a lower limit in less time.
 pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
 /// The memory of a request without its texts, which is more than its size in a checkpoint.
 const FIXED_BYTES: usize = 224;
@@ -35,7 +35,6 @@ pub enum Answer {
     Unavailable,
 }
 
-pub(crate) type Position = (TopicId, Offset);
 /// The name of a credential.
 type Caller = Option<Arc<str>>;
 
@@ -43,14 +42,14 @@ type Caller = Option<Arc<str>>;
 pub(crate) struct Request {
     pub(crate) group: GroupId,
     pub(crate) caller: Caller,
-    /// Recognizes a repeat of its event. No two requests have the same.
+    /// The fingerprint that recognizes a repeat of its event. No two requests have the same.
     pub(crate) fingerprint: Fingerprint,
-    /// Identifies the answers that hold data of a key, also after retention has deleted their events.
-    /// It is 0 for an event without a key.
+    /// The hash of its key, which identifies the answers that hold data of a key, also after retention has deleted
+    /// their events. It is 0 for an event without a key.
     pub(crate) key_hash: u64,
     /// The entry with its event.
     pub(crate) appended_at: LogIndex,
-    /// `None` while the request is open.
+    /// How the request has ended. `None` while the request is open.
     pub(crate) answer: Option<Answer>,
     /// Cluster time at which it was last put into the table.
     pub(crate) since_ms: u64,
@@ -63,9 +62,9 @@ pub(crate) struct RequestTable {
     last_number: Offset,
     /// For each group, the time of the last request that had to make room.
     pub(crate) evicted_ms: BTreeMap<GroupId, u64>,
-    /// By number, so the oldest request is first.
+    /// The positions of the requests by number, so the oldest request is first.
     #[serde(skip)]
-    positions: ChunkedMap<Position>,
+    positions: ChunkedMap<TopicOffset>,
     #[serde(skip)]
     offsets: FingerprintIndex,
     #[serde(skip)]
@@ -106,7 +105,7 @@ impl RequestTable {
         self.n_bytes == 0
     }
 
-    pub(crate) fn get(&self, (topic, offset): Position) -> Option<&Request> {
+    pub(crate) fn get(&self, TopicOffset { topic, offset }: TopicOffset) -> Option<&Request> {
         self.topics.get(&topic)?.get(offset).map(|(_, request)| request)
     }
 
@@ -131,27 +130,29 @@ impl RequestTable {
     pub(crate) fn in_scope(
         &self,
         scope: &ErasureScope,
-    ) -> impl Iterator<Item = (Position, &Request)> {
+    ) -> impl Iterator<Item = (TopicOffset, &Request)> {
         let topics = self.topics.iter().filter(move |(topic, _)| scope.has_topic(**topic));
         let requests = topics.flat_map(|(&topic, requests)| {
-            requests.iter().map(move |(offset, (_, request))| ((topic, offset), request))
+            requests
+                .iter()
+                .map(move |(offset, (_, request))| (TopicOffset { topic, offset }, request))
         });
         requests.filter(move |(_, request)| scope.has_key_hash(request.key_hash))
     }
 
     /// Removes the oldest request, if it is from before this cluster time.
-    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<(Position, Request)> {
+    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<(TopicOffset, Request)> {
         let (_, &position) = self.positions.iter().next()?;
         self.get(position).filter(|oldest| oldest.since_ms < time_ms)?;
         Some((position, self.remove(position)?))
     }
 
     /// Adds or replaces a request, which becomes the newest one. Other requests may have to make room.
-    pub(crate) fn insert(&mut self, position: Position, request: Request) {
+    pub(crate) fn insert(&mut self, position: TopicOffset, request: Request) {
         self.remove(position);
         self.last_number = self.last_number.next();
         self.add_to_index(self.last_number, position, &request);
-        let (topic, offset) = position;
+        let TopicOffset { topic, offset } = position;
         self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
         while self.n_bytes > BYTES_MAX {
             let evicted = self.evict().expect("a full table has requests");
@@ -168,7 +169,7 @@ impl RequestTable {
                 if *number > self.last_number || is_repeated {
                     return false;
                 }
-                self.add_to_index(*number, (topic, offset), request);
+                self.add_to_index(*number, TopicOffset { topic, offset }, request);
             }
         }
         self.n_bytes <= BYTES_MAX
@@ -181,22 +182,27 @@ impl RequestTable {
         self.remove(*self.positions.get(number)?)
     }
 
-    pub(crate) fn remove(&mut self, (topic, offset): Position) -> Option<Request> {
+    pub(crate) fn remove(&mut self, TopicOffset { topic, offset }: TopicOffset) -> Option<Request> {
         let requests = self.topics.get_mut(&topic)?;
         let (number, request) = requests.remove(offset)?;
         if requests.len() == 0 {
             self.topics.remove(&topic);
         }
         self.remove_from_index(number, &request);
+        assert_eq!(
+            self.shares.is_empty(),
+            self.is_empty(),
+            "only the shares of callers hold bytes"
+        );
         Some(request)
     }
 
-    fn add_to_index(&mut self, number: Offset, position: Position, request: &Request) {
+    fn add_to_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
         let share = self.shares.entry(request.caller.clone()).or_default();
         let queue = share.queues.entry(request.queue()).or_default();
-        let (_, offset) = position;
         self.positions.insert(number, position);
-        self.offsets.insert(request.fingerprint, offset);
+        let earlier = self.offsets.insert(request.fingerprint, position.offset);
+        assert!(earlier.is_none(), "no two requests have the same fingerprint");
         queue.numbers.insert(number, ());
         for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
             *total += request.n_bytes();

@@ -19,12 +19,12 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Records;
 use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::Fingerprint;
-use crate::request_table::{Answer, Position, Request};
+use crate::request_table::{Answer, Request};
 use crate::state::StateMachine;
 
 /// Old requests that one entry looks at, so that the first entry after a pause does not stop the replica.
@@ -57,21 +57,21 @@ impl StateMachine {
     pub fn answer(
         &self,
         group: GroupId,
-        (topic, offset): (TopicId, Offset),
+        position: TopicOffset,
         id: IdHash,
         caller: Option<&str>,
     ) -> Option<Answer> {
-        if self.topics.get(topic).is_some_and(|it| it.end <= offset) {
+        if self.topics.get(position.topic).is_some_and(|it| position.offset >= it.end) {
             return None;
         }
         let is_own = |it: &&Request| {
             it.group == group && it.caller.as_deref() == caller && it.fingerprint.id_hash == id.0
         };
-        let Some(request) = self.requests.get((topic, offset)).filter(is_own) else {
+        let Some(request) = self.requests.get(position).filter(is_own) else {
             return Some(Answer::Unavailable);
         };
         // A seek or retention can pass over an event.
-        let passed_over = || (!self.will_handle(group, (topic, offset))).then_some(Answer::NoReply);
+        let passed_over = || (!self.will_handle(group, position)).then_some(Answer::NoReply);
         request.answer.clone().or_else(passed_over)
     }
 
@@ -108,7 +108,7 @@ impl StateMachine {
             let Some(address) = event.reply_address() else { continue };
             let Some(&group) = self.group_ids.get(address.group) else { continue };
             // Only a faulty instance sends a request that was not checked for being a duplicate.
-            let fingerprint = Fingerprint::of((records, None), &event);
+            let fingerprint = Fingerprint::of(records, None, &event);
             let fingerprint = fingerprint.filter(|it| self.requests.offset_of(it).is_none());
             let Some(fingerprint) = fingerprint else { continue };
             let request = Request {
@@ -120,12 +120,12 @@ impl StateMachine {
                 answer: None,
                 since_ms: self.ts_ms,
             };
-            self.requests.insert((records.topic, first.plus(idx.into())), request);
+            self.requests.insert(TopicOffset::new(records.topic, first.plus(idx.into())), request);
         }
     }
 
-    /// Does nothing unless the event is an open request for this group.
-    pub(crate) fn set_answer(&mut self, group: GroupId, position: Position, answer: Answer) {
+    /// Stores the answer to a request. Does nothing unless the event is an open request for this group.
+    pub(crate) fn set_answer(&mut self, group: GroupId, position: TopicOffset, answer: Answer) {
         let is_open = |it: &&Request| it.group == group && it.answer.is_none();
         if let Some(open) = self.requests.get(position).filter(is_open) {
             let answered = Request { answer: Some(answer), since_ms: self.ts_ms, ..open.clone() };
@@ -144,7 +144,7 @@ impl StateMachine {
                 Effect::Settled { group, topic, range, .. } => {
                     let offsets = range.start..range.start.plus(range.len.into());
                     for offset in self.requests.open_in(group, topic, offsets) {
-                        self.set_answer(group, (topic, offset), Answer::NoReply);
+                        self.set_answer(group, TopicOffset { topic, offset }, Answer::NoReply);
                     }
                 }
                 Effect::GroupRemoved { group } => _ = self.requests.evicted_ms.remove(&group),
@@ -161,7 +161,7 @@ impl StateMachine {
         }
     }
 
-    fn will_handle(&self, group: GroupId, (topic, offset): Position) -> bool {
+    fn will_handle(&self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) -> bool {
         let subscription = self.groups.get(&group).and_then(|it| it.subscriptions.get(&topic));
         subscription.is_some_and(|it| !it.cursor().is_acked(offset))
     }

@@ -12,7 +12,7 @@ use tidings_types::layout::records::{RecordsBuilder, only_event, single_event};
 use tidings_types::layout::reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REPLY_BYTES_MAX};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::seam::millis;
 
 use crate::request_table::BYTES_MAX;
@@ -36,15 +36,10 @@ fn ask(state: &mut StateMachine, caller: &str, ids: &[&str]) {
 
 fn reply_section(offset: u64, json: &[u8]) -> Bytes {
     let request = only_event(single_event(TOPIC, &EVENT)).unwrap();
-    reply::section(&request, (TOPIC, Offset::new(offset)), json).unwrap()
+    reply::section(&request, TopicOffset::new(TOPIC, Offset::new(offset)), json).unwrap()
 }
 
-fn reply_as(
-    state: &mut StateMachine,
-    (group, epoch): (GroupId, GroupEpoch),
-    offset: u64,
-    json: &[u8],
-) {
+fn reply_as(state: &mut StateMachine, group: GroupId, epoch: GroupEpoch, offset: u64, json: &[u8]) {
     let emitted = vec![reply_section(offset, json)];
     let transaction =
         Transaction { group, topic: TOPIC, offset: Offset::new(offset), epoch, emitted };
@@ -52,13 +47,13 @@ fn reply_as(
 }
 
 fn reply_to(state: &mut StateMachine, offset: u64, json: &str) {
-    reply_as(state, (GROUP, GroupEpoch::FIRST), offset, json.as_bytes());
+    reply_as(state, GROUP, GroupEpoch::FIRST, offset, json.as_bytes());
 }
 
 /// Also checks that a checkpoint restores the table with its indexes.
 fn answer(state: &StateMachine, caller: &str, offset: u64, id: &str) -> Option<Answer> {
     assert!(StateMachine::decode(&state.encode()).unwrap() == *state);
-    state.answer(GROUP, (TOPIC, Offset::new(offset)), IdHash::of(id), Some(caller))
+    state.answer(GROUP, TopicOffset::new(TOPIC, Offset::new(offset)), IdHash::of(id), Some(caller))
 }
 
 fn replied(json: &str) -> Option<Answer> {
@@ -91,10 +86,10 @@ fn a_reply_counts_only_with_the_ack_of_the_asked_group() {
     let mut state = with_events(1);
     create_group(&mut state, "other", &names("topic", 1)).unwrap();
     ask(&mut state, "web", &["a"]);
-    reply_as(&mut state, (GROUP, GroupEpoch::FIRST.next()), 1, b"1");
-    reply_as(&mut state, (GroupId::new(2), GroupEpoch::FIRST), 1, b"2");
+    reply_as(&mut state, GROUP, GroupEpoch::FIRST.next(), 1, b"1");
+    reply_as(&mut state, GroupId::new(2), GroupEpoch::FIRST, 1, b"2");
     apply(&mut state, SectionKind::Records, &reply_section(1, b"3"));
-    reply_as(&mut state, (GROUP, GroupEpoch::FIRST), 1, b"\xff");
+    reply_as(&mut state, GROUP, GroupEpoch::FIRST, 1, b"\xff");
     assert_eq!(answer(&state, "web", 1, "a"), None);
     ack(&mut state, 0, 2);
     assert_eq!(answer(&state, "web", 1, "a"), Some(Answer::NoReply));
@@ -174,7 +169,11 @@ fn an_erasure_removes_the_earlier_requests_of_its_key() {
     let mut state = with_events(1);
     ask(&mut state, "web", &["a", "b"]);
     reply_to(&mut state, 1, "secret");
-    command(&mut state, Command::SkipEvents { events: vec![(TOPIC, Offset::new(2))] }).unwrap();
+    command(
+        &mut state,
+        Command::SkipEvents { events: vec![TopicOffset::new(TOPIC, Offset::new(2))] },
+    )
+    .unwrap();
     reply_to(&mut state, 2, "secret");
     assert_eq!(answer(&state, "web", 2, "b"), Some(Answer::Unavailable));
     let through = state.applied();

@@ -49,9 +49,10 @@ struct Trimming<'a> {
 }
 
 impl<'a> Trimming<'a> {
-    /// Applies the age, and the topic's own limit of bytes.
+    /// Starts to trim a topic: applies the age, and the topic's own limit of bytes.
     fn new(
-        (id, topic): (TopicId, &'a Topic),
+        id: TopicId,
+        topic: &'a Topic,
         floors: &Floors,
         retention: &Retention,
         now_ms: u64,
@@ -107,7 +108,8 @@ impl StateMachine {
     /// The events of a topic that a Trim command would delete, if the topic had other settings.
     pub fn expired_with(
         &self,
-        (topic, own): (TopicId, TopicRetention),
+        topic: TopicId,
+        own: TopicRetention,
         retention: &Retention,
         now_ms: u64,
     ) -> Expired {
@@ -164,7 +166,7 @@ impl StateMachine {
         let mut topics: Vec<_> = self
             .topics
             .iter()
-            .map(|topic| Trimming::new(topic, floors, retention, now_ms))
+            .map(|(id, topic)| Trimming::new(id, topic, floors, retention, now_ms))
             .collect();
         if retention.bytes != 0 {
             share_bytes(&mut topics, retention.bytes);
@@ -172,8 +174,8 @@ impl StateMachine {
         topics.iter().filter_map(Trimming::expired).collect()
     }
 
-    /// Leaves out the topics that drop unsettled events, and the events that have waited too long for a member. The
-    /// time for which a group has rested before an event does not count.
+    /// The ack floors that retention must respect. It leaves out the topics that drop unsettled events, and the events
+    /// that have waited too long for a member. The time for which a group has rested before an event does not count.
     ///
     /// A stateful group keeps all its events, because its state would be wrong for ever without one. So does a
     /// paused group, whose events an operator wants to wait.

@@ -17,8 +17,8 @@ use crate::losses::LossCause;
 use crate::naive_test::records;
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
-    with_events,
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, events_size,
+    names, redrive, with_events,
 };
 use crate::view::EventState;
 
@@ -104,7 +104,7 @@ fn events_expire_at_the_age_of_their_topic() {
     let retention = Retention { age: Duration::from_millis(100), ..Retention::FOREVER };
     let n_expired = |age: Option<Duration>, after_ms| {
         let own = TopicRetention { age, ..TopicRetention::default() };
-        state.expired_with((OTHER, own), &retention, state.ts_ms() + after_ms).n_events
+        state.expired_with(OTHER, own, &retention, state.ts_ms() + after_ms).n_events
     };
     assert_eq!([n_expired(None, 99), n_expired(None, 100)], [0, 3]);
     assert_eq!(n_expired(Some(Duration::from_millis(5)), 5), 3);
@@ -218,7 +218,7 @@ fn fired_timers_are_never_dropped() {
     state.topics.create(name.clone());
     state.topics.set_retention(TOPIC, TopicRetention { drops: true, ..TopicRetention::default() });
     create_group(&mut state, "group", &[name.to_string()]).unwrap();
-    state.topics.assign_offsets(TOPIC, 1, (99, 99), state.ts_ms);
+    state.topics.assign_offsets(TOPIC, events_size(1, 99), state.ts_ms);
     assert_eq!(start_after(&mut state, 1_000), 0);
 }
 
@@ -364,7 +364,7 @@ fn scheduled_events_hold_no_purge_back() {
 fn fencing_tokens_grow_when_a_backup_is_restored_twice() {
     let [first, second] = [0, 60_000].map(|after_ms| {
         let mut state =
-            two_topics().for_new_cluster(("lost", 1_800_000_000_000 + after_ms), &mut Vec::new());
+            two_topics().for_new_cluster("lost", 1_800_000_000_000 + after_ms, &mut Vec::new());
         create_group(&mut state, "later", &names("topic", 1)).unwrap();
         state.group_snapshots().iter().map(|group| group.epoch.get()).min().unwrap()
     });
@@ -379,8 +379,7 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
     ack(&mut state, 0, 3);
     let epoch = state.group_snapshots()[0].epoch;
     let mut state =
-        StateMachine::decode(&state.for_new_cluster(("lost", 0), &mut Vec::new()).encode())
-            .unwrap();
+        StateMachine::decode(&state.for_new_cluster("lost", 0, &mut Vec::new()).encode()).unwrap();
     let [group] = &state.group_snapshots()[..] else { panic!() };
     assert_eq!(
         (group.group, group.members.len(), group.subscriptions[0].floor.get()),

@@ -30,7 +30,7 @@ use crate::state::StateMachine;
 /// The erasures and the credentials of a cluster at one moment. It has no key and no secret, only their digests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retractions {
-    /// It stays the first field, as in the state.
+    /// The version of the cluster. It stays the first field, as in the state.
     version: ClusterVersion,
     /// The id of the cluster, as text.
     pub cluster: String,
@@ -38,7 +38,7 @@ pub struct Retractions {
     pub wall_ms: u64,
     /// The last entry that it reflects.
     pub applied: LogIndex,
-    /// It has all erasures after this entry.
+    /// The newest erasure that the cluster had forgotten. It has all erasures after this entry.
     pub last_forgotten: LogIndex,
     erasures: Vec<Arc<Erasure>>,
     /// The topics that the erasures name. An older state can have another topic with the same name.
@@ -49,7 +49,8 @@ pub struct Retractions {
 /// The erasures and revocations that have followed a state.
 #[derive(Debug)]
 pub struct Missed {
-    /// Oldest first. None of them reaches beyond the state, because a new cluster uses the later indexes again.
+    /// The missed erasures, oldest first. None of them reaches beyond the state, because a new cluster uses the later
+    /// indexes again.
     pub(crate) erasures: Vec<Arc<Erasure>>,
     by_key: BTreeMap<KeyDigest, Vec<Arc<Erasure>>>,
     /// The same erasures for the sources that the new cluster reads again.
@@ -60,7 +61,7 @@ pub struct Missed {
 }
 
 impl Retractions {
-    /// The encoding is bincode, followed by its hash.
+    /// Encodes the retractions. The encoding is bincode, followed by its hash.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = codec::encode(self);
         let checksum = xxh3_64(&bytes);

@@ -16,9 +16,8 @@ use tidings_types::limits::TOPIC_SCHEDULED_BYTES_MAX;
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-/// Events that handlers emit are refused only from this multiple of the quota on, because the
-/// handler's work is already done. Normally its process notices the full quota earlier, and
-/// retries the event later.
+/// The multiple of the quota from which on events that handlers emit are refused. They get more room, because the
+/// handler's work is already done. Normally its process notices the full quota earlier, and retries the event later.
 pub(crate) const HANDLERS_FACTOR: u64 = 2;
 
 /// The totals of all scheduled events.
@@ -28,7 +27,7 @@ pub(crate) struct Schedule {
     last_sequence: u64,
     /// The last entry that has removed events.
     removed_at: LogIndex,
-    /// Only topics that have scheduled events.
+    /// The totals of each topic that has scheduled events.
     topics: BTreeMap<TopicId, ScheduledTotals>,
     #[serde(skip)]
     n_events: u64,
@@ -66,7 +65,7 @@ impl Schedule {
     /// emits may exceed the quota.
     pub(crate) fn check_room(&self, records: &Records, is_emitted: bool) -> Result<(), Refused> {
         let factor = if is_emitted { HANDLERS_FACTOR } else { 1 };
-        let is_full = || factor * TOPIC_SCHEDULED_BYTES_MAX <= self.totals(records.topic).n_bytes;
+        let is_full = || self.totals(records.topic).n_bytes >= factor * TOPIC_SCHEDULED_BYTES_MAX;
         if records.is_scheduled() && is_full() { Err(Refused::ScheduleFull) } else { Ok(()) }
     }
 
@@ -91,7 +90,8 @@ impl Schedule {
     pub(crate) fn remove(
         &mut self,
         events: &[ScheduledRef],
-        (read_at, index): (LogIndex, LogIndex),
+        read_at: LogIndex,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refused> {
         if read_at < self.removed_at {

@@ -1,6 +1,7 @@
 //! Schemas keep their newest versions, stay within their quotas, and leave with their group or topic.
 
 use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::ProcessId;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{ALL_SCHEMA_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, SCHEMA_BYTES_MAX};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
@@ -11,7 +12,8 @@ use crate::support_test::{GROUP, TOPIC, command, with_events};
 fn register(
     state: &mut StateMachine,
     owner: SchemaOwner,
-    (event_type, json): (&str, &str),
+    event_type: &str,
+    json: &str,
 ) -> Result<CommandReply, Refused> {
     let schema = RegisteredSchema::new(event_type.to_owned(), owner, json.into());
     let topic = state.topic_name(TOPIC).unwrap().clone();
@@ -30,9 +32,9 @@ fn texts(state: &StateMachine) -> Vec<&str> {
 #[test]
 fn each_owner_keeps_its_newest_versions() {
     let mut state = with_events(1);
-    register(&mut state, publisher("other"), ("a.v1", "other")).unwrap();
+    register(&mut state, publisher("other"), "a.v1", "other").unwrap();
     for json in ["1", "2", "3", "4", "5", "3", "3"] {
-        register(&mut state, publisher("shop"), ("a.v1", json)).unwrap();
+        register(&mut state, publisher("shop"), "a.v1", json).unwrap();
     }
     assert_eq!(texts(&state), ["3", "5", "4", "2", "other"]);
     assert_eq!(StateMachine::decode(&state.encode()).as_ref(), Ok(&state));
@@ -53,11 +55,11 @@ fn each_owner_keeps_its_newest_versions() {
 fn one_owner_cannot_use_up_the_room_of_the_others() {
     let mut state = with_events(1);
     let largest = "x".repeat(SCHEMA_BYTES_MAX);
-    let refused = register(&mut state, publisher("0"), ("a.v1", &format!("{largest}x")));
+    let refused = register(&mut state, publisher("0"), "a.v1", &format!("{largest}x"));
     assert!(matches!(refused, Err(Refused::SchemaTooLarge { .. })));
     let mut fill = |owner: usize| {
         let mut register =
-            |n| register(&mut state, publisher(&owner.to_string()), (&format!("a.v{n}"), &largest));
+            |n| register(&mut state, publisher(&owner.to_string()), &format!("a.v{n}"), &largest);
         (0..100).take_while(|&n| register(n) != Err(Refused::TooManySchemas)).count()
     };
     let n_accepted: Vec<_> = (0..10).map(&mut fill).collect();
@@ -71,9 +73,9 @@ fn one_owner_cannot_use_up_the_room_of_the_others() {
 fn schemas_are_deleted_with_their_group_and_their_topic() {
     let mut state = with_events(1);
     let group = SchemaOwner::of_group(state.group_names().next().unwrap());
-    register(&mut state, group, ("a.v1", "read")).unwrap();
-    register(&mut state, publisher("shop"), ("a.v1", "written")).unwrap();
-    for (group, node, incarnation) in state.memberships().collect::<Vec<_>>() {
+    register(&mut state, group, "a.v1", "read").unwrap();
+    register(&mut state, publisher("shop"), "a.v1", "written").unwrap();
+    for (group, ProcessId { node, incarnation }) in state.memberships().collect::<Vec<_>>() {
         command(&mut state, Command::LeaveGroup { group, node, incarnation }).unwrap();
     }
     command(&mut state, Command::RemoveGroup { group: GROUP }).unwrap();

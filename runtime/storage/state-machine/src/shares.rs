@@ -32,7 +32,7 @@ impl StateMachine {
                 topics
             }
             Command::RegisterSchema { topic, schema } => {
-                schema.owner.check_permission((name, permissions), topic)?;
+                schema.owner.check_permission(name, permissions, topic)?;
                 self.schemas.check_share(name, self.topics.id(topic), schema)?;
                 BTreeSet::from([topic])
             }

@@ -12,7 +12,7 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::share::{Share, ShareExceeded};
 
 use crate::state::StateMachine;
-use crate::support_test::{TOPIC, command, filters, names};
+use crate::support_test::{TOPIC, command, events_size, filters, names};
 
 /// The groups `NAME-0` and so on, and the topics that begin with `a`.
 fn permissions(name: &str, n_groups: usize) -> Permissions {
@@ -104,7 +104,7 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
     let create = |state: &mut StateMachine, credential, number: u32| {
         let name = TopicName::new(format!("a.{credential}.{number}")).unwrap();
         run(state, credential, Command::CreateTopic { name })?;
-        state.topics.assign_offsets(state.topics.last_id(), 1, (10 << 20, 10 << 20), state.ts_ms);
+        state.topics.assign_offsets(state.topics.last_id(), events_size(1, 10 << 20), state.ts_ms);
         Ok(())
     };
     (0..5).for_each(|number| create(&mut state, "noise", number).unwrap());
@@ -123,12 +123,12 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
 #[test]
 fn one_topic_does_not_stop_the_others_of_its_outbox_but_many_do() {
     let mut state = StateMachine::new();
-    let mut n_used_up_after = |name: &str, size_mib: usize| {
+    let mut n_used_up_after = |name: &str, size_mib: u64| {
         let outbox = GroupName::new("bridge.shop").unwrap();
         let name = TopicName::new(name).unwrap();
         command(&mut state, Command::CreateTopicForOutbox { outbox, name }).unwrap();
-        let sizes = (size_mib << 20, size_mib << 20);
-        state.topics.assign_offsets(state.topics.last_id(), 1, sizes, state.ts_ms);
+        let size = events_size(1, size_mib << 20);
+        state.topics.assign_offsets(state.topics.last_id(), size, state.ts_ms);
         state.due_disk_shares(ShareLimits::of_spare(40 << 20)).unwrap().used_up.len()
     };
     assert_eq!(n_used_up_after("clicks", 900), 1);

@@ -14,7 +14,7 @@ const BOOKMARK_FIXED_BYTES: usize = 12;
 /// How far the events of a source are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// It grows with each batch, from 0.
+    /// The position up to which the events are stored. It grows with each batch, from 0.
     pub position: u64,
     /// The notes of its reader on each of its parts. The state machine does not interpret them.
     pub bookmarks: BTreeMap<u32, Bytes>,

@@ -13,7 +13,9 @@ use crate::support_test::{TOPIC, command, with_events};
 /// Appends two events to each of the topics.
 fn append(
     state: &mut StateMachine,
-    (source, after, through): (&str, u64, u64),
+    source: &str,
+    after: u64,
+    through: u64,
     topics: &[TopicId],
 ) -> Result<CommandReply, Refused> {
     let sections = topics.iter().map(|&it| records(it, 2, ProducerId::NONE, Sequence::new(0)));
@@ -32,15 +34,15 @@ fn position_and_end(state: &StateMachine) -> (u64, u64) {
 #[test]
 fn a_batch_that_repeats_overlaps_or_skips_is_refused() {
     let mut state = with_events(1);
-    append(&mut state, ("shop", 0, 10), &[TOPIC]).unwrap();
+    append(&mut state, "shop", 0, 10, &[TOPIC]).unwrap();
     for (after, through) in [(0, 10), (5, 20), (11, 20)] {
-        let refused = append(&mut state, ("shop", after, through), &[TOPIC]);
+        let refused = append(&mut state, "shop", after, through, &[TOPIC]);
         assert_eq!(refused, Err(Refused::SourceMoved { position: 10 }));
     }
-    assert_eq!(append(&mut state, ("shop", 10, 10), &[TOPIC]), Err(Refused::Malformed));
+    assert_eq!(append(&mut state, "shop", 10, 10, &[TOPIC]), Err(Refused::Malformed));
     assert_eq!(position_and_end(&state), (10, 3));
-    append(&mut state, ("other", 0, 7), &[TOPIC]).unwrap();
-    append(&mut state, ("shop", 10, 20), &[TOPIC]).unwrap();
+    append(&mut state, "other", 0, 7, &[TOPIC]).unwrap();
+    append(&mut state, "shop", 10, 20, &[TOPIC]).unwrap();
     assert_eq!(position_and_end(&state), (20, 7));
 }
 
@@ -48,7 +50,7 @@ fn a_batch_that_repeats_overlaps_or_skips_is_refused() {
 fn one_bad_section_keeps_the_position_and_all_topics() {
     let mut state = with_events(1);
     let topic = TopicId::new(9);
-    let refused = append(&mut state, ("shop", 0, 10), &[TOPIC, topic]);
+    let refused = append(&mut state, "shop", 0, 10, &[TOPIC, topic]);
     assert_eq!(refused, Err(Refused::NoSuchTopic { topic }));
     assert_eq!(position_and_end(&state), (0, 1));
 }
@@ -56,18 +58,18 @@ fn one_bad_section_keeps_the_position_and_all_topics() {
 #[test]
 fn a_restored_cluster_keeps_the_position() {
     let mut state = with_events(1);
-    append(&mut state, ("shop", 0, 10), &[TOPIC]).unwrap();
-    assert_eq!(position_and_end(&state.for_new_cluster(("lost", 7), &mut Vec::new())), (10, 3));
+    append(&mut state, "shop", 0, 10, &[TOPIC]).unwrap();
+    assert_eq!(position_and_end(&state.for_new_cluster("lost", 7, &mut Vec::new())), (10, 3));
 }
 
 #[test]
 fn known_sources_go_on_at_the_limit() {
     let mut state = with_events(1);
     for number in 0..SOURCES_MAX {
-        append(&mut state, (&number.to_string(), 0, 1), &[]).unwrap();
+        append(&mut state, &number.to_string(), 0, 1, &[]).unwrap();
     }
-    assert_eq!(append(&mut state, ("shop", 0, 1), &[TOPIC]), Err(Refused::TooManySources));
-    append(&mut state, ("0", 1, 2), &[TOPIC]).unwrap();
+    assert_eq!(append(&mut state, "shop", 0, 1, &[TOPIC]), Err(Refused::TooManySources));
+    append(&mut state, "0", 1, 2, &[TOPIC]).unwrap();
 }
 
 #[test]

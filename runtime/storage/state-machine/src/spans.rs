@@ -10,9 +10,12 @@
 //!
 //! Retention protects the disk, so bytes are counted as they are stored. The uncompressed size is only shown.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use tidings_types::limits::TOPIC_SPANS_MAX;
 use tidings_types::offset::Offset;
+use tidings_types::retention::EventsSize;
 
 /// Consecutive sections of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,17 +77,16 @@ impl Spans {
     }
 
     /// Adds a section that ends at `end`, at this cluster time.
-    pub(crate) fn push(
-        &mut self,
-        end: Offset,
-        (n_bytes, uncompressed_bytes): (usize, usize),
-        now_ms: u64,
-    ) {
-        let end_bytes = self.end_bytes() + n_bytes as u64;
+    pub(crate) fn push(&mut self, end: Offset, size: EventsSize, now_ms: u64) {
+        if let Some(newest) = self.oldest_first.last() {
+            assert!(end > newest.end, "each span has an event");
+            assert!(now_ms >= newest.newest_ms, "cluster time never decreases");
+        }
+        let end_bytes = self.end_bytes() + size.stored_bytes;
         self.oldest_first.push(Span {
             end,
             end_bytes,
-            uncompressed_bytes: uncompressed_bytes as u64,
+            uncompressed_bytes: size.uncompressed_bytes,
             oldest_ms: now_ms,
             newest_ms: now_ms,
         });
@@ -122,8 +124,8 @@ impl Spans {
     /// gives the size from an offset to `end`. The saved bytes count as deleted, so later counts stay valid.
     pub(crate) fn shrink(
         &mut self,
-        start: Offset,
-        (end, end_bytes): (Offset, u64),
+        Range { start, end }: Range<Offset>,
+        end_bytes: u64,
         bytes_from: impl Fn(Offset) -> u64,
     ) {
         let ends = self.oldest_first.iter_mut().map(|span| (span.end, &mut span.end_bytes));
@@ -182,7 +184,9 @@ mod tests {
         let quiet = (0..5_000).map(|number| (100, number * 1_000));
         let burst = (0..5_000).map(|number| (100_000, 5_000_000 + number));
         for (end, (n_bytes, now_ms)) in (1..).zip(quiet.chain(burst)) {
-            spans.push(Offset::new(end), (n_bytes, 3 * n_bytes), now_ms);
+            let size =
+                EventsSize { n_events: 1, stored_bytes: n_bytes, uncompressed_bytes: 3 * n_bytes };
+            spans.push(Offset::new(end), size, now_ms);
         }
         assert!(spans.is_sound(Offset::ZERO, Offset::new(10_000), 5_005_000));
         assert_eq!(spans.n_bytes(), 5_000 * 100_100);

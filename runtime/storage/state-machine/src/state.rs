@@ -39,7 +39,8 @@ use crate::topics::Topics;
 /// copied when one of the clones changes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateMachine {
-    /// It stays the first field, so that every program can tell whether it can read the other fields.
+    /// The version of the cluster. It stays the first field, so that every program can tell whether it can read the
+    /// other fields.
     pub(crate) version: ClusterVersion,
     pub(crate) applied: LogIndex,
     pub(crate) ts_ms: u64,
@@ -49,10 +50,10 @@ pub struct StateMachine {
     /// The position in each source outside the cluster, up to which its events are stored.
     pub(crate) sources: Sources,
     pub(crate) requests: RequestTable,
-    /// `None` unless the cluster was restored or recovered.
+    /// The facts about the cluster from which this cluster comes. `None` unless the cluster was restored or recovered.
     pub(crate) ancestry: Option<Arc<Ancestry>>,
     pub(crate) groups: Groups,
-    /// The last assigned id.
+    /// The last id that a group has got.
     pub(crate) last_group: GroupId,
     /// The newest incarnation of each node that ever joined a group.
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
@@ -83,7 +84,7 @@ impl StateMachine {
         Self::default()
     }
 
-    /// Decides which formats and commands the cluster may use.
+    /// The version of the cluster, which decides which formats and commands the cluster may use.
     pub const fn version(&self) -> ClusterVersion {
         self.version
     }
@@ -189,6 +190,8 @@ impl StateMachine {
         &self.erasures.pending
     }
 
+    /// Checks that the table of erasures has room for a further erasure.
+    ///
     /// # Errors
     /// If the pending erasures leave no room for an erasure with this scope.
     pub fn check_erasure_room(&self, scope: &ErasureScope) -> Result<(), Refused> {
@@ -218,6 +221,43 @@ impl StateMachine {
     /// The topics whose scheduled events have used up their quota.
     pub const fn full_schedules(&self) -> &BTreeSet<TopicId> {
         self.schedule.full()
+    }
+
+    /// Checks in debug builds that the parts of the state agree. It reads all groups, so it runs only at Checkpoint
+    /// entries, where a replica encodes them anyway.
+    pub(crate) fn check_invariants(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let mut quota = Quota::default();
+        for (id, group) in &self.groups {
+            assert!(
+                group.is_sound(&self.topics, &mut quota),
+                "a checkpoint can restore each group"
+            );
+            assert_eq!(self.group_ids.get(&group.name), Some(id), "a name finds its group");
+            assert!(
+                group.left_topics.keys().all(|topic| !group.subscriptions.contains_key(topic)),
+                "a group has one position on a topic"
+            );
+            for (&member, &incarnation) in group.members.iter().filter(|(id, _)| id.is_instance()) {
+                let open = self.instances.get(&member).map(|instance| instance.incarnation);
+                assert_eq!(open, Some(incarnation), "a closed instance is a member of no group");
+            }
+        }
+        assert_eq!(self.group_ids.len(), self.groups.len(), "each group has one name");
+        assert_eq!(self.quota, quota, "the used quota is the sum over all groups");
+        assert_eq!(
+            self.readers,
+            Readers::new(&self.groups),
+            "the readers mirror the subscriptions"
+        );
+        let n_scheduled: u64 = self.scheduled().values().map(|totals| totals.n_events).sum();
+        assert_eq!(self.n_scheduled(), n_scheduled, "each scheduled event counts for one topic");
+        assert!(
+            self.cron.all().values().all(|it| self.topics.get(it.definition.topic).is_some()),
+            "the topic of a cron schedule exists"
+        );
     }
 
     /// The log after the last applied entry.

@@ -74,6 +74,7 @@ impl Subscription {
         while let Some((_, failed)) = self.failed.pop_first_in(events.clone()) {
             self.release(&failed, quota);
         }
+        assert!(self.n_paused <= self.failed.len(), "only failed events wait for an operator");
     }
 
     /// Accounts for failed attempts that were removed.
@@ -154,7 +155,7 @@ impl Subscription {
             let has_room = quota.reserve_message(&failed.message).len() == failed.message.len();
             has_room && offset < events.end && !self.cursor.is_acked(offset)
         };
-        events.start <= self.cursor.floor()
+        self.cursor.floor() >= events.start
             && self.cursor.is_sound(events.end)
             && self.failed.iter().all(is_sound)
             && self.failed.iter().filter(|(_, failed)| failed.is_paused()).count() == self.n_paused

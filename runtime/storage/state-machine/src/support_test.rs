@@ -10,6 +10,7 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::limits::MESSAGE_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::retention::EventsSize;
 use tidings_types::store::StoreWrite;
 
 use crate::naive_test::records;
@@ -50,6 +51,11 @@ pub(super) fn create_group(
 /// A filter for each of these types, all with one topic or pattern.
 pub(super) fn filters(topic: &str, types: impl IntoIterator<Item: AsRef<str>>) -> EventFilters {
     types.into_iter().map(|it| EventFilter::new(topic.parse().unwrap(), it.as_ref())).collect()
+}
+
+/// The size of events that are not compressed.
+pub(super) const fn events_size(n_events: u64, n_bytes: u64) -> EventsSize {
+    EventsSize { n_events, stored_bytes: n_bytes, uncompressed_bytes: n_bytes }
 }
 
 pub(super) fn names(prefix: &str, n_names: usize) -> Vec<String> {

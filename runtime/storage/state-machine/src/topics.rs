@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use tidings_types::cell::{Cell, SENDER_PREFIX};
 use tidings_types::credential::TopicPattern;
 use tidings_types::data_kind::DataKind;
-use tidings_types::effect::{CellFilter, OffsetRange};
+use tidings_types::effect::CellFilter;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName, topics_shown_as};
 use tidings_types::offset::Offset;
-use tidings_types::retention::TopicRetention;
+use tidings_types::retention::{EventsSize, TopicRetention};
 
 use crate::lineage::Lineage;
 use crate::spans::Spans;
@@ -32,7 +32,7 @@ pub(crate) struct Topic {
     pub(crate) creator: Option<CredentialName>,
     /// The outbox towards whose share it counts, if that has no credential.
     pub(crate) outbox: Option<GroupName>,
-    /// `None` unless the topic is shared with other cells.
+    /// The lineage of its events. `None` unless the topic is shared with other cells.
     pub(crate) lineage: Option<Box<Lineage>>,
 }
 
@@ -110,15 +110,14 @@ impl Topics {
         self.last = id;
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);
         assert!(before.is_none(), "checked by the caller");
-        let (start, end, retention, spans) = Default::default();
         self.by_id.insert(
             id,
             Topic {
                 name,
-                start,
-                end,
-                retention,
-                spans,
+                start: Offset::ZERO,
+                end: Offset::ZERO,
+                retention: TopicRetention::default(),
+                spans: Spans::default(),
                 n_removed: 0,
                 creator: None,
                 outbox: None,
@@ -159,29 +158,22 @@ impl Topics {
         self.last
     }
 
-    /// Assigns offsets to new events at this cluster time. `None`: the topic does not exist.
-    pub(crate) fn assign_offsets(
-        &mut self,
-        topic: TopicId,
-        n_events: u32,
-        (n_bytes, uncompressed_bytes): (usize, usize),
-        now_ms: u64,
-    ) -> Option<OffsetRange> {
-        let found = self.by_id.get_mut(&topic)?;
-        let first = found.end;
-        found.end = first.plus(n_events.into());
-        found.spans.push(found.end, (n_bytes, uncompressed_bytes), now_ms);
-        Some(OffsetRange { topic, first, n_events })
+    /// Assigns offsets to new events at this cluster time. Does nothing if the topic does not exist.
+    pub(crate) fn assign_offsets(&mut self, topic: TopicId, size: EventsSize, now_ms: u64) {
+        let Some(found) = self.by_id.get_mut(&topic) else { return };
+        found.end = found.end.plus(size.n_events);
+        found.spans.push(found.end, size, now_ms);
     }
 
     /// Deletes a topic. `false`: it does not exist.
     pub(crate) fn remove(&mut self, topic: TopicId) -> bool {
         let Some(found) = self.by_id.remove(&topic) else { return false };
         Arc::make_mut(&mut self.by_name).remove(&found.name);
+        assert_eq!(self.by_name.len(), self.by_id.len(), "each topic has one name");
         true
     }
 
-    /// `false`: the topic does not exist.
+    /// Sets the retention of a topic. `false`: the topic does not exist.
     pub(crate) fn set_retention(&mut self, topic: TopicId, retention: TopicRetention) -> bool {
         let found = self.by_id.get_mut(&topic);
         found.map(|topic| topic.retention = retention).is_some()
@@ -190,7 +182,12 @@ impl Topics {
     /// Moves the start of a topic forward, to the end of one of its spans.
     pub(crate) fn move_start(&mut self, topic: TopicId, start: Offset) {
         if let Some(found) = self.by_id.get_mut(&topic) {
-            assert!(found.start <= start && start <= found.end, "the start is among the events");
+            assert!(start >= found.start, "the start of a topic only moves forward");
+            assert!(start <= found.end, "the start is among the events");
+            debug_assert!(
+                found.spans.list().iter().any(|span| span.end == start),
+                "retention deletes whole spans"
+            );
             found.n_removed = found.n_removed.saturating_sub(start.since(found.start));
             found.start = start;
             found.spans.trim(start);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_types::credential::Credential;
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};
@@ -34,11 +34,11 @@ pub struct TopicView {
     pub start: Offset,
     /// The next offset.
     pub end: Offset,
-    /// The offsets without the known gaps.
+    /// The number of offsets without the known gaps.
     pub n_events: u64,
     /// Size of the retained events on disk, with the headers of their sections.
     pub n_bytes: u64,
-    /// The same without compression.
+    /// Size of the retained events without compression.
     pub uncompressed_bytes: u64,
     pub retention: TopicRetention,
 }
@@ -48,7 +48,7 @@ pub struct GroupView {
     pub id: GroupId,
     pub name: GroupName,
     pub epoch: GroupEpoch,
-    pub members: Vec<(NodeId, Incarnation)>,
+    pub members: Vec<ProcessId>,
     pub subscriptions: Vec<SubscriptionView>,
     /// The events that some version of the group's service handles.
     pub filters: EventFilters,
@@ -58,7 +58,7 @@ pub struct GroupView {
     pub n_redriven: usize,
     /// The bytes of the quota that its dead letters and redriven events hold.
     pub dead_letter_bytes: u64,
-    /// The quota.
+    /// The quota for its dead letters and redriven events, in bytes.
     pub dead_letter_bytes_max: u64,
     /// Whether an operator paused the group.
     pub is_paused: bool,
@@ -239,9 +239,12 @@ impl StateMachine {
     }
 
     /// The members of all groups.
-    pub fn memberships(&self) -> impl Iterator<Item = (GroupId, NodeId, Incarnation)> {
+    pub fn memberships(&self) -> impl Iterator<Item = (GroupId, ProcessId)> {
         self.groups.iter().flat_map(|(&id, group)| {
-            group.members.iter().map(move |(&member, &incarnation)| (id, member, incarnation))
+            group
+                .members
+                .iter()
+                .map(move |(&node, &incarnation)| (id, ProcessId { node, incarnation }))
         })
     }
 
@@ -287,16 +290,18 @@ impl StateMachine {
         &self,
         credential: &CredentialName,
         nonce: InstanceNonce,
-    ) -> Option<(NodeId, Incarnation)> {
+    ) -> Option<ProcessId> {
         let is_it = |(_, it): &(_, &Instance)| {
             it.nonce == nonce && it.credential.as_ref() == Some(credential)
         };
-        self.instances().find(is_it).map(|(id, instance)| (id, instance.incarnation))
+        self.instances()
+            .find(is_it)
+            .map(|(node, it)| ProcessId { node, incarnation: it.incarnation })
     }
 
     /// Whether this incarnation of an instance is open.
-    pub fn is_open(&self, (id, incarnation): (NodeId, Incarnation)) -> bool {
-        self.instance(id).is_some_and(|instance| instance.incarnation == incarnation)
+    pub fn is_open(&self, process: ProcessId) -> bool {
+        self.instance(process.node).is_some_and(|it| it.incarnation == process.incarnation)
     }
 
     /// The names of all groups, in order.
@@ -335,6 +340,8 @@ impl StateMachine {
         self.cron.all()
     }
 
+    /// The cron schedule with this name.
+    ///
     /// # Errors
     /// If there is no schedule with this name.
     pub fn cron_schedule(&self, name: &ScheduleName) -> Result<&CronSchedule, ScheduleRefused> {
@@ -349,6 +356,8 @@ impl StateMachine {
         })
     }
 
+    /// Checks that no cron schedule needs a topic.
+    ///
     /// # Errors
     /// If a cron schedule publishes to the topic.
     pub fn check_no_schedule(&self, topic: TopicId) -> Result<(), ScheduleRefused> {
@@ -396,7 +405,7 @@ impl StateMachine {
         let Some(subscription) = group.subscriptions.get(&topic) else {
             return EventState::Unknown;
         };
-        if self.topics.end(topic) <= offset {
+        if offset >= self.topics.end(topic) {
             return EventState::Unknown;
         }
         if group.dead_letters.is_redriven(topic, offset) {
@@ -423,7 +432,7 @@ impl StateMachine {
             id,
             name: group.name.clone(),
             epoch: group.epoch,
-            members: group.members.iter().map(|(&node, &start)| (node, start)).collect(),
+            members: group.members(),
             subscriptions: subscriptions.collect(),
             filters: EventFilters::clone(&group.filters),
             n_dead: group.dead_letters.stored().n_rows as usize,

@@ -31,7 +31,7 @@ impl StateMachine {
     /// The erasures of later entries, pending or wiped. Some are missing if `index` is before
     /// [`StateMachine::last_forgotten_erasure`].
     pub fn erasures_after(&self, index: LogIndex) -> impl Iterator<Item = &Arc<Erasure>> {
-        self.erasures.remembered().filter(move |erasure| index < erasure.index)
+        self.erasures.remembered().filter(move |erasure| erasure.index > index)
     }
 
     /// Whether keys may have been erased after this entry. `None` stands for the time before this cluster has begun.
@@ -52,8 +52,9 @@ impl StateMachine {
         keys
     }
 
-    /// An entry beyond the last erasure is from a lost history, as after the data directories were put back from a
-    /// snapshot. It says nothing about the erasures of this history.
+    /// The same entry, or `None` if this history has not reached it. An entry beyond the last erasure is from a lost
+    /// history, as after the data directories were put back from a snapshot. It says nothing about the erasures of this
+    /// history.
     fn reached(&self, index: Option<LogIndex>) -> Option<LogIndex> {
         index.filter(|&index| index <= self.last_erased_entry())
     }
@@ -69,7 +70,7 @@ impl StateMachine {
         let due_ms = |erasure: &Arc<Erasure>| {
             if erasure.is_urgent { 0 } else { erasure.ts_ms.saturating_add(millis(delay)) }
         };
-        let open = self.erasures.remembered().filter(|it| wiped < self.erasures.last_entry_of(it));
+        let open = self.erasures.remembered().filter(|it| self.erasures.last_entry_of(it) > wiped);
         open.map(due_ms).min().unwrap_or(u64::MAX)
     }
 

@@ -12,9 +12,9 @@ use tidings_log::page_file::{NewPage, PAGE_BYTES, PageFile};
 use tidings_log::{ReadError, Reader};
 use tidings_types::id::ClusterId;
 
-/// A flush syncs after this many pages. One large sync would delay the syncs of the log on the same device.
+/// The number of pages after which a flush syncs. One large sync would delay the syncs of the log on the same device.
 const SYNC_EVERY_PAGES: usize = (1 << 20) / PAGE_BYTES as usize;
-/// A little more than the pages of one transaction of a flush.
+/// The maximum number of pages that wait: a little more than the pages of one transaction of a flush.
 const UNWRITTEN_PAGES_MAX: usize = (20 << 20) / PAGE_BYTES as usize;
 
 /// One use of a file by redb. Clones share it.
@@ -23,18 +23,19 @@ pub(crate) struct Backend(Arc<Shared>);
 
 struct Shared {
     pages: PageFile,
-    /// Remembers the reads that fail.
+    /// The reader of the log, which remembers the reads that fail.
     reader: Reader,
     is_writable: AtomicBool,
     is_readable: AtomicBool,
     defers_header: AtomicBool,
     deferred_header: Mutex<Option<Vec<u8>>>,
-    /// By position. A page leaves only once the file has it.
+    /// The pages that wait for their write, by position. A page leaves only once the file has it.
     unwritten: RwLock<BTreeMap<u64, NewPage>>,
-    /// Held while pages are added or written, because redb can also hand over pages on the thread of a reader.
+    /// The lock that is held while pages are added or written, because redb can also hand over pages on the thread of a
+    /// reader.
     writing: Mutex<()>,
     n_unsynced_pages: AtomicUsize,
-    /// Shared by all uses of the file.
+    /// The error of a failed sync, shared by all uses of the file.
     sync_error: Arc<OnceLock<String>>,
 }
 
@@ -71,12 +72,12 @@ impl Backend {
         self.0.pages.drop_cache();
     }
 
-    /// From now on, the file stays as it is.
+    /// Ends the writes of this use. From now on, the file stays as it is.
     pub(crate) fn stop_writing(&self) {
         self.0.is_writable.store(false, Relaxed);
     }
 
-    /// From now on, reads fail too, because another use moves the pages.
+    /// Ends the writes and the reads of this use, because another use moves the pages.
     pub(crate) fn stop_using(&self) {
         self.stop_writing();
         self.0.is_readable.store(false, Relaxed);
@@ -87,8 +88,9 @@ impl Backend {
         self.0.sync_error.get()
     }
 
-    /// While this is set, a header is written only after the pages of its commit are durable. A compaction commits
-    /// in one phase. After a crash, redb would read its unfinished pages, which look like damage.
+    /// Sets whether the header is deferred. While this is set, a header is written only after the pages of its commit
+    /// are durable. A compaction commits in one phase. After a crash, redb would read its unfinished pages, which look
+    /// like damage.
     pub(crate) fn defer_header(&self, defers_header: bool) {
         self.0.defers_header.store(defers_header, Relaxed);
     }
@@ -106,7 +108,7 @@ impl Backend {
         self.0.unwritten.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the number of pages that wait.
+    /// Queues the pages of a write, and returns the number of pages that wait.
     fn add_unwritten(&self, bytes: &[u8], at: u64) -> usize {
         let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut pages = self.0.unwritten.write().unwrap_or_else(PoisonError::into_inner);
@@ -114,7 +116,8 @@ impl Backend {
         pages.len()
     }
 
-    /// Reads of other pages go on meanwhile. After a failure the pages still wait, so no sync succeeds without them.
+    /// Writes the pages that wait. Reads of other pages go on meanwhile. After a failure the pages still wait, so no
+    /// sync succeeds without them.
     fn write_unwritten(&self) -> io::Result<()> {
         let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
         if self.has_unwritten_pages() {

@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes};
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::store::successor;
 
 use crate::write_batch::{WriteBatch, put_bytes};
@@ -16,7 +16,7 @@ use crate::write_batch::{WriteBatch, put_bytes};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportedPage {
     /// The last entry that had written to the store when the page was read.
-    pub last_write: (LogIndex, Term),
+    pub last_write: EntryId,
     /// The last entry that was applied at that time.
     pub applied: LogIndex,
     pub start: Bytes,
@@ -33,8 +33,8 @@ impl ExportedPage {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.rows.n_bytes());
-        bytes.put_u64_le(self.last_write.0.get());
-        bytes.put_u64_le(self.last_write.1.get());
+        bytes.put_u64_le(self.last_write.index.get());
+        bytes.put_u64_le(self.last_write.term.get());
         bytes.put_u64_le(self.applied.get());
         bytes.put_u8(self.has_more.into());
         put_bytes(&mut bytes, &self.start);
@@ -45,7 +45,8 @@ impl ExportedPage {
     /// Reads the result of [`ExportedPage::encode`].
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("page of rows", bytes);
-        let last_write = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
+        let last_write =
+            EntryId { index: LogIndex::new(reader.u64()?), term: Term::new(reader.u64()?) };
         let applied = LogIndex::new(reader.u64()?);
         let has_more = reader.u8()? != 0;
         let start = reader.length_prefixed()?;

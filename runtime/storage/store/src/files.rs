@@ -49,7 +49,7 @@ impl Files {
         Self { reader, incoming: None, copy: None }
     }
 
-    /// `None` if the file does not exist.
+    /// Opens a file for redb; `None` if it does not exist.
     pub(crate) fn backend(&self, path: &str) -> Result<Option<Backend>, StoreError> {
         match self.reader.disk().open(path) {
             Ok(file) => Ok(Some(Backend::new(PageFile::new(file), self.reader.clone()))),
@@ -101,7 +101,7 @@ impl Files {
         }
     }
 
-    /// After damage, an import starts again with its first page.
+    /// Removes the incoming file after damage, so that the import starts again with its first page.
     pub(crate) fn import_failed(&self, error: &StoreError) {
         if matches!(error, StoreError::Damaged { .. }) {
             self.remove_incoming();

@@ -8,14 +8,14 @@ use tidings_types::store::{KeyRange, Table};
 
 pub(crate) const PREFIX_BYTES: usize = Table::State(GroupId::new(0)).prefix().len();
 
-/// Follows the keys of all tables.
+/// The key that follows the keys of all tables.
 pub(crate) const END: Bytes = Bytes::from_static(&[u8::MAX]);
 
 /// A key in a map in memory, which sorts like its bytes. Most comparisons end in the inline copy of its first bytes,
 /// and so spare a cache miss.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MapKey {
-    /// Big-endian, and padded with zeros.
+    /// The first bytes of the key, big-endian and padded with zeros.
     head: (u64, u64, u64),
     pub(crate) bytes: Bytes,
 }

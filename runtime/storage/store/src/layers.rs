@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex};
 
 use crate::error::StoreError;
 use crate::row_file::{Coverage, RowFile};
@@ -14,9 +14,9 @@ pub(crate) struct Layers {
     pub(crate) buffer: Buffer,
     /// The buffer that is being flushed.
     pub(crate) frozen: Option<Arc<Buffer>>,
-    /// `None` until the first flush.
+    /// The flushed rows; `None` until the first flush.
     pub(crate) file: Option<Arc<RowFile>>,
-    /// Changes whenever writes leave `buffer`.
+    /// A counter that changes whenever writes leave `buffer`.
     pub(crate) generation: u64,
 }
 
@@ -24,14 +24,14 @@ pub(crate) struct Layers {
 pub(crate) struct Buffer {
     pub(crate) batch: WriteBatch,
     /// The last entry whose writes are in the batch.
-    pub(crate) last: Option<(LogIndex, Term)>,
+    pub(crate) last: Option<EntryId>,
 }
 
 /// The layers below the write buffer at one moment. They never change.
 pub(crate) struct Base {
     pub(crate) applied: LogIndex,
     /// The last entry that has written to the store.
-    pub(crate) newest: (LogIndex, Term),
+    pub(crate) newest: EntryId,
     pub(crate) frozen: Option<Arc<Buffer>>,
     pub(crate) file: Option<Arc<RowFile>>,
     pub(crate) generation: u64,
@@ -43,17 +43,17 @@ impl Layers {
     }
 
     /// The entry from which the newest row comes.
-    pub(crate) fn newest(&self) -> (LogIndex, Term) {
+    pub(crate) fn newest(&self) -> EntryId {
         let buffered = self.buffer.last.or_else(|| self.frozen.as_ref()?.last);
         self.coverage().newest.max(buffered.unwrap_or_default())
     }
 
-    /// Fails while the file has rows of entries that are not applied yet.
+    /// The layers below the write buffer. It fails while the file has rows of entries that are not applied yet.
     pub(crate) fn base(&self) -> Result<Base, StoreError> {
         let applied = self.applied;
         let newest = self.newest();
-        if applied < newest.0 {
-            return Err(StoreError::CatchingUp { applied, newest: newest.0 });
+        if applied < newest.index {
+            return Err(StoreError::CatchingUp { applied, newest: newest.index });
         }
         let frozen = self.frozen.clone();
         let file = self.file.clone();
@@ -64,7 +64,7 @@ impl Layers {
     /// reaches beyond the file can stay, because it has the last value of each of its keys. Returns the old layers.
     pub(crate) fn install(&mut self, file: Arc<RowFile>) -> Self {
         let complete = file.coverage.complete;
-        let is_older = |buffer: &Buffer| buffer.last.is_none_or(|(index, _)| index <= complete);
+        let is_older = |buffer: &Buffer| buffer.last.is_none_or(|last| last.index <= complete);
         self.generation += 1;
         Self {
             buffer: if is_older(&self.buffer) {

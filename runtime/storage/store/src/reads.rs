@@ -12,12 +12,12 @@ use crate::error::StoreError;
 use crate::key::{self, MapKey};
 use crate::layers::Base;
 use crate::store::Store;
-use crate::view::{Page, View};
+use crate::view::{Page, PageLimits, View};
 use crate::write_batch::WriteBatch;
 
-/// A scan first copies this many rows and tombstones of the write buffer besides the rows that it wants.
+/// The number of rows and tombstones of the write buffer that a scan first copies besides the rows that it wants.
 const EXCERPT_SPARE_ROWS: usize = 128;
-/// A scan without a limit on its rows first expects this many.
+/// The number of rows that a scan without a limit on its rows first expects.
 const EXCERPT_ROWS_MAX: usize = 1024;
 
 /// The result of a read. It has every write of the entries up to `applied`, and no write of a later entry.
@@ -61,7 +61,8 @@ impl Store {
         n_rows_max: usize,
         bytes_max: usize,
     ) -> Result<Read<Page>, StoreError> {
-        let (base, mut page) = self.scan_keys(key::range(table, keys), (n_rows_max, bytes_max))?;
+        let limits = PageLimits { n_rows_max, bytes_max };
+        let (base, mut page) = self.scan_keys(key::range(table, keys), limits)?;
         page.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
         Ok(Read { applied: base.applied, value: page })
     }
@@ -71,13 +72,13 @@ impl Store {
     pub(crate) fn scan_keys(
         &self,
         keys: Range<Bytes>,
-        limits: (usize, usize),
+        limits: PageLimits,
     ) -> Result<(Base, Page), StoreError> {
         if keys.is_empty() {
             return Ok((self.layers().base()?, Page::default()));
         }
         let _pinned = self.pin_pages();
-        let mut n_copied = limits.0.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
+        let mut n_copied = limits.n_rows_max.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
         loop {
             let (base, (excerpt, end)) =
                 self.base_with(|buffer| buffer.excerpt(&keys, n_copied))?;

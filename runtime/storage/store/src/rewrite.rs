@@ -19,11 +19,15 @@ use crate::files::{Files, FreshCopy, INCOMING_PATH, NEW_PATH};
 use crate::key;
 use crate::row_file::RowFile;
 use crate::store::Store;
-use crate::view::View;
+use crate::view::{PageLimits, View};
 use crate::write_batch::WriteBatch;
 
 /// The rows and the bytes that one step copies.
-const STEP_LIMITS: (usize, usize) = if cfg!(test) { (16, 1 << 10) } else { (16_384, 4 << 20) };
+const STEP_LIMITS: PageLimits = if cfg!(test) {
+    PageLimits { n_rows_max: 16, bytes_max: 1 << 10 }
+} else {
+    PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20 }
+};
 
 impl Store {
     /// Takes a step towards files without the rows whose deletion was flushed before the first step. Returns
@@ -94,7 +98,7 @@ impl Store {
     }
 }
 
-/// A copy leaves the reserve of the disk alone.
+/// Checks that the disk has room for a copy, which leaves its reserve alone.
 fn check_room(files: &Files, needed: u64) -> Result<(), StoreError> {
     files.reader.measure_space();
     let spare = files.reader.spare_bytes().min(files.reader.disk().free_bytes()?);

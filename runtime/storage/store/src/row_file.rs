@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 use tidings_types::id::ClusterId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::backend::Backend;
 use crate::error::{StoreError, failed};
@@ -30,10 +30,10 @@ const CACHE_BYTES: usize = if cfg!(test) { 512 << 10 } else { 32 << 20 };
 /// were read at different times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
-    /// No write of this entry or of an earlier entry is missing.
+    /// The entry up to which no write is missing.
     pub(crate) complete: LogIndex,
-    /// No row comes from an entry after this entry.
-    pub(crate) newest: (LogIndex, Term),
+    /// The newest entry from which a row can come.
+    pub(crate) newest: EntryId,
 }
 
 impl Coverage {
@@ -65,7 +65,7 @@ impl RowFile {
         coverage: Coverage,
     ) -> Result<Self, StoreError> {
         guarded(backend, || {
-            Database::open(backend)?.commit(batch, (Coverage::default(), coverage), 0)
+            Database::open(backend)?.commit(batch, Coverage::default(), coverage, 0)
         })
     }
 
@@ -97,7 +97,7 @@ impl RowFile {
             backend.defer_header(true);
             unshared.redb.compact().map_err(failed)?;
             backend.defer_header(false);
-            database.commit(&WriteBatch::default(), (self.coverage, self.coverage), 0)
+            database.commit(&WriteBatch::default(), self.coverage, self.coverage, 0)
         })
     }
 
@@ -110,7 +110,7 @@ impl RowFile {
     /// batch, and its coverage says so.
     pub(crate) fn write(&self, batch: &WriteBatch, coverage: Coverage) -> Result<Self, StoreError> {
         guarded(&self.database.backend, || {
-            Arc::clone(&self.database).commit(batch, (self.coverage, coverage), self.unused_bytes)
+            Arc::clone(&self.database).commit(batch, self.coverage, coverage, self.unused_bytes)
         })
     }
 
@@ -144,12 +144,14 @@ impl Database {
         Ok(Arc::new(Self { redb: opened.map_err(failed)?, backend: backend.clone() }))
     }
 
-    /// A transaction ends as soon as its pages exceed the cache. redb would read all further pages back at the commit,
-    /// to compute their checksums, and would write their branches twice.
+    /// Commits a batch, in one transaction or several. A transaction ends as soon as its pages exceed the cache. redb
+    /// would read all further pages back at the commit, to compute their checksums, and would write their branches
+    /// twice.
     fn commit(
         self: Arc<Self>,
         batch: &WriteBatch,
-        (before, after): (Coverage, Coverage),
+        before: Coverage,
+        after: Coverage,
         mut unused_bytes: u64,
     ) -> Result<RowFile, StoreError> {
         let mut deleted = batch.deleted().iter().fuse();
@@ -182,7 +184,7 @@ impl Database {
             let why = format!("it belongs to cluster {found}, not to {expected}");
             return Err(StoreError::Damaged { why });
         }
-        let newest = (LogIndex::new(newest), Term::new(term));
+        let newest = EntryId { index: LogIndex::new(newest), term: Term::new(term) };
         let coverage = Coverage { complete: LogIndex::new(complete), newest };
         Ok(RowFile {
             rows: transaction.open_table(ROWS).map_err(failed)?,
@@ -199,7 +201,7 @@ impl Drop for Database {
     }
 }
 
-/// Returns the new value of [`RowFile::unused_bytes`].
+/// Writes deletions and rows in a transaction, and returns the new value of [`RowFile::unused_bytes`].
 fn write_rows<'a>(
     transaction: &redb::WriteTransaction,
     deleted: impl Iterator<Item = Range<&'a Bytes>>,
@@ -229,10 +231,10 @@ fn write_rows<'a>(
 fn write_head(
     transaction: &redb::WriteTransaction,
     cluster: ClusterId,
-    Coverage { complete, newest: (newest, term) }: Coverage,
+    Coverage { complete, newest }: Coverage,
     unused_bytes: u64,
 ) -> Result<(), redb::Error> {
-    let head = (cluster.get(), complete.get(), newest.get(), term.get(), unused_bytes);
+    let head = (cluster.get(), complete.get(), newest.index.get(), newest.term.get(), unused_bytes);
     transaction.open_table(HEAD)?.insert((), head)?;
     Ok(())
 }

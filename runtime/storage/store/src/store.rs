@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use bytes::Bytes;
 use tidings_log::Reader;
 use tidings_log::page_file::STORE_PATH;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex};
 use tidings_types::store::{StoreWrite, successor};
 
 use crate::error::StoreError;
@@ -17,11 +17,11 @@ use crate::layers::{Buffer, Layers};
 use crate::row_file::{Coverage, RowFile};
 use crate::write_batch::WriteBatch;
 
-/// A file with fewer unused bytes is never compacted.
+/// The unused bytes below which a file is never compacted.
 const COMPACTION_BYTES_MIN: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 /// The disk space that one transaction may take, however little is free.
 const STEP_BYTES_MIN: u64 = 1 << 20;
-/// New rows leave these bytes of the disk to deletions and to the next start.
+/// The bytes of the disk that new rows leave to deletions and to the next start.
 const LAST_FREE_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 3 << 20 };
 
 /// The tables of one replica. Clones share them.
@@ -30,9 +30,10 @@ pub struct Store(Arc<Shared>);
 
 struct Shared {
     layers: Mutex<Layers>,
-    /// Held during I/O, and taken before `layers`.
+    /// The files. Their lock is held during I/O, and taken before `layers`.
     files: Mutex<Files>,
-    /// Reads share it, and a compaction holds it alone. Taken before `files`.
+    /// The lock that keeps the pages in their places. Reads share it, and a compaction holds it alone. Taken before
+    /// `files`.
     pages: RwLock<()>,
     reader: Reader,
 }
@@ -71,27 +72,23 @@ impl Store {
     }
 
     /// Takes the writes of the next applied entry, unless the file has them already.
-    pub fn apply<'a>(
-        &self,
-        (index, term): (LogIndex, Term),
-        writes: impl IntoIterator<Item = &'a StoreWrite>,
-    ) {
+    pub fn apply<'a>(&self, entry: EntryId, writes: impl IntoIterator<Item = &'a StoreWrite>) {
         let mut layers = self.layers();
-        layers.applied = index;
-        if layers.coverage().complete < index {
+        layers.applied = entry.index;
+        if entry.index > layers.coverage().complete {
             for write in writes {
                 layers.buffer.batch.push(write);
-                layers.buffer.last = Some((index, term));
+                layers.buffer.last = Some(entry);
             }
         }
     }
 
     /// Index and term of the entry from which the newest row comes. Reads fail until that entry is applied.
-    pub fn newest(&self) -> (LogIndex, Term) {
+    pub fn newest(&self) -> EntryId {
         self.layers().newest()
     }
 
-    /// The writes of all entries up to this entry are durable.
+    /// The entry up to which all writes are durable.
     pub fn flushed(&self) -> LogIndex {
         self.layers().coverage().complete
     }
@@ -106,7 +103,7 @@ impl Store {
     /// least half to the spare space of the disk. Otherwise new rows reuse the space of deleted rows.
     pub fn needs_compaction(&self) -> bool {
         let unused_bytes = self.layers().file.as_ref().map_or(0, |file| file.unused_bytes);
-        COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2) <= unused_bytes
+        unused_bytes >= COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2)
     }
 
     /// Sets the writes so far aside for the next flush. They join the writes of a flush that has failed, because
@@ -144,8 +141,9 @@ impl Store {
         written
     }
 
-    /// A transaction copies each page that it changes. So if space is short, there are several transactions, of
-    /// which the later ones reuse the pages that the earlier ones have freed.
+    /// Writes the frozen buffer to the file, and returns that buffer. A transaction copies each page that it changes.
+    /// So if space is short, there are several transactions, of which the later ones reuse the pages that the earlier
+    /// ones have freed.
     fn write_frozen(&self) -> Result<Option<Arc<Buffer>>, StoreError> {
         let mut files = self.files();
         let (frozen, before) = {
@@ -153,7 +151,7 @@ impl Store {
             (layers.frozen.clone(), layers.coverage())
         };
         let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() else { return Ok(frozen) };
-        let after = Coverage { complete: last.0, newest: before.newest.max(*last) };
+        let after = Coverage { complete: last.index, newest: before.newest.max(*last) };
         let free_bytes = self.0.reader.disk().free_bytes()?;
         let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);
         if batch.disk_bytes_max() <= step_bytes && free_bytes >= LAST_FREE_BYTES {
@@ -241,7 +239,7 @@ impl Store {
         for row in file.range(&(start..key::END)) {
             let (key, value) = row?;
             n_read += key.len() + value.len();
-            if n_bytes <= n_read {
+            if n_read >= n_bytes {
                 return Ok(Some(successor(&key)));
             }
         }

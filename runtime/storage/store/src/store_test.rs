@@ -8,7 +8,7 @@ use tidings_log::disk::{CrashOutcome, DiskCall, Fault, Survivors};
 use tidings_log::page_file::STORE_PATH;
 use tidings_log::{Disk, Identity, LogOptions, MemoryDisk, Reader};
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
@@ -91,7 +91,7 @@ impl Subject {
     /// Gives the store the entries after the first `n_skipped` entries.
     fn replay(&self, n_skipped: usize) {
         for (writes, index) in self.log.iter().zip(1..).skip(n_skipped) {
-            self.store.apply((LogIndex::new(index), Term::new(1)), writes);
+            self.store.apply(EntryId { index: LogIndex::new(index), term: Term::new(1) }, writes);
         }
     }
 
@@ -136,7 +136,7 @@ impl Subject {
         Ok(())
     }
 
-    fn check_scan(&self, table: Table, keys: &KeyRange, (n_rows_max, bytes_max): (usize, usize)) {
+    fn check_scan(&self, table: Table, keys: &KeyRange, n_rows_max: usize, bytes_max: usize) {
         let mut expected = Page::default();
         let mut n_bytes = 0;
         let rows = self.rows.iter().filter(|((of, key), _)| *of == table && keys.contains(key));
@@ -153,7 +153,7 @@ impl Subject {
     }
 
     fn check_all(&self) {
-        TABLES.iter().for_each(|&it| self.check_scan(it, &KeyRange::ALL, (usize::MAX, usize::MAX)));
+        TABLES.iter().for_each(|&it| self.check_scan(it, &KeyRange::ALL, usize::MAX, usize::MAX));
     }
 }
 
@@ -177,9 +177,10 @@ fn reads_equal_a_map_across_flushes_and_crashes() {
                 _ => {}
             }
             let table = TABLES[rng.below(3) as usize];
-            let limits = (rng.below(20) as usize, rng.below(600) as usize);
-            subject.check_scan(table, &random_range(&mut rng, N_KEYS), limits);
-            subject.check_scan(table, &KeyRange::ALL, limits);
+            let n_rows_max = rng.below(20) as usize;
+            let bytes_max = rng.below(600) as usize;
+            subject.check_scan(table, &random_range(&mut rng, N_KEYS), n_rows_max, bytes_max);
+            subject.check_scan(table, &KeyRange::ALL, n_rows_max, bytes_max);
             let keys: Vec<_> = (0..20).map(|_| key(rng.below(N_KEYS))).collect();
             let rows = keys.iter().map(|key| subject.rows.get(&(table, key.clone())).cloned());
             assert_eq!(subject.store.get(table, &keys).unwrap().value, rows.collect::<Vec<_>>());
@@ -215,7 +216,7 @@ fn scan_joins_the_tombstones_at_the_front_of_a_queue() {
     subject.apply((0..2_000).map(|number| put(number, "due")).collect());
     subject.flush().unwrap();
     subject.apply((1..1_900).map(|it| StoreWrite::Delete { table: TABLE, key: key(it) }).collect());
-    subject.check_scan(TABLE, &KeyRange::ALL, (10, usize::MAX));
+    subject.check_scan(TABLE, &KeyRange::ALL, 10, usize::MAX);
     assert!(subject.store.buffer_bytes() < 1_000);
     subject.apply(vec![put(5, "again")]);
     subject.flush().unwrap();
@@ -231,7 +232,7 @@ fn store_that_is_ahead_of_the_replay_refuses_reads() {
     subject.restart(CrashOutcome::NOTHING);
     let applied = LogIndex::new(1);
     let newest = LogIndex::new(2);
-    subject.store.apply((applied, Term::new(1)), &subject.log[0]);
+    subject.store.apply(EntryId { index: applied, term: Term::new(1) }, &subject.log[0]);
     assert_eq!(
         subject.store.get(TABLE, &[key(1)]),
         Err(StoreError::CatchingUp { applied, newest })
@@ -281,8 +282,10 @@ fn crash_between_the_transactions_of_a_flush_shows_no_half_entry() {
         let bytes = Survivors::Torn;
         let names = Survivors::Some;
         subject.restart(CrashOutcome { bytes, names, seed: n_changes });
-        n_partial += u32::from(subject.store.flushed() < subject.store.newest().0);
-        subject.store.apply((LogIndex::new(1), Term::new(1)), &subject.log[0]);
+        n_partial += u32::from(subject.store.flushed() < subject.store.newest().index);
+        subject
+            .store
+            .apply(EntryId { index: LogIndex::new(1), term: Term::new(1) }, &subject.log[0]);
         match subject.store.get(TABLE, &[key(0)]) {
             Ok(read) => assert_eq!(read.value, [Some("old".into())]),
             Err(error) => assert!(matches!(error, StoreError::CatchingUp { .. }), "{error}"),
@@ -395,7 +398,7 @@ fn import_continues_after_a_crash_at_any_change_and_converges() {
         follower.apply(leader.log[0].clone());
         follower.flush().unwrap();
         follower.apply(leader.log[1].clone());
-        let needed = leader.store.newest().0;
+        let needed = leader.store.newest().index;
         follower.disk.fail_after_torn(n_changes, n_changes * 97);
         let is_complete = follower.import(&mut leader, needed, rng).is_ok();
         if !is_complete {

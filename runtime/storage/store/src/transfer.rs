@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::store::successor;
 
 use crate::error::StoreError;
@@ -22,6 +22,7 @@ use crate::key;
 use crate::layers::Buffer;
 use crate::row_file::{Coverage, RowFile};
 use crate::store::Store;
+use crate::view::PageLimits;
 use crate::write_batch::WriteBatch;
 
 /// Limits the size of a page of small rows, and the time for which its export holds the lock.
@@ -34,7 +35,8 @@ impl Store {
     /// # Errors
     /// As [`Store::get`].
     pub fn export(&self, start: Bytes, bytes_max: usize) -> Result<ExportedPage, StoreError> {
-        let (base, page) = self.scan_keys(start.clone()..key::END, (PAGE_ROWS_MAX, bytes_max))?;
+        let limits = PageLimits { n_rows_max: PAGE_ROWS_MAX, bytes_max };
+        let (base, page) = self.scan_keys(start.clone()..key::END, limits)?;
         let rows = page.rows.into_iter().collect();
         Ok(ExportedPage {
             last_write: base.newest,
@@ -56,18 +58,19 @@ impl Store {
         page: Option<&ExportedPage>,
     ) -> Result<Option<Bytes>, StoreError> {
         let mut files = self.files();
-        if needed <= self.flushed() {
+        if self.flushed() >= needed {
             return Ok(None);
         }
-        let incoming = files.take_incoming()?.filter(|it| needed <= it.coverage.complete);
+        let incoming = files.take_incoming()?.filter(|it| it.coverage.complete >= needed);
         let last_key = incoming.as_ref().map(RowFile::last_key).transpose();
         let start = last_key.inspect_err(|error| files.import_failed(error))?.flatten();
         let start = start.map(|last| successor(&last)).unwrap_or_default();
-        let Some(page) = page.filter(|it| it.start == start && needed <= it.last_write.0) else {
+        let Some(page) = page.filter(|it| it.start == start && it.last_write.index >= needed)
+        else {
             files.incoming = incoming;
             return Ok(Some(start));
         };
-        let own = Coverage { complete: page.last_write.0, newest: page.last_write };
+        let own = Coverage { complete: page.last_write.index, newest: page.last_write };
         let written = match incoming {
             Some(file) => file.write(&page.rows, file.coverage.with(own)),
             None => files.create(INCOMING_PATH, &page.rows, own),
@@ -90,7 +93,8 @@ impl Store {
     /// # Errors
     /// If the file cannot be written.
     pub fn load(&self, batch: WriteBatch, index: LogIndex) -> Result<(), StoreError> {
-        self.layers().frozen = Some(Arc::new(Buffer { batch, last: Some((index, Term::ZERO)) }));
+        let last = Some(EntryId { index, term: Term::ZERO });
+        self.layers().frozen = Some(Arc::new(Buffer { batch, last }));
         self.flush()
     }
 }

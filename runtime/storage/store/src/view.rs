@@ -12,7 +12,7 @@ use crate::key::{self, MapKey};
 use crate::row_file::RowFile;
 use crate::write_batch::WriteBatch;
 
-/// A scan reports runs of at least this many tombstones.
+/// The length of the shortest run of tombstones that a scan reports.
 const TOMBSTONE_RUN_MIN: usize = 32;
 
 /// Consecutive rows of a range.
@@ -20,8 +20,16 @@ const TOMBSTONE_RUN_MIN: usize = 32;
 pub struct Page {
     /// Keys and values, in the order of the keys.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The range has further rows.
+    /// Whether the range has further rows.
     pub has_more: bool,
+}
+
+/// The limits at which a scan ends its page.
+#[derive(Clone, Copy)]
+pub(crate) struct PageLimits {
+    pub(crate) n_rows_max: usize,
+    /// The page ends after the row with which its keys and values exceed this size.
+    pub(crate) bytes_max: usize,
 }
 
 /// A key with its value, or with a tombstone.
@@ -29,7 +37,7 @@ type Row = Result<(Bytes, Option<Bytes>), StoreError>;
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
-    /// Newest first.
+    /// The batches on top of the file, the newest first.
     pub(crate) batches: &'a [&'a WriteBatch],
     pub(crate) file: Option<&'a RowFile>,
 }
@@ -47,7 +55,7 @@ impl<'a> View<'a> {
     pub(crate) fn scan(
         self,
         keys: Range<Bytes>,
-        (n_rows_max, bytes_max): (usize, usize),
+        limits: PageLimits,
     ) -> Result<(Page, Vec<Range<Bytes>>), StoreError> {
         let mut page = Page::default();
         let mut runs = Vec::new();
@@ -63,7 +71,7 @@ impl<'a> View<'a> {
                 continue;
             };
             runs.extend(run_until(&key, &page, std::mem::take(&mut n_tombstones)));
-            if page.rows.len() >= n_rows_max || n_bytes > bytes_max {
+            if page.rows.len() >= limits.n_rows_max || n_bytes > limits.bytes_max {
                 page.has_more = true;
                 break;
             }

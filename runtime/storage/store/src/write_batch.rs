@@ -70,7 +70,7 @@ impl WriteBatch {
         }
         for are_tombstones in [true, false] {
             for (key, value) in self.rows().filter(|it| it.1.is_none() == are_tombstones) {
-                if disk_bytes_max <= part.disk_bytes_max() {
+                if part.disk_bytes_max() >= disk_bytes_max {
                     parts.push(std::mem::take(&mut part));
                 }
                 part.set(key.clone(), value.clone());
@@ -91,7 +91,7 @@ impl WriteBatch {
         self.rows.into_iter().filter_map(|(key, value)| Some((key.bytes, value?))).collect()
     }
 
-    /// Equal batches have equal bytes.
+    /// Encodes the batch. Equal batches have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let ranges = self.deleted.iter().map(|keys| (DELETE_RANGE, keys.start, &keys.end[..]));
         let rows = self.rows().map(|(key, value)| match value {
@@ -144,7 +144,7 @@ impl WriteBatch {
         self.delete_range(keys, Option::is_none);
     }
 
-    /// Takes no longer than the writes have taken that it removes from the batch.
+    /// Adds a deleted range. It takes no longer than the writes have taken that it removes from the batch.
     fn delete_range(&mut self, keys: Range<Bytes>, is_removed: fn(&Option<Bytes>) -> bool) {
         if keys.is_empty() {
             return;

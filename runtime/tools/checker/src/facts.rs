@@ -40,7 +40,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) events: DenseIds,
     pub(crate) topic_names: DenseIds,
     pub(crate) calls: Vec<Call<'a>>,
-    /// Indexed by event idx.
+    /// What the publishers know of each event, indexed by event idx.
     pub(crate) sent: Vec<Sent>,
     pub(crate) topics: Vec<Topic>,
     pub(crate) subscriptions: Vec<SubscriptionFacts>,
@@ -50,8 +50,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) cuts: Cuts,
     /// Group, node and epoch of all handlings, if the history shows removals by epochs.
     pub(crate) member_epochs: BTreeSet<(u32, u32, u64)>,
-    /// Group, topic, offset and attempt of the failures that did not count.
-    pub(crate) uncounted: BTreeSet<(u32, u32, u64, u32)>,
+    /// The event and the attempt of each failure that did not count.
+    pub(crate) uncounted: BTreeSet<(GroupEvent, u32)>,
     pub(crate) orphans: Vec<OrphanLine>,
     /// The lines of the injected faults.
     pub(crate) faults: Vec<usize>,
@@ -122,7 +122,7 @@ pub(crate) struct Sent {
 pub(crate) struct Topic {
     pub(crate) number: u32,
     pub(crate) offsets: DenseIds,
-    /// Indexed by offset idx.
+    /// What is known of each offset, indexed by offset idx.
     pub(crate) offset_facts: Vec<OffsetFacts>,
     /// Lowest start and highest end that nodes returned at the end.
     pub(crate) read: Option<(u64, u64)>,
@@ -134,7 +134,7 @@ pub(crate) struct OffsetFacts {
     pub(crate) event: Option<usize>,
     pub(crate) source: Source,
     pub(crate) line: usize,
-    /// At least one node returned it at the end.
+    /// Whether at least one node returned it at the end.
     pub(crate) is_final: bool,
     /// The previous offset with an event of the same key.
     pub(crate) prev_of_key: Option<usize>,
@@ -160,7 +160,7 @@ pub(crate) struct SubscriptionFacts {
     pub(crate) topic: usize,
     /// The run lists the subscription.
     pub(crate) is_planned: bool,
-    /// Indexed by offset idx.
+    /// How the group handled each event, indexed by offset idx.
     pub(crate) event_facts: Vec<EventFacts>,
 }
 
@@ -173,7 +173,7 @@ pub(crate) struct EventFacts {
     pub(crate) done: Option<usize>,
     /// Line of the first success of a handler whose member was still in the group.
     pub(crate) done_in_force: Option<usize>,
-    /// The group has no handler for its type. That counts as its success.
+    /// Whether the group has no handler for its type. That counts as its success.
     pub(crate) is_ignored: bool,
     /// Line at which an outcome was committed.
     pub(crate) settled: Option<usize>,
@@ -217,6 +217,14 @@ pub(crate) struct Handling {
     pub(crate) interruption: Option<(usize, Interruption)>,
     /// The previous handling of the same event by the same group.
     pub(crate) prev: Option<usize>,
+}
+
+/// An event in the subscription of one group, by the numbers that the history uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GroupEvent {
+    pub(crate) group: u32,
+    pub(crate) topic: u32,
+    pub(crate) offset: u64,
 }
 
 /// The events that a group handles one at a time: the events with the same key.
@@ -310,13 +318,14 @@ impl Facts<'_> {
         self.calls.get(sent.call?).filter(|call| call.publisher == PROGRAMS)
     }
 
-    /// Group, topic and offset of a handling.
-    pub(crate) fn about(&self, handling: &Handling) -> (u32, u32, u64) {
+    /// The event that a handling is about.
+    pub(crate) fn about(&self, handling: &Handling) -> GroupEvent {
         let Some(subscription) = self.subscriptions.get(handling.subscription) else {
-            return (0, 0, 0);
+            return GroupEvent::default();
         };
         let topic = self.topics.get(subscription.topic).map_or(0, |topic| topic.number);
-        (subscription.group, topic, self.offset(subscription.topic, handling.place))
+        let offset = self.offset(subscription.topic, handling.place);
+        GroupEvent { group: subscription.group, topic, offset }
     }
 
     /// A handling and the earlier handlings of the same event by the same group, latest first.
@@ -357,13 +366,14 @@ impl Facts<'_> {
         }
         let epochs = handling.epoch.zip(later.epoch).filter(|(first, last)| first < last);
         let Some((first, last)) = epochs else { return false };
-        let group = self.about(handling).0;
+        let group = self.about(handling).group;
         let node = handling.node;
         let as_member = self.member_epochs.range((group, node, first + 1)..=(group, node, last));
         run.has_broker || (as_member.count() as u64) < last - first
     }
 
-    /// An expiry takes time, and needs a fault.
+    /// Whether the lease of a handling may have expired before a later handling started. An expiry takes time, and
+    /// needs a fault.
     fn may_have_expired(&self, handling: &Handling, later: &Handling) -> bool {
         let at_us = |line: usize| self.lines.get(line).map_or(0, |line| line.at_us);
         let since_us = |line: usize| at_us(later.line).saturating_sub(at_us(line));
@@ -423,7 +433,7 @@ impl Facts<'_> {
             let next = lines.partition_point(|line| *line <= after);
             lines.get(next).copied().filter(|line| *line < before)
         };
-        let (group, _, _) = self.about(handling);
+        let group = self.about(handling).group;
         let node = handling.node;
         let worker = handling.worker;
         let gone = [self.cuts.down.get(&node), self.cuts.gone.get(&(group, node, worker))];

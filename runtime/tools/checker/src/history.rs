@@ -46,7 +46,7 @@ pub enum HistoryEvent {
         /// Id of the call.
         op: u64,
         publisher: u32,
-        /// In the order in which they are to be stored.
+        /// The events with their keys, in the order in which they are to be stored.
         events: Vec<(Event, Key)>,
         topic: u32,
         /// Sequence number in the pipeline of one producer, which stores its calls in this order.
@@ -85,14 +85,14 @@ pub enum HistoryEvent {
     /// A handler starts on an event.
     Started {
         group: u32,
-        /// Node of the worker.
+        /// The node of the worker.
         node: u32,
         worker: u64,
         topic: u32,
         offset: u64,
-        /// As read from the payload.
+        /// The number of the event, as read from the payload.
         event: Event,
-        /// As read from the payload.
+        /// The key of the event, as read from the payload.
         key: Key,
         /// Whether the payload is intact.
         is_whole: bool,
@@ -156,7 +156,7 @@ pub enum HistoryEvent {
         group: u32,
         topic: u32,
         offset: u64,
-        /// As read from the payload.
+        /// The number of the event, as read from the payload.
         event: Event,
         /// Number of attempts.
         attempts: u32,
@@ -168,7 +168,7 @@ pub enum HistoryEvent {
         node: u32,
         topic: u32,
         offset: u64,
-        /// As read from the payload.
+        /// The number of the event, as read from the payload.
         event: Event,
         /// Whether the payload is intact.
         is_whole: bool,
@@ -246,7 +246,7 @@ pub type Key = u64;
 /// Settings of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// Repeats the run as far as possible.
+    /// The seed that repeats the run as far as possible.
     pub seed: u64,
     /// Number of voting replicas.
     pub n_voters: u32,
@@ -254,19 +254,18 @@ pub struct RunInfo {
     pub groups: Vec<(u32, Vec<u32>)>,
     /// Counted attempts before an event is dead-lettered.
     pub attempts_max: u32,
-    /// The history has no [`HistoryEvent::Removed`]. A member may have been removed in each epoch in
-    /// which it started no handler.
+    /// Whether the history has no [`HistoryEvent::Removed`]. A member may have been removed in each epoch in which it
+    /// started no handler.
     #[serde(default)]
     pub shows_removals_by_epoch: bool,
-    /// Another broker stores the topics. They have no common order, and each partition has epochs of
-    /// its own.
+    /// Whether another broker stores the topics. They have no common order, and each partition has epochs of its own.
     #[serde(default)]
     pub has_broker: bool,
-    /// A handler may take several events at once, in their order.
+    /// Whether a handler may take several events at once, in their order.
     #[serde(default)]
     pub has_batches: bool,
-    /// The processes from this number on are instances. The crash of an instance can cost an event an
-    /// attempt whose handler never started. `None` if no attempt is hidden in this way.
+    /// The number of the first instance: all processes from it on are instances. The crash of an instance can cost an
+    /// event an attempt whose handler never started. `None` if no attempt is hidden in this way.
     #[serde(default)]
     pub first_instance: Option<u32>,
     /// The processes that lease their events over HTTP. A node is the member of the group for them.
@@ -311,6 +310,6 @@ pub enum Installed {
     Yes,
     /// The event was skipped.
     Skipped,
-    /// Unknown.
+    /// It is unknown whether the fault took effect.
     Unclear,
 }

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 pub struct ProgramSummary {
     /// Each published type, once.
     pub types: Vec<TypeSummary>,
-    /// By name. The groups of a broadcast service count as one.
+    /// The summary of each group, by its name. The groups of a broadcast service count as one.
     pub groups: BTreeMap<String, GroupSummary>,
     /// The allowances, by the name of a group.
     pub allowed: BTreeMap<String, Allowance>,
-    /// Set if the user has a final check.
+    /// The result of the user's final check, if there is one.
     pub check: Option<FinalCheck>,
     /// The failures at the start of the user's programs, and those of its load command and outboxes.
     #[serde(default)]
@@ -51,7 +51,7 @@ pub struct GroupSummary {
     pub handlers: Vec<(String, String)>,
     /// Its program uses no library, and so writes no journal. Only its topics, lag and dead letters are known.
     pub is_unobserved: bool,
-    /// It is the group of a webhook, and so is unobserved too.
+    /// Whether it is the group of a webhook, and so is unobserved too.
     #[serde(default)]
     pub is_webhook: bool,
     /// The service reads its topics again at each start. So its events are not in the history: they
@@ -70,9 +70,9 @@ pub struct GroupSummary {
     pub n_unrecorded: u64,
     /// Timers that had not fired at the end.
     pub n_timers: u64,
-    /// Set if a deploy or a canary has run another version of its program.
+    /// What another version of its program has done, if a deploy or a canary has run one.
     pub new_version: Option<VersionSummary>,
-    /// Without dead letters that only the kills of the run have caused.
+    /// Its dead letters, without those that only the kills of the run have caused.
     pub n_dead_letters: u64,
     /// Type, reason and error of the first of them.
     pub first_dead_letter: Option<String>,
@@ -96,7 +96,7 @@ pub struct VersionSummary {
 pub struct Allowance {
     /// Most dead letters.
     pub dead_letters: u64,
-    /// None of its handlers has to run.
+    /// Whether none of its handlers has to run.
     pub idle: bool,
 }
 
@@ -225,7 +225,7 @@ impl ProgramSummary {
         let n_allowed = self.allowance(name).dead_letters;
         let first = group.first_dead_letter.as_deref().unwrap_or_default();
         let noun = if n_dead == 1 { "dead letter" } else { "dead letters" };
-        (n_allowed < n_dead).then(|| ProgramFailure {
+        (n_dead > n_allowed).then(|| ProgramFailure {
             what: format!(
                 "group {name} has {n_dead} {noun}, and the publish file allows {n_allowed}; the \
                  first is {first}"
@@ -267,7 +267,8 @@ impl ProgramSummary {
         })
     }
 
-    /// Allowed dead letters, and the work of the old version, must not hide a program that handles nothing.
+    /// Returns the failure of a group in which no handler has succeeded. Allowed dead letters, and the work of the old
+    /// version, must not hide a program that handles nothing.
     fn without_success(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
         let is_useless = |it: VersionSummary| it.n_delivered > 0 && it.n_succeeded == 0;
         let version = match group.new_version {
@@ -344,21 +345,23 @@ mod tests {
         }
     }
 
-    fn failures(change: impl FnOnce(&mut GroupSummary), allowed: (&str, u64)) -> Vec<String> {
+    fn failures(
+        change: impl FnOnce(&mut GroupSummary),
+        allowed_group: &str,
+        dead_letters: u64,
+    ) -> Vec<String> {
         let mut summary = healthy();
         change(summary.groups.get_mut("billing").unwrap());
-        summary
-            .allowed
-            .insert(allowed.0.to_owned(), Allowance { dead_letters: allowed.1, idle: false });
+        summary.allowed.insert(allowed_group.to_owned(), Allowance { dead_letters, idle: false });
         summary.failures().into_iter().map(|failure| failure.what).collect()
     }
 
     #[test]
     fn an_allowance_is_a_maximum_for_one_existing_group() {
-        assert_eq!(failures(|group| group.n_dead_letters = 3, ("billing", 3)), [""; 0]);
-        let too_many = failures(|group| group.n_dead_letters = 4, ("billing", 3));
+        assert_eq!(failures(|group| group.n_dead_letters = 3, "billing", 3), [""; 0]);
+        let too_many = failures(|group| group.n_dead_letters = 4, "billing", 3);
         assert!(too_many[0].contains("has 4 dead letters, and the publish file allows 3"));
-        assert!(failures(|_| {}, ("biling", 3))[0].contains("no such group"));
+        assert!(failures(|_| {}, "biling", 3)[0].contains("no such group"));
     }
 
     /// A service that decodes nothing must fail, however many dead letters it may have.
@@ -368,7 +371,7 @@ mod tests {
             group.n_started = 0;
             group.n_dead_letters = 9;
         };
-        assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing ran"]);
+        assert_eq!(failures(all_dead, "billing", 9), ["no handler of group billing ran"]);
     }
 
     #[test]
@@ -384,7 +387,7 @@ mod tests {
             group.n_succeeded = 0;
             group.n_dead_letters = 9;
         };
-        assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing succeeded"]);
+        assert_eq!(failures(all_dead, "billing", 9), ["no handler of group billing succeeded"]);
     }
 
     #[test]
@@ -393,6 +396,6 @@ mod tests {
             group.n_unsettled = 5;
             group.last_state = Some("paused; no database".to_owned());
         };
-        assert!(failures(stuck, ("billing", 0))[0].ends_with("5 events left: paused; no database"));
+        assert!(failures(stuck, "billing", 0)[0].ends_with("5 events left: paused; no database"));
     }
 }

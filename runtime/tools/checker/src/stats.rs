@@ -139,7 +139,7 @@ impl HistoryStats {
             let n_called = acked.partition_point(|(called, _)| *called <= until);
             let told = n_called.checked_sub(1).and_then(|idx| acked.get(idx));
             let from = line.at_us.saturating_sub(NEAR_US);
-            self.faults_overlapped += u64::from(told.is_some_and(|(_, told)| from <= *told));
+            self.faults_overlapped += u64::from(told.is_some_and(|(_, told)| *told >= from));
         }
     }
 }

@@ -24,7 +24,7 @@ pub enum Judgement {
 #[derive(Clone, Debug)]
 pub struct Verdict {
     pub judgement: Judgement,
-    /// At most one per invariant, in their order.
+    /// The violations: at most one per invariant, in their order.
     pub violations: Vec<Violation>,
     /// Why the history is inconclusive. Possible beside violations.
     pub doubts: Vec<String>,
@@ -34,7 +34,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// 0 if valid, 1 if invalid, 2 if unknown.
+    /// The exit code for this verdict: 0 if valid, 1 if invalid, 2 if unknown.
     pub fn exit_code(&self) -> u8 {
         match self.judgement {
             Judgement::Valid => 0,

@@ -158,9 +158,9 @@ pub struct Slice {
 }
 
 impl Witness {
-    /// Enough to understand a violation.
+    /// The most lines that a witness quotes, which are enough to understand a violation.
     pub const LINES_MAX: usize = 12;
-    /// More nodes than a cluster has.
+    /// The most logs that a witness shows, which are more than a cluster has nodes.
     pub const LOGS_MAX: usize = 7;
 }
 

@@ -315,7 +315,8 @@ impl Command {
     }
 }
 
-/// Client commands send one request at a time, so a single-threaded runtime is enough.
+/// Runs a client command to its end. Client commands send one request at a time, so a single-threaded runtime is
+/// enough.
 fn wait_for(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(command)

@@ -17,7 +17,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
     ("Test failures and speed", &["kill", "pause", "revive", "verify", "bench"]),
 ];
 
-/// The last section has every command that no other section names.
+/// The title of the last section, which has every command that no other section names.
 const OTHER: &str = "Other commands";
 
 /// Replaces the list of commands in the help, because clap has only one heading for all of them.

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::error::ClientError;
 use crate::node_client::NodeClient;
 
-/// A long wait is cut into parts of this length, so that a hung node is noticed.
+/// The longest wait of one request. A long wait is cut into parts of this length, so that a hung node is noticed.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// A node that takes this much longer than it was asked to wait counts as hung.
 const PATIENCE: Duration = Duration::from_secs(3);

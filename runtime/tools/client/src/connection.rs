@@ -26,13 +26,14 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::error::{ClientError, parse_problem};
 use crate::tls;
 
-/// Longer than the timeouts of the node, which then reports an unknown outcome itself.
+/// The time limit of a response. It is longer than the timeouts of the node, which then reports an unknown outcome
+/// itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node closes a connection that has been idle for 120 s. A request at that moment would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(90);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The largest binary response is the state of a backup.
+/// The size of the largest binary response, which is the state of a backup.
 const BINARY_BYTES_MAX: usize = CHECKPOINT_BYTES_MAX + RESPONSE_BYTES_MAX;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -63,7 +64,7 @@ pub struct Response {
     /// The URL of the node.
     pub server: String,
     pub status: u16,
-    /// At most 64 MiB, unless it is a part of a backup.
+    /// The body, which has at most 64 MiB unless it is a part of a backup.
     pub body: Bytes,
 }
 
@@ -84,12 +85,13 @@ impl<'a> Call<'a> {
 impl Connection {
     /// A connection to the node at this port of 127.0.0.1, which requires no token.
     pub fn local(port: u16) -> Self {
-        Self::new(local_url(port), (Secret::default(), PathBuf::new()), LOCAL_CONNECT_TIMEOUT)
+        Self::new(local_url(port), Secret::default(), PathBuf::new(), LOCAL_CONNECT_TIMEOUT)
     }
 
     pub(crate) fn new(
         url: String,
-        (token, ca_file): (Secret, PathBuf),
+        token: Secret,
+        ca_file: PathBuf,
         connect_timeout: Duration,
     ) -> Self {
         Self { url, token, ca_file, connect_timeout, idle: None }
@@ -272,13 +274,14 @@ async fn open(url: &str, ca_file: &Path) -> Result<SendRequest<Full<Bytes>>, Fai
     Ok(sender)
 }
 
-/// Not part of `open`, which every crate that sends requests compiles again, as it is async.
+/// Runs a connection in a task. This is not part of `open`, which every crate that sends requests compiles again, as it
+/// is async.
 #[inline(never)]
 fn drive(connection: http1::Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>) {
     Handle::current().spawn(connection);
 }
 
-/// `connection reset by peer` says more than `connection error`.
+/// The text of the last source of an error. `connection reset by peer` says more than `connection error`.
 fn innermost_cause(error: &(dyn Error + 'static)) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

@@ -36,7 +36,7 @@ pub struct NodeClient {
 
 #[derive(Debug)]
 struct Shared {
-    /// There is at least one.
+    /// The nodes that may get requests. There is at least one.
     servers: Vec<Server>,
     /// Index of the node that answered last.
     current: AtomicUsize,
@@ -49,7 +49,8 @@ struct Shared {
 #[derive(Debug)]
 struct Server {
     url: String,
-    /// There are at most as many connections as there have been concurrent requests.
+    /// The open connections without a request. There are at most as many connections as there have been concurrent
+    /// requests.
     idle: Mutex<Vec<Connection>>,
 }
 
@@ -105,7 +106,7 @@ impl NodeClient {
         Ok(self.send(Call::of(request), self.timeout()).await?.body)
     }
 
-    /// Boxed, so that only this crate compiles the code.
+    /// Sends a call to the nodes. The future is boxed, so that only this crate compiles the code.
     #[inline(never)]
     fn send<'a>(&'a self, call: Call<'a>, wait_max: Duration) -> Sending<'a> {
         Box::pin(self.send_in_turn(call, wait_max))
@@ -181,8 +182,9 @@ impl NodeClient {
         let mut connection = idle.unwrap_or_else(|| {
             // A machine that is off does not refuse a connection.
             let connect_timeout = self.shared.wait_max / self.shared.servers.len() as u32;
-            let access = (self.shared.token.clone(), self.shared.ca_file.clone());
-            Connection::new(server.url.clone(), access, connect_timeout)
+            let token = self.shared.token.clone();
+            let ca_file = self.shared.ca_file.clone();
+            Connection::new(server.url.clone(), token, ca_file, connect_timeout)
         });
         let response = connection.send(call, wait_max).await?;
         server.idle().push(connection);

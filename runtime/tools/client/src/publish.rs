@@ -31,7 +31,8 @@ impl Connection {
     }
 }
 
-/// Only explicit statements of the node count: after any other response the events may be stored.
+/// What a response says about the events of a publish. Only explicit statements of the node count: after any other
+/// response the events may be stored.
 fn outcome(status: u16, body: &[u8]) -> PublishOutcome {
     if status == 201 {
         let first = serde_json::from_slice(body).ok().and_then(|it: PublishedInfo| {

@@ -202,7 +202,8 @@ impl Context {
         })
     }
 
-    /// Without a configured node, clients talk to the cluster that `tidings up` started here.
+    /// The configuration of a client. Without a configured node, clients talk to the cluster that `tidings up` started
+    /// here.
     fn client_config(&self, dir: &Path) -> Result<Config, CliError> {
         let loaded = self.load()?;
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);

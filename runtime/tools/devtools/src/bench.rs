@@ -122,13 +122,13 @@ struct Delivery {
     failing_keys: u64,
     /// Failed attempts of all groups.
     failed_attempts: u64,
-    /// `None` if handlers do nothing.
+    /// The comparison with an ideal run, or `None` if handlers do nothing.
     #[serde(flatten)]
     ideal: Option<Ideal>,
 }
 
 impl Delivery {
-    /// Indented lines.
+    /// The result as indented lines.
     fn text(&self) -> String {
         let mut text = format!("  {} in each group", count_noun(self.workers, "worker"));
         if self.stateful {
@@ -143,7 +143,8 @@ impl Delivery {
 }
 
 impl BenchResult {
-    /// `n_events` counts each event once, however many groups handled it.
+    /// Sets the number of events and the figures that follow from it. `n_events` counts each event once, however many
+    /// groups handled it.
     fn of_events(mut self, n_events: u64) -> Self {
         self.events = n_events;
         self.events_per_s = per_second(n_events, self.wall_s);

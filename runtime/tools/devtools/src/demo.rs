@@ -80,7 +80,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     process::run(demo(context, args, with_own_directory(loaded)))
 }
 
-/// Separate from the directory of a real node in the same folder.
+/// The configuration, with a default directory that differs from that of a real node in the same folder.
 fn with_own_directory(loaded: Loaded) -> Config {
     let is_default = loaded.origin("node.data_dir") == Origin::Default;
     let mut config = loaded.config;
@@ -157,7 +157,8 @@ fn welcome(output: &Output, config: &Config, running: &Running, duration: Durati
     output.next(&["tidings demo break notifications", "tidings tail users", "tidings status"]);
 }
 
-/// After `cargo run`, no shell finds the suggested commands, and an installation would build them again.
+/// Tells how to put this program on the `PATH`. After `cargo run`, no shell finds the suggested commands, and an
+/// installation would build them again.
 fn explain_path(output: &Output) {
     let is_from_path = std::env::args_os().next().is_some_and(|program| program == "tidings");
     if !is_from_path

@@ -65,14 +65,15 @@ const RATE: u64 = 500;
 const KILL_INTERVAL: Duration = Duration::from_secs(15);
 const BREAK_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(30);
-/// Longer than brokers wait for a process.
+/// The length of a suspension at a broker, which is longer than brokers wait for a process.
 const BROKER_SUSPENSION: Duration = Duration::from_secs(10);
-/// Handlers must end well within the time that a node waits for them when it stops.
+/// The longest time that a handler may take. Handlers must end well within the time that a node waits for them when it
+/// stops.
 const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
 /// The default of --kill-all-every with cells.
 const KILL_CELL_INTERVAL: &str = "40s";
 const PARTITIONS_PER_CELL: u16 = 6;
-/// Short enough to remember.
+/// The end of the range of random seeds, which keeps them short enough to remember.
 const SEED_END: u64 = 1_000_000;
 
 const ABOUT: &str = "\
@@ -448,7 +449,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         context.output.hint(&format!("build: {}", build.line));
         runtime.block_on(build.run())?;
     }
-    let (plan, dir, _held) = plan(&args, project.as_ref(), seed)?;
+    let PreparedRun { plan, dir, name_lock: _name_lock } = plan(&args, project.as_ref(), seed)?;
     let output = &context.output;
     let history = plan.history.clone();
     output.hint(&format!(
@@ -486,7 +487,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let restore = args.restore.then(|| setup::restore(&dir, &history)).transpose()?;
         let Args { accounts: n_accounts, retention, ids: n_ids, .. } = args;
         let bank = BankPlan { n_accounts, retention, restore, cells: args.all_cells(), n_ids };
-        let ran = runtime.block_on(bank_run::run((plan, &bank), screen, signal.wait()));
+        let ran = runtime.block_on(bank_run::run(plan, &bank, screen, signal.wait()));
         let (books, doubts) = ran.map_err(failed)?;
         output.hint("checking the books");
         bank::save(&history, &books)?;
@@ -501,17 +502,21 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     print_report(context, report.with_command(command(&args, seed)))
 }
 
-fn plan(
-    args: &Args,
-    project: Option<&Project>,
-    seed: u64,
-) -> Result<(RunPlan, Dir, File), CliError> {
+/// The plan of a run, and what must live until the run has ended.
+struct PreparedRun {
+    plan: RunPlan,
+    dir: Dir,
+    /// The lock that keeps other runs from using the names of this run's files.
+    name_lock: File,
+}
+
+fn plan(args: &Args, project: Option<&Project>, seed: u64) -> Result<PreparedRun, CliError> {
     let n_nodes = args.nodes.or_else(|| project?.nodes).unwrap_or(1);
     args.check(n_nodes, project)?;
     let dir = Dir::new(args.data.as_deref())?;
     let folder = Path::new(FOLDER);
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
-    let (name, held) = free_name(folder, seed)?;
+    let (name, name_lock) = free_name(folder, seed)?;
     let Args { rate, wall, keys, size, .. } = *args;
     let file = args.publish_file().as_deref().map(publishers::read).transpose()?;
     let (streams, allowed) = match &file {
@@ -535,7 +540,7 @@ fn plan(
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
     let log = folder.join(&name);
-    let (broker, dead_letters) = plan_broker(args, &workload, (&dir, &log))?.unzip();
+    let (broker, dead_letters) = plan_broker(args, &workload, &dir, &log)?.unzip();
     let nodes = match broker {
         Some(_) if args.cells.is_some() => Vec::new(),
         Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
@@ -556,7 +561,7 @@ fn plan(
     if let Some((older, newer)) = program.first().zip(args.upgrade_to.clone()) {
         system.releases = Releases { older: older.into(), newer };
     }
-    add_cells(&mut system, args, broker.as_ref(), &program, (&dir, &log))?;
+    add_cells(&mut system, args, broker.as_ref(), &program, &dir, &log)?;
     let history = folder.join(format!("{name}.jsonl"));
     let [load, check] = args.user_commands(file.as_ref(), project, &log);
     let plan = RunPlan {
@@ -573,7 +578,7 @@ fn plan(
         history,
         dead_letters: dead_letters.filter(|_| args.is_stateless()),
     };
-    Ok((plan, dir, held))
+    Ok(PreparedRun { plan, dir, name_lock })
 }
 
 fn plan_faults(args: &Args, seed: u64, faults: Faults) -> Vec<ScheduledFault> {
@@ -597,7 +602,8 @@ fn add_cells(
     args: &Args,
     broker: Option<&Broker>,
     program: &[String],
-    (dir, log): (&Dir, &Path),
+    dir: &Dir,
+    log: &Path,
 ) -> Result<(), CliError> {
     let Some(n_cells) = args.cells else { return Ok(()) };
     let clusters = temporary::cells(dir.scratch(), n_cells, system.n_first)?;
@@ -615,7 +621,8 @@ fn add_cells(
 fn plan_broker(
     args: &Args,
     workload: &Workload,
-    files: (&Dir, &Path),
+    dir: &Dir,
+    log: &Path,
 ) -> Result<Option<(Broker, NodeSetup)>, CliError> {
     let Some(url) = args.broker.clone() else { return Ok(None) };
     // A broker keeps the topics of earlier runs.
@@ -624,7 +631,7 @@ fn plan_broker(
     let topics = workload.streams.iter().map(|stream| &stream.topic);
     let topics: Vec<_> = topics.map(|topic| format!("{topic}={}", there(topic))).collect();
     let broker = Broker { url, topics: topics.join(",") };
-    let dead_letters = setup::dead_letters(&broker, &there(TOPIC), FAILING_GROUP, files)?;
+    let dead_letters = setup::dead_letters(&broker, &there(TOPIC), FAILING_GROUP, dir, log)?;
     Ok(Some((broker, dead_letters)))
 }
 
@@ -648,10 +655,11 @@ fn programs(
     let is_scaled = !args.scale_every.is_zero();
     Ok(match (project, args.instances) {
         (Some(project), _) => {
-            (serve, project::deployments(project, (&args.deploy, &args.canary), is_scaled)?)
+            (serve, project::deployments(project, &args.deploy, &args.canary, is_scaled)?)
         }
         (None, Some(n)) => {
-            (serve, vec![project::of_test_services(&test, args.test_groups(), n, is_scaled)])
+            let (groups, topic) = args.test_groups();
+            (serve, vec![project::of_test_services(&test, groups, topic, n, is_scaled)])
         }
         (None, None) => (test, Vec::new()),
     })
@@ -683,7 +691,7 @@ fn check_history(history: &Path) -> Result<VerifyReport, CliError> {
 }
 
 fn check_bank(history: &Path, doubts: Vec<String>) -> Result<BankReport, CliError> {
-    Ok(BankReport::new((history, &read_history(history)?), &bank::load(history)?, doubts))
+    Ok(BankReport::new(history, &read_history(history)?, &bank::load(history)?, doubts))
 }
 
 fn print_report(context: &Context, report: VerifyReport) -> Result<(), CliError> {

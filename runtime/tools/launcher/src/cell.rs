@@ -7,20 +7,33 @@ use serde::{Deserialize, Serialize};
 /// The place of a cluster among the cells, and the flags of `tidings up` that later starts need again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CellFlags {
-    /// Counts from 1.
+    /// The number of the cell, counted from 1.
     pub number: u16,
     pub n_cells: u16,
     pub broker: Option<String>,
     pub topics: Option<String>,
 }
 
+/// A setting that a flag of `tidings up` gives to the nodes of a cell.
+#[derive(Clone, Debug)]
+pub struct CellSetting {
+    pub flag: &'static str,
+    pub key: &'static str,
+    /// The value, if the flag was given.
+    pub value: Option<String>,
+}
+
 impl CellFlags {
-    /// Each flag with its setting and its value.
-    pub fn settings(&self) -> [(&'static str, &'static str, Option<String>); 3] {
+    /// The settings that these flags stand for.
+    pub fn settings(&self) -> [CellSetting; 3] {
         [
-            ("--cells", "broker.cell", Some(format!("{}/{}", self.number, self.n_cells))),
-            ("--broker", "broker.url", self.broker.clone()),
-            ("--topics", "broker.topics", self.topics.clone()),
+            CellSetting {
+                flag: "--cells",
+                key: "broker.cell",
+                value: Some(format!("{}/{}", self.number, self.n_cells)),
+            },
+            CellSetting { flag: "--broker", key: "broker.url", value: self.broker.clone() },
+            CellSetting { flag: "--topics", key: "broker.topics", value: self.topics.clone() },
         ]
     }
 }

@@ -16,7 +16,7 @@ use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 
-use crate::cell::{CellFlags, cell_dir};
+use crate::cell::{CellFlags, CellSetting, cell_dir};
 use crate::daemon::{DATA, Daemon, OWN_NAME, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, make_private_dir, removed, write_private_file};
@@ -27,14 +27,14 @@ use crate::process::NodeCommand;
 use crate::project::Project;
 use crate::{certificates, ports};
 
-/// Not `.tidings` itself: that is the data directory of a lone node.
+/// The default directory of a cluster. It is not `.tidings` itself, which is the data directory of a lone node.
 pub const DEFAULT_DIR: &str = ".tidings/cluster";
 const FILE: &str = "cluster.toml";
 const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";
 const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
-/// In the directory of a node, this file records the settings that the project gave to its last start.
+/// The file in the directory of a node that records the settings that the project gave to its last start.
 const VARIABLES: &str = "project.env";
 const CREDENTIALS: &str = "credentials";
 /// Settings that differ between the nodes or are meant for instances, so variables must not set them.
@@ -147,7 +147,7 @@ impl Cluster {
         self.file.cell.as_ref()
     }
 
-    /// From now on, nodes start as this cell.
+    /// Makes nodes start as this cell from now on.
     pub fn set_cell(&mut self, cell: CellFlags) -> Result<(), LaunchError> {
         self.file.cell = Some(cell);
         self.write_file()
@@ -206,7 +206,7 @@ impl Cluster {
         Ok(NodeClient::new(&config))
     }
 
-    /// Has one file for each service of the project, with its secret.
+    /// The directory that has one file for each service of the project, with its secret.
     pub(crate) fn credentials_dir(&self) -> PathBuf {
         self.dir.join(CREDENTIALS)
     }
@@ -216,7 +216,7 @@ impl Cluster {
         self.file.project.as_deref()
     }
 
-    /// From now on, nodes start with the settings of this project.
+    /// Makes nodes start with the settings of this project from now on.
     pub fn set_project(&mut self, project: &Project) -> Result<(), LaunchError> {
         self.file.project = Some(project.file.clone());
         self.file.variables.clone_from(&project.node_variables);
@@ -246,7 +246,7 @@ impl Cluster {
         Ok(ClusterNode { id, dir: self.dir.join(id.to_string()) })
     }
 
-    /// These nodes were removed from the cluster. Their directories stay until it is wiped.
+    /// Forgets nodes that were removed from the cluster. Their directories stay until it is wiped.
     pub fn forget(&mut self, nodes: &[NodeId]) -> Result<(), LaunchError> {
         for node in nodes {
             self.file.newest = self.file.newest.max(node.get());
@@ -267,13 +267,14 @@ impl Cluster {
         &self.file.program
     }
 
-    /// From now on, nodes start this program, which must be built on `Node::from_env()`.
+    /// Makes nodes start this program from now on, which must be built on `Node::from_env()`.
     pub fn set_program(&mut self, program: Vec<String>) -> Result<(), LaunchError> {
         // A name without a folder is searched for when a node starts.
         if program.first().is_none_or(|name| name.contains('/') && !Path::new(name).is_file()) {
             return Err(LaunchError::NoProgram { program: program.join(" ") });
         }
-        (self.file.program, self.file.work_dir) = (program, work_dir()?);
+        self.file.work_dir = work_dir()?;
+        self.file.program = program;
         self.write_file()
     }
 
@@ -330,7 +331,8 @@ impl Cluster {
         let file = absolute(&node.settings_file())?.display().to_string();
         command.variables.push(("TIDINGS_CONFIG".to_owned(), file));
         command.variables.extend(self.file.variables.clone());
-        for (_, key, value) in self.cell().into_iter().flat_map(CellFlags::settings) {
+        for CellSetting { key, value, .. } in self.cell().into_iter().flat_map(CellFlags::settings)
+        {
             command.variables.extend(value.map(|value| (variable(key), value)));
         }
         write_private_file(&node.dir.join(VARIABLES), &self.variables_text())?;

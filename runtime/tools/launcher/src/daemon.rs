@@ -20,14 +20,14 @@ use crate::{node_lock, process_tree};
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A process ends this long after `node.drain_timeout`, whatever its handlers do.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
-/// Longer logs are not searched for their last lines.
+/// The most bytes that are searched for the last lines of a log.
 const TAIL_BYTES_MAX: u64 = 1 << 20;
 /// Lines of the log in an error.
 const QUOTED_LINES: usize = 8;
 
 /// The data directory, in the directory of the daemon.
 pub(crate) const DATA: &str = "data";
-/// In the place of a program, this name stands for the running binary.
+/// The name that stands for the running binary in the place of a program.
 pub(crate) const OWN_NAME: &str = "tidings";
 
 /// A process that may or may not run.
@@ -42,7 +42,7 @@ pub struct Daemon {
 #[derive(Debug)]
 pub struct Launch {
     pub daemon: Daemon,
-    /// `None` if another process has started it.
+    /// The child process, or `None` if another process has started it.
     child: Option<Child>,
     /// Size of the log file before the start.
     log_start: u64,
@@ -190,7 +190,7 @@ impl Daemon {
             || test_kill_process_group(pid).is_ok() && node_lock::is_held(&self.log_file());
         let mut is_passed_on = false;
         while self.process().is_some() || has_children() {
-            if deadline <= Instant::now() {
+            if Instant::now() >= deadline {
                 self.kill().await?;
                 // This fails if the group is empty.
                 let _ = kill_process_group(pid, Signal::KILL);

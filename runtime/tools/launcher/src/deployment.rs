@@ -23,14 +23,15 @@ use crate::project::{Placement, Project, ProjectService, Protocol};
 use crate::ready_check::{GROUPS_CHECK, Started, first_failure, poll_interval};
 use crate::{credentials, ports};
 
-/// Longer than the time after which an instance gives up its search for a node.
+/// The time that an instance has to become ready. It is longer than the time after which an instance gives up its
+/// search for a node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A project on a cluster. Only its dependencies can start while the nodes do not run.
 pub struct Deployment<'a> {
     pub cluster: &'a Cluster,
     pub project: &'a Project,
-    /// Is called after each step.
+    /// The function that is called after each step.
     pub on_step: &'a dyn Fn(Step<'_>),
 }
 
@@ -136,7 +137,7 @@ impl Deployment<'_> {
             self.prepare(service).await?;
         }
         let mut surplus = self.cluster.instances()?;
-        surplus.retain(|it| it.name.service == service.name && n_instances < it.name.number);
+        surplus.retain(|it| it.name.service == service.name && it.name.number > n_instances);
         self.remove(&surplus).await?;
         self.start_missing(&self.first_instances(service, n_instances)).await
     }
@@ -215,7 +216,7 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    /// The instances of each service must be adjacent.
+    /// Replaces the instances one at a time. The instances of each service must be adjacent.
     async fn replace_in_turn(&self, instances: &[Instance]) -> Result<(), LaunchError> {
         for of_service in instances.chunk_by(|a, b| a.name.service == b.name.service) {
             let surge = self.surge_instance(of_service)?;

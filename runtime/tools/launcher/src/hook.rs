@@ -11,7 +11,7 @@ use crate::process::NodeProcess;
 
 /// The variable with the path of the running `tidings`, which need not be in `PATH`.
 pub const BINARY_VARIABLE: &str = "TIDINGS_BIN";
-/// A first build can take long, and the user sees its output meanwhile.
+/// The time limit of a hook. A first build can take long, and the user sees its output meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A command line for `sh`.

@@ -17,7 +17,7 @@ pub enum ProcessName {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InstanceName {
     pub service: CredentialName,
-    /// Counts from 1.
+    /// The number of the instance, counted from 1.
     pub number: u16,
 }
 

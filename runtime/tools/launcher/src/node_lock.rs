@@ -46,13 +46,13 @@ pub(crate) fn state_and_parent(pid: u32) -> Option<(char, u32)> {
     Some((words.next()?.chars().next()?, words.next()?.parse().ok()?))
 }
 
-/// Small images of Linux have no `ps`.
+/// Reads the status of a process from `/proc`. Small images of Linux have no `ps`.
 fn status_in_proc(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 
-/// macOS has no `/proc`.
+/// Asks `ps` for the status of a process. macOS has no `/proc`.
 fn status_by_ps(pid: u32) -> Option<String> {
     let output = Command::new("ps")
         .args(["-o", "state=", "-o", "ppid=", "-p", &pid.to_string()])

@@ -19,7 +19,7 @@ const PORTS_PER_NODE: u16 = 3;
 /// take the port of a node while it is down. Browsers and `fetch` refuse some lower ports, of which
 /// 10,080 is the highest.
 const FREE_PORTS: Range<u16> = 10_100..32_000;
-/// Few ports are taken.
+/// The number of random ports that are tried. Few ports are taken.
 const ATTEMPTS: usize = 100;
 
 /// HTTP ports for this many nodes, from `first` on; 0 chooses free ports.

@@ -145,7 +145,7 @@ impl NodeProcess {
             if let Some(status) = self.ended()? {
                 return Err(io::Error::other(format!("the node ended with {status}")));
             }
-            if deadline < Instant::now() {
+            if Instant::now() > deadline {
                 let text = format!("the node was not ready within {timeout:?}");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, text));
             }
@@ -159,7 +159,7 @@ impl NodeProcess {
         self.child.id()
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) -> io::Result<()> {
         self.signal_group(Signal::KILL);
         self.child.kill()?;
@@ -179,24 +179,24 @@ impl NodeProcess {
         self.kill()
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub fn suspend(&self) -> io::Result<()> {
         self.signal_group(Signal::STOP);
         self.signal(Signal::STOP)
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self) -> io::Result<()> {
         self.signal_group(Signal::CONT);
         self.signal(Signal::CONT)
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// SIGTERM to the processes that an ended wrapper has left behind.
+    /// Sends SIGTERM to the processes that an ended wrapper has left behind.
     pub fn terminate_orphans(&self) {
         self.signal_group(Signal::TERM);
     }
@@ -231,7 +231,7 @@ impl NodeProcess {
         let deadline = Instant::now() + timeout;
         loop {
             let status = self.ended()?;
-            if status.is_some() || deadline < Instant::now() {
+            if status.is_some() || Instant::now() > deadline {
                 return Ok(status);
             }
             sleep(POLL_INTERVAL).await;

@@ -24,7 +24,7 @@ use crate::hook::Hook;
 use crate::process::NodeCommand;
 use crate::ready_check::ReadyCheck;
 
-/// `tidings up` looks for this file in the current directory.
+/// The file that `tidings up` looks for in the current directory.
 pub const DEFAULT_FILE: &str = "tidings.project.toml";
 /// The launcher decides these settings of an instance, or they are only for nodes.
 const RESERVED_KEYS: [&str; 9] = [
@@ -40,9 +40,9 @@ const RESERVED_KEYS: [&str; 9] = [
 ];
 /// The operator's tokens, which a service must not inherit.
 const TOKEN_KEYS: [&str; 2] = ["http.token", "client.token"];
-/// Stands for the port of an instance in `command`, `env` and `ready`.
+/// The text that stands for the port of an instance in `command`, `env` and `ready`.
 const PORT_PLACEHOLDER: &str = "{port}";
-/// Stands for the data directory of a dependency in `command` and `env`.
+/// The text that stands for the data directory of a dependency in `command` and `env`.
 const DATA_PLACEHOLDER: &str = "{data_dir}";
 /// The tables of the file that are settings of the nodes.
 const NODE_TABLES: [&str; 2] = ["outbox", "webhook"];
@@ -54,13 +54,13 @@ pub struct Project {
     pub file: PathBuf,
     /// The number of nodes: 1, 3, 5, 7 or 9. `None` leaves it to the command.
     pub nodes: Option<u16>,
-    /// Ordered by name.
+    /// The services, ordered by name.
     pub services: Vec<ProjectService>,
     /// The programs that start first and stop last, such as a database. They are ordered by name.
     pub dependencies: Vec<ProjectService>,
-    /// Runs before any program starts.
+    /// The hook that runs before any program starts.
     pub build: Option<Hook>,
-    /// Runs when the dependencies are ready, before the nodes and the services start.
+    /// The hook that runs when the dependencies are ready, before the nodes and the services start.
     pub setup: Option<Hook>,
     /// The variables of all programs and commands.
     pub env: BTreeMap<String, String>,
@@ -75,7 +75,7 @@ pub struct Project {
 /// One program of a project.
 #[derive(Clone, Debug)]
 pub struct ProjectService {
-    /// Also the name of its credential. It has no dot, and is not the name of a node.
+    /// The name of the service and of its credential. It has no dot, and is not the name of a node.
     pub name: CredentialName,
     /// An absolute path, or a name that is searched for in `PATH`. It may not exist yet.
     pub program: PathBuf,

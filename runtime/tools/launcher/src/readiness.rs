@@ -33,7 +33,7 @@ pub struct ProcessReport {
     pub name: ProcessName,
     pub pid: Option<i32>,
     pub url: String,
-    /// `leader`, `follower` or `candidate`. An instance has no role.
+    /// The role in the cluster: `leader`, `follower` or `candidate`. An instance has no role.
     pub role: Option<String>,
     pub state: ProcessState,
     /// Why the process is not ready.
@@ -47,7 +47,7 @@ pub struct ProcessReport {
 pub enum ProcessState {
     Ready,
     NotReady,
-    /// By SIGSTOP, which `tidings pause` sends.
+    /// The process is suspended by SIGSTOP, which `tidings pause` sends.
     #[serde(rename = "paused")]
     Suspended,
     Stopped,
@@ -197,7 +197,7 @@ pub async fn wait_until_voting(cluster: &Cluster) -> Result<(), LaunchError> {
     };
     while began.elapsed() < VOTING_TIMEOUT {
         let nodes = status(&first).await?.nodes;
-        if n_voters <= nodes.iter().filter(|node| node.member == "voter").count() {
+        if nodes.iter().filter(|node| node.member == "voter").count() >= n_voters {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -22,7 +22,8 @@ pub const GROUPS_CHECK: &str = "groups";
 const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RUNNING_MIN: Duration = Duration::from_secs(1);
-/// Longer than the time for which the instance of a client outlasts its last request.
+/// How long a client must run before an older instance counts as its own. That is longer than the instance of a client
+/// outlasts its last request.
 const UNNAMED_RUNNING_MIN: Duration = Duration::from_secs(7);
 
 /// One condition of being ready. Ports are on 127.0.0.1.
@@ -93,7 +94,7 @@ impl ReadyCheck {
 
 impl Started {
     fn has_run_for(self, time: Duration) -> bool {
-        self.at.elapsed().is_ok_and(|elapsed| time <= elapsed)
+        self.at.elapsed().is_ok_and(|elapsed| elapsed >= time)
     }
 
     /// Clients that name no process share an instance. If it is older than this process, it may be the instance of a
@@ -104,7 +105,7 @@ impl Started {
         }
         let opened = instance.started_at.as_ref().and_then(|text| text.parse::<Timestamp>().ok());
         opened.is_some_and(|opened| {
-            self.at <= SystemTime::UNIX_EPOCH + opened.as_duration().unsigned_abs()
+            SystemTime::UNIX_EPOCH + opened.as_duration().unsigned_abs() >= self.at
         }) || self.has_run_for(UNNAMED_RUNNING_MIN)
     }
 }

@@ -5,9 +5,17 @@ use std::collections::BTreeMap;
 use tidings_store::WriteBatch;
 use tidings_types::id::NodeId;
 
-/// An entry, the start of a section in its stored bytes, and the start of a run in the uncompressed events of that
-/// section. The sum of both starts is not unique, because it can lie beyond a compressed section.
-type RunPlace = (u64, u32, u32);
+/// Where a run of events lies in the log. The sum of both starts is not unique, because it can lie beyond a compressed
+/// section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RunPlace {
+    /// The index of the entry.
+    pub(crate) index: u64,
+    /// The start of the section in the stored bytes of the entry.
+    pub(crate) section_start: u32,
+    /// The start of the run in the uncompressed events of that section.
+    pub(crate) run_start: u32,
+}
 
 /// The entries that the first replica applied, to compare the other replicas with them.
 #[derive(Debug, Default)]
@@ -24,14 +32,14 @@ impl Agreement {
     pub(crate) fn applied(
         &mut self,
         node: NodeId,
-        place @ (index, ..): RunPlace,
+        place: RunPlace,
         hash: u64,
     ) -> Result<(), String> {
         let (first, known) = *self.applied.entry(place).or_insert((node, hash));
         if known == hash {
             return Ok(());
         }
-        Err(format!("{first} and {node} applied different things at entry {index}"))
+        Err(format!("{first} and {node} applied different things at entry {}", place.index))
     }
 
     /// Records the digest of a replica's state after an entry.
@@ -65,15 +73,19 @@ impl Agreement {
 mod tests {
     use super::*;
 
+    const fn place(section_start: u32, run_start: u32) -> RunPlace {
+        RunPlace { index: 3, section_start, run_start }
+    }
+
     /// A difference must be found, both in applied entries and in the state.
     #[test]
     fn difference_is_found() {
         let mut agreement = Agreement::default();
         let [a, b] = [1, 2].map(NodeId::new);
-        assert_eq!(agreement.applied(a, (3, 0, 0), 7), Ok(()));
-        assert_eq!(agreement.applied(b, (3, 0, 0), 7), Ok(()));
-        assert_eq!(agreement.applied(b, (3, 1, 0), 8), Ok(()));
-        assert!(agreement.applied(b, (3, 0, 0), 8).is_err());
+        assert_eq!(agreement.applied(a, place(0, 0), 7), Ok(()));
+        assert_eq!(agreement.applied(b, place(0, 0), 7), Ok(()));
+        assert_eq!(agreement.applied(b, place(1, 0), 8), Ok(()));
+        assert!(agreement.applied(b, place(0, 0), 8).is_err());
         assert_eq!(agreement.state(a, 3, 7), Ok(()));
         assert!(agreement.state(b, 3, 8).is_err());
     }
@@ -83,8 +95,8 @@ mod tests {
     fn run_is_not_taken_for_the_next_section() {
         let mut agreement = Agreement::default();
         let node = NodeId::new(1);
-        assert_eq!(agreement.applied(node, (3, 40, 200), 7), Ok(()));
-        assert_eq!(agreement.applied(node, (3, 240, 0), 8), Ok(()));
-        assert!(agreement.applied(node, (3, 40, 200), 8).is_err());
+        assert_eq!(agreement.applied(node, place(40, 200), 7), Ok(()));
+        assert_eq!(agreement.applied(node, place(240, 0), 8), Ok(()));
+        assert!(agreement.applied(node, place(40, 200), 8).is_err());
     }
 }

@@ -19,9 +19,9 @@ fn last_success(results: &Results, before_us: u64) -> Option<u64> {
 }
 
 fn can_open(results: &Results, from_us: u64, to_us: u64) -> bool {
-    let errors = results.errors.iter().rev().skip_while(|(at_us, _)| to_us < *at_us);
+    let errors = results.errors.iter().rev().skip_while(|(at_us, _)| *at_us > to_us);
     let mut events = BTreeSet::new();
-    errors.take_while(|(at_us, _)| from_us <= *at_us).any(|(_, event)| {
+    errors.take_while(|(at_us, _)| *at_us >= from_us).any(|(_, event)| {
         events.insert(*event);
         events.len() >= OPENING_EVENTS
     })
@@ -36,9 +36,9 @@ pub(crate) fn lets_pass(
     now_us: u64,
 ) -> bool {
     let success_us = last_success(results, now_us.saturating_sub(REPORT_US));
-    let success_us = success_us.filter(|at_us| from_us <= *at_us);
+    let success_us = success_us.filter(|at_us| *at_us >= from_us);
     let follows_success =
-        failed_us.zip(success_us).is_some_and(|(failed, success)| failed + REPORT_US < success);
+        failed_us.zip(success_us).is_some_and(|(failed, success)| success > failed + REPORT_US);
     let closed_us = success_us.map_or(0, |at_us| at_us.saturating_sub(REPORT_US));
     follows_success || !can_open(results, closed_us, u64::MAX)
 }
@@ -46,7 +46,8 @@ pub(crate) fn lets_pass(
 /// Whether so many events like this one may have failed at a member that the leader prefers other members.
 pub(crate) fn may_be_suspect(
     model: &GroupModel,
-    (event, node): (&Unsettled, u32),
+    event: &Unsettled,
+    node: u32,
     from_us: u64,
     now_us: u64,
 ) -> bool {
@@ -62,7 +63,7 @@ pub(crate) fn must_count(
     from_us: u64,
 ) -> Option<bool> {
     let mut failures = event.failures.iter().rev();
-    let failure = failures.next().filter(|it| it.attempt == attempt && from_us <= it.at_us)?;
+    let failure = failures.next().filter(|it| it.attempt == attempt && it.at_us >= from_us)?;
     if failure.is_wanted {
         return Some(false);
     }
@@ -72,11 +73,11 @@ pub(crate) fn must_count(
     }
     let failing_us = outage_start_us(results, from_us);
     let is_open = can_open(results, failing_us, failure.at_us.saturating_sub(REPORT_US));
-    let is_new = event.failures.first().is_some_and(|first| failing_us <= first.at_us);
+    let is_new = event.failures.first().is_some_and(|first| first.at_us >= failing_us);
     (is_open && is_new && event.has_known_breaker()).then_some(false)
 }
 
-/// From this time on, the leader has certainly seen only failures.
+/// The time from which the leader has certainly seen only failures.
 fn outage_start_us(results: &Results, from_us: u64) -> u64 {
     results.successes_us.last().map_or(0, |at_us| at_us + REPORT_US).max(from_us)
 }
@@ -84,7 +85,7 @@ fn outage_start_us(results: &Results, from_us: u64) -> u64 {
 /// Checks the events that have first failed and used up their attempts since the last success.
 pub(crate) fn check_exhausted(results: &Results, from_us: u64) -> Result<(), String> {
     let start_us = outage_start_us(results, from_us);
-    let n_new = results.exhausted_us.iter().filter(|at_us| start_us <= **at_us).count();
+    let n_new = results.exhausted_us.iter().filter(|at_us| **at_us >= start_us).count();
     if n_new < OPENING_EVENTS {
         return Ok(());
     }

@@ -4,14 +4,37 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use tidings_types::id::TopicId;
+use tidings_types::offset::Offset;
+
 use crate::workload::{EventType, tenant};
 
-/// Topic and offset of an event.
-pub(crate) type Place = (u32, u64);
-/// The topic and the type of the events that share a circuit breaker.
-pub(crate) type Breaker = (u32, EventType);
-/// A worker, by the id of its node and its number.
-pub(crate) type WorkerName = (u32, u32);
+/// Where an event is stored, by the numbers that the history uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    pub(crate) topic: u32,
+    pub(crate) offset: u64,
+}
+
+impl Place {
+    pub(crate) fn of(topic: TopicId, offset: Offset) -> Self {
+        Self { topic: topic.get(), offset: offset.get() }
+    }
+}
+
+/// A circuit breaker, by the topic and the type of the events that share it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Breaker {
+    pub(crate) topic: u32,
+    pub(crate) event_type: EventType,
+}
+
+/// A worker of the group, by the id of its node and its number there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WorkerName {
+    pub(crate) node: u32,
+    pub(crate) number: u32,
+}
 
 /// An event that the group has not settled.
 #[derive(Clone, Debug)]
@@ -30,7 +53,7 @@ pub(crate) struct Unsettled {
 
 impl Unsettled {
     pub(crate) const fn breaker(&self) -> Breaker {
-        (self.topic, self.event_type)
+        Breaker { topic: self.topic, event_type: self.event_type }
     }
 
     /// Timers have several circuit breakers, which the model does not tell apart. So it cannot know which of them
@@ -60,7 +83,7 @@ pub(crate) struct Failure {
     pub(crate) node: u32,
     pub(crate) at_us: u64,
     pub(crate) attempt: u32,
-    /// The handler has asked to wait.
+    /// Whether the handler has asked to wait.
     pub(crate) is_wanted: bool,
 }
 
@@ -158,7 +181,7 @@ impl GroupModel {
         }
     }
 
-    /// See [`Attempt::order`].
+    /// The number of an event in the order of the log, as in [`Attempt::order`].
     pub(crate) fn order(&self, place: Place) -> u64 {
         self.numbers.get(&place).copied().unwrap_or_default()
     }
@@ -187,17 +210,18 @@ impl GroupModel {
             self.numbers.get(&attempt.place).and_then(|n| self.unsettled.get_mut(n))
         {
             event.stage = Stage::Running;
-            let results = self.member_results.entry((event.breaker(), attempt.worker.0));
+            let results = self.member_results.entry((event.breaker(), attempt.worker.node));
             results.or_default().started_us = attempt.started_us;
             self.running.push(attempt);
         }
     }
 
-    /// `attempt` is the number of the attempt.
+    /// Records the end of an attempt, which has the number `attempt`.
     pub(crate) fn end(
         &mut self,
         worker: WorkerName,
-        (place, attempt): (Place, u32),
+        place: Place,
+        attempt: u32,
         ending: Ending,
         now_us: u64,
     ) {
@@ -215,7 +239,7 @@ impl GroupModel {
         if let Some(ended_us) = self.turn_ended_us.get_mut(usize::from(attempt > 1)) {
             *ended_us = now_us;
         }
-        let node = worker.0;
+        let node = worker.node;
         let breaker = event.breaker();
         let results = [
             self.results.entry(breaker).or_default(),
@@ -258,9 +282,9 @@ impl GroupModel {
         };
     }
 
-    /// A node is no member any more. Its events come again, unless their outcomes are committed.
+    /// Records that a node is no member any more. Its events come again, unless their outcomes are committed.
     pub(crate) fn remove_member(&mut self, node: u32, now_us: u64) {
-        for attempt in self.running.extract_if(.., |attempt| attempt.worker.0 == node) {
+        for attempt in self.running.extract_if(.., |attempt| attempt.worker.node == node) {
             if let Some(event) =
                 self.numbers.get(&attempt.place).and_then(|n| self.unsettled.get_mut(n))
             {

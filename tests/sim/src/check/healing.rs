@@ -13,7 +13,7 @@ use crate::workload::KEYLESS;
 const PROBE_PAUSE_US: u64 = 850_000;
 /// The longest time from a delivery until its handler starts.
 const START_US: u64 = 100_000;
-/// Covers a back-off, a probe, and the retries of the other events.
+/// The time within which a group must resume. It covers a back-off, a probe, and the retries of the other events.
 const RESUME_US: u64 = 10_000_000;
 /// The longest time that a failing handler runs in an outage.
 const FAILING_US: u64 = 10_000;
@@ -47,14 +47,14 @@ pub(crate) fn check_probe(results: &Results, now_us: u64) -> Result<bool, String
     Ok(true)
 }
 
-/// From this time on the leader knows: five events have failed at the member since its last success, they have
-/// succeeded elsewhere, and the member has failed again.
+/// The time from which a member is certainly ejected. From this time on the leader knows: five events have failed at
+/// the member since its last success, they have succeeded elsewhere, and the member has failed again.
 fn ejected_us(results: &Results) -> Option<u64> {
     let from_us = results.successes_us.last().map_or(0, |at_us| at_us + REPORT_US);
-    let mut refuted = results.refuted_us.iter().filter(|(failed_us, _)| from_us <= *failed_us);
+    let mut refuted = results.refuted_us.iter().filter(|(failed_us, _)| *failed_us >= from_us);
     let &(_, refuted_us) = refuted.nth(OPENING_EVENTS - 1)?;
     let (failed_us, _) =
-        results.errors.iter().find(|(at_us, _)| refuted_us + REPORT_US < *at_us)?;
+        results.errors.iter().find(|(at_us, _)| *at_us > refuted_us + REPORT_US)?;
     Some(failed_us + REPORT_US)
 }
 
@@ -65,13 +65,13 @@ pub(crate) fn check_resumed(
     now_us: u64,
 ) -> Result<u64, String> {
     let is_waiting = |event: &&Unsettled| {
-        healed_us < now_us
+        now_us > healed_us
             && !event.failures.is_empty()
             && matches!(event.stage, Stage::Due { .. } | Stage::GivenUp)
     };
     let mut waiting = model.unsettled.values().filter(is_waiting).peekable();
     match waiting.peek() {
-        Some(event) if healed_us + RESUME_US < now_us => {
+        Some(event) if now_us > healed_us + RESUME_US => {
             Err(format!("I35: all handlers work since {healed_us} µs, and {event:?} still waits"))
         }
         _ => Ok(waiting.count() as u64),

@@ -23,19 +23,19 @@ pub(crate) struct Success {
     pub(crate) seen: Bytes,
     pub(crate) left: Bytes,
     pub(crate) emitted: Option<u64>,
-    /// The handler has acted on the timer of its event.
+    /// Whether the handler has acted on the timer of its event.
     pub(crate) is_timer_effect: bool,
 }
 
 /// An event that is not settled.
 #[derive(Debug)]
 struct OpenEvent {
-    /// Ascends in the order of the log.
+    /// A number that ascends in the order of the log.
     order: u64,
     event: u64,
     key: u64,
     successes: Vec<Success>,
-    /// The leader may reject its outcomes.
+    /// Whether the leader may reject its outcomes.
     is_invalidated: bool,
 }
 
@@ -83,7 +83,7 @@ fn has_timer(row: &Bytes, token: u64) -> bool {
 
 impl KeyedState {
     /// An event was appended to a topic of the group.
-    pub(crate) fn add(&mut self, place: Place, (event, key): (u64, u64)) {
+    pub(crate) fn add(&mut self, place: Place, event: u64, key: u64) {
         self.n_events += 1;
         self.waiting.remove(&event);
         let order = self.n_events;
@@ -91,7 +91,8 @@ impl KeyedState {
         self.open.insert(place, OpenEvent { order, event, key, successes, is_invalidated: false });
     }
 
-    /// A handler has succeeded. Returns whether it repeats a success that the leader was allowed to reject.
+    /// Records that a handler has succeeded. Returns whether it repeats a success that the leader was allowed to
+    /// reject.
     pub(crate) fn succeed(&mut self, place: Place, success: Success) -> bool {
         self.emitted.extend(success.emitted);
         let Some(event) = self.open.get_mut(&place) else { return false };
@@ -99,7 +100,7 @@ impl KeyedState {
         event.is_invalidated && event.successes.len() > 1
     }
 
-    /// An event is in its topic, or is scheduled.
+    /// Records that an event is in its topic, or is scheduled.
     pub(crate) fn store(&mut self, event: u64) {
         self.step.stored.extend(self.emitted.take(&event));
     }
@@ -138,7 +139,7 @@ impl KeyedState {
         self.edits.push((edit, false));
     }
 
-    /// The last edit is confirmed.
+    /// Checks that the last edit, which is now confirmed, was applied.
     pub(crate) fn confirm_edit(&mut self) -> Result<(), String> {
         match self.edits.pop() {
             Some((edit, false)) => Err(format!("I21: {edit:?} is confirmed, but not applied")),
@@ -150,7 +151,7 @@ impl KeyedState {
         self.open.len()
     }
 
-    /// The leader may reject the outcomes of the unsettled events of one key, or of all keys. Returns the
+    /// Records that the leader may reject the outcomes of the unsettled events of one key, or of all keys. Returns the
     /// events for which that is new.
     pub(crate) fn invalidate(&mut self, key: Option<u64>) -> Vec<Place> {
         let events = self.open.iter_mut().filter(|(_, it)| key.is_none_or(|key| it.key == key));
@@ -173,7 +174,7 @@ impl KeyedState {
             let row = rows.remove(&key).unwrap_or_else(|| self.row(key));
             stats.committed_successes += run.len() as u64;
             stats.shared_commits += u64::from(run.len() > 1);
-            stats.committed_emits += self.check_run((key, &run), &row, &mut stored)?;
+            stats.committed_emits += self.check_run(key, &run, &row, &mut stored)?;
             self.replace_row(key, row, wall_ms)?;
         }
         if let Some(event) = stored.first() {
@@ -206,7 +207,8 @@ impl KeyedState {
     /// `stored`, and returns their number.
     fn check_run(
         &self,
-        (key, run): (u64, &[OpenEvent]),
+        key: u64,
+        run: &[OpenEvent],
         row: &Bytes,
         stored: &mut BTreeSet<u64>,
     ) -> Result<u64, String> {

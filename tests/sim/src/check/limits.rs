@@ -8,7 +8,7 @@ use crate::check::group_model::{Attempt, GroupModel};
 use crate::stats::Stats;
 use crate::workload::{Workload, tenant};
 
-/// A rate may be exceeded by this much within one second: by the burst of a bucket, a fast clock, and
+/// The percentage by which a rate may be exceeded within one second: by the burst of a bucket, a fast clock, and
 /// deliveries that take different times.
 const RATE_TOLERANCE_PERCENT: usize = 8;
 
@@ -17,7 +17,8 @@ const RATE_TOLERANCE_PERCENT: usize = 8;
 pub(crate) fn check_limits(
     model: &GroupModel,
     workload: &Workload,
-    (attempt, n_held): (&Attempt, usize),
+    attempt: &Attempt,
+    n_held: usize,
     stats: &mut Stats,
 ) -> Result<(), String> {
     for (Limit { concurrency, per_second }, of_tenant) in
@@ -36,8 +37,8 @@ pub(crate) fn check_limits(
         }
         if let Some(max) = per_second.map(|max| max.get() as usize) {
             let n_starts = model.recent_of(of_tenant).count();
-            stats.at_rate_limit += u64::from(max * 9 / 10 <= n_starts);
-            if max + max * RATE_TOLERANCE_PERCENT / 100 + 1 + n_held < n_starts {
+            stats.at_rate_limit += u64::from(n_starts >= max * 9 / 10);
+            if n_starts > max + max * RATE_TOLERANCE_PERCENT / 100 + 1 + n_held {
                 return Err(format!(
                     "I31: {} starts {n_starts} attempts in a second, and its limit is {max}",
                     who()

@@ -18,15 +18,24 @@ use crate::workload::{Version, Workload, tenant};
 const PATIENCE_US: u64 = 200_000;
 /// Attempts of one kind that may start in a row while an attempt of the other kind waits.
 const OVERTAKING_MAX: usize = 12;
-/// The leader's bookkeeping and the record around a payload take no more than this.
+/// An upper bound of the leader's bookkeeping and the record around a payload.
 const EVENT_OVERHEAD_BYTES: usize = 256;
+
+/// A worker that is up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WorkerStatus {
+    pub(crate) name: WorkerName,
+    pub(crate) version: Version,
+    /// Whether it runs no handler.
+    pub(crate) is_idle: bool,
+}
 
 /// A group at one moment.
 pub(crate) struct Moment<'a> {
     pub(crate) model: &'a GroupModel,
     pub(crate) workload: &'a Workload,
-    /// All workers that are up, with their version and whether they run no handler.
-    pub(crate) workers: &'a [(WorkerName, Version, bool)],
+    /// All workers that are up.
+    pub(crate) workers: &'a [WorkerStatus],
     pub(crate) has_several_members: bool,
     /// The largest payload of the run so far.
     pub(crate) largest_bytes: usize,
@@ -48,7 +57,7 @@ impl Moment<'_> {
             let Some(due_us) = self.due_us(event) else { continue };
             stats.progress_checks += 1;
             self.check_idle_workers(event, due_us)?;
-            self.check_turns((order, event), due_us, stats)?;
+            self.check_turns(order, event, due_us, stats)?;
         }
         Ok(())
     }
@@ -75,7 +84,7 @@ impl Moment<'_> {
         let mut crashes = crashes.take_while(|(crashed_us, _)| at_us < crashed_us + REPORT_US);
         let is_paused = crashes
             .any(|&(crashed_us, of)| of != node && crashed_us < at_us + REPORT_US)
-            && may_be_suspect(self.model, (event, node), self.from_us, at_us);
+            && may_be_suspect(self.model, event, node, self.from_us, at_us);
         if is_paused { at_us + BREAKER_PROBE_INTERVAL.as_micros() as u64 } else { 0 }
     }
 
@@ -86,7 +95,7 @@ impl Moment<'_> {
         }
         let is_full = limit
             .concurrency
-            .is_some_and(|max| max.get() as usize <= self.model.n_calls(of_tenant));
+            .is_some_and(|max| self.model.n_calls(of_tenant) >= max.get() as usize);
         (!is_full).then(|| self.last_change_us(of_tenant))
     }
 
@@ -118,18 +127,20 @@ impl Moment<'_> {
     fn check_idle_workers(&self, event: &Unsettled, due_us: u64) -> Result<(), String> {
         let wait_us = self.workload.batching.map_or(0, |it| it.wait.as_micros() as u64);
         let is_long = |since_us: u64| since_us + wait_us + PATIENCE_US < self.now_us;
-        let is_idle = |(worker, version, is_idle): &&(WorkerName, Version, bool)| {
-            let ended_us = self.model.worker_ended_us.get(worker).copied().unwrap_or_default();
-            *is_idle && version.always_gets(event.event_type) && is_long(ended_us)
+        let is_idle = |worker: &&WorkerStatus| {
+            let ended_us =
+                self.model.worker_ended_us.get(&worker.name).copied().unwrap_or_default();
+            worker.is_idle && worker.version.always_gets(event.event_type) && is_long(ended_us)
         };
         if !is_long(due_us) {
             return Ok(());
         }
         let are_all_idle = self.workers.iter().all(|worker| is_idle(&worker));
-        let must_take = |((node, _), ..): &&(WorkerName, Version, bool)| {
-            are_all_idle || !(self.may_avoid(event, *node) || self.may_routes_fill_cache())
+        let must_take = |worker: &&WorkerStatus| {
+            are_all_idle
+                || !(self.may_avoid(event, worker.name.node) || self.may_routes_fill_cache())
         };
-        let Some((worker, ..)) = self.workers.iter().filter(is_idle).find(must_take) else {
+        let Some(worker) = self.workers.iter().filter(is_idle).find(must_take) else {
             return Ok(());
         };
         // An event may have waited for a member whose only worker has just crashed.
@@ -146,7 +157,10 @@ impl Moment<'_> {
         {
             return Ok(());
         }
-        Err(format!("I27: worker {worker:?} idles, and {event:?} could start since {due_us} µs"))
+        let WorkerName { node, number } = worker.name;
+        Err(format!(
+            "I27: worker ({node}, {number}) idles, and {event:?} could start since {due_us} µs"
+        ))
     }
 
     /// Whether another event of the same tenant may have its turn at the tenant's limit, and wait for a
@@ -166,7 +180,7 @@ impl Moment<'_> {
     }
 
     fn is_for_all(&self, event: &Unsettled) -> bool {
-        self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type))
+        self.workers.iter().all(|worker| worker.version.always_gets(event.event_type))
             && !self.is_routed(event)
     }
 
@@ -175,13 +189,13 @@ impl Moment<'_> {
         let judged_us = self.now_us.saturating_sub(PATIENCE_US);
         self.has_several_members
             && (event.failures.iter().any(|failure| failure.node == node && !failure.is_wanted)
-                || may_be_suspect(self.model, (event, node), self.from_us, judged_us))
+                || may_be_suspect(self.model, event, node, self.from_us, judged_us))
     }
 
     fn is_routed(&self, event: &Unsettled) -> bool {
         // The only worker of a member may be restarting at this moment.
         let failed_at = event.failures.iter().map(|failure| failure.node);
-        let nodes = self.workers.iter().map(|((node, _), ..)| *node);
+        let nodes = self.workers.iter().map(|worker| worker.name.node);
         nodes.chain(failed_at).any(|node| self.may_avoid(event, node))
     }
 
@@ -202,7 +216,8 @@ impl Moment<'_> {
 
     fn check_turns(
         &self,
-        (order, event): (u64, &Unsettled),
+        order: u64,
+        event: &Unsettled,
         due_us: u64,
         stats: &mut Stats,
     ) -> Result<(), String> {
@@ -216,12 +231,12 @@ impl Moment<'_> {
         let since_us = due_us.max(ended_us.unwrap_or_default());
         stats.turn_checks += u64::from(!self.model.running.is_empty());
         let later =
-            self.model.recent.iter().filter(|it| since_us + PATIENCE_US / 2 < it.started_us);
+            self.model.recent.iter().filter(|it| it.started_us > since_us + PATIENCE_US / 2);
         // A new leader reads only as far as its cache has room. It finds an event that failed under
         // its predecessor when the earlier events of the log have left the cache.
         let may_be_unread = self.workload.payload_bytes < PAYLOAD_BYTES_DEFAULT
             && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);
-        let later = later.filter(|attempt| !may_be_unread || order < attempt.order);
+        let later = later.filter(|attempt| !may_be_unread || attempt.order > order);
         let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
         if n_overtaking <= OVERTAKING_MAX || self.is_cache_held() || self.may_routes_fill_cache() {
             return Ok(());

@@ -15,7 +15,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::crash::subject::{CrashSubject, Ending, Starts, Stop};
 
 const TOPIC: TopicId = TopicId::new(1);
-/// The events take these keys in turn.
+/// The keys that the events take in turn.
 const KEYS: [&str; 5] = ["a", "", "b", ERASED, "c"];
 const ERASED: &str = "erased";
 const FILE_EVENTS: u32 = 8;

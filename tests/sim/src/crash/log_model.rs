@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidings_log::{Entry, HardState, OpenedLog};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::crash::subject::Stop;
 
@@ -15,8 +15,8 @@ const READ_BYTES: usize = 64 << 10;
 pub(crate) enum Op {
     Entry { index: LogIndex, term: Term, crc: u32 },
     HardState(HardState),
-    Purge(LogIndex, Term),
-    Reset(LogIndex, Term),
+    Purge(EntryId),
+    Reset(EntryId),
 }
 
 impl Op {
@@ -31,7 +31,7 @@ impl Op {
 pub(crate) struct Model {
     /// Term and checksum of each entry that is not purged.
     entries: BTreeMap<LogIndex, (Term, u32)>,
-    purged: (LogIndex, Term),
+    purged: EntryId,
     pub(crate) hard_state: HardState,
 }
 
@@ -43,19 +43,19 @@ impl Model {
                 self.entries.insert(index, (term, crc));
             }
             Op::HardState(hard_state) => self.hard_state = hard_state,
-            Op::Purge(index, term) => {
-                self.entries = self.entries.split_off(&index.next());
-                self.purged = (index, term);
+            Op::Purge(last) => {
+                self.entries = self.entries.split_off(&last.index.next());
+                self.purged = last;
             }
-            Op::Reset(index, term) => {
+            Op::Reset(last) => {
                 self.entries.clear();
-                self.purged = (index, term);
+                self.purged = last;
             }
         }
     }
 
     pub(crate) fn last(&self) -> LogIndex {
-        self.entries.last_key_value().map_or(self.purged.0, |(&index, _)| index)
+        self.entries.last_key_value().map_or(self.purged.index, |(&index, _)| index)
     }
 
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
@@ -96,7 +96,7 @@ impl Model {
     }
 
     fn describe(&self) -> String {
-        let purged = self.purged.0;
+        let purged = self.purged.index;
         let hard_state = self.hard_state;
         format!("entries {purged}..={} with {hard_state:?}", self.last())
     }
@@ -114,12 +114,12 @@ impl Expected {
         &self.acked
     }
 
-    /// A batch is submitted to the writer.
+    /// Records that a batch is submitted to the writer.
     pub(crate) fn submit(&mut self, ops: Vec<Op>) {
         self.in_flight = ops;
     }
 
-    /// The writer has acknowledged the batch.
+    /// Records that the writer has acknowledged the batch.
     pub(crate) fn ack(&mut self) {
         for op in std::mem::take(&mut self.in_flight) {
             self.acked.apply(op);

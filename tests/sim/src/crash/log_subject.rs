@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_log::{Checkpoint, Entry, HardState, Log, MemoryDisk, WriteJob, Writer, checkpoint};
 use tidings_types::id::NodeId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::crash::log_model::{Expected, Model, Op};
@@ -248,7 +248,7 @@ impl Running<'_> {
         let purged = LogIndex::new(index.get() - index.get().min(3));
         if let Some(term) = self.next.term(purged) {
             let job = self.log.purge(purged);
-            self.add_job(job, [Op::Purge(purged, term)]);
+            self.add_job(job, [Op::Purge(EntryId { index: purged, term })]);
         }
         Ok(())
     }
@@ -264,8 +264,9 @@ impl Running<'_> {
         let made = self.checkpoint_of(index, term);
         let made = Checkpoint { local: Vec::new(), ..made };
         let Ok(digest) = checkpoint::write_installed(self.disk, &made) else { return Ok(()) };
-        let job = self.log.reset(index, term, digest);
-        self.add_job(job, [Op::Reset(index, term)]);
+        let last = EntryId { index, term };
+        let job = self.log.reset(last, digest);
+        self.add_job(job, [Op::Reset(last)]);
         self.put_hard_state(HardState { term, vote: None, commit: index });
         self.append(2, 200);
         self.write()?;

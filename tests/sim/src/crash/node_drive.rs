@@ -28,7 +28,7 @@ const NODE: NodeId = NodeId::new(1);
 /// Process of the producer.
 const CLIENT: NodeId = NodeId::new(2);
 const WORKER: WorkerId = WorkerId::new(0);
-/// Small, so that the store is also flushed between checkpoints.
+/// The size at which the store is flushed. It is small, so that the store is also flushed between checkpoints.
 const FLUSH_BYTES: usize = 2 << 10;
 
 /// A running node.
@@ -203,7 +203,7 @@ impl<'a> Node<'a> {
             }
             let state = self.replica().state().clone();
             let term = self.replica().status().term;
-            if self.promises.state.applied() < state.applied() {
+            if state.applied() > self.promises.state.applied() {
                 if self.promises.last_write != self.replica().store().newest() {
                     let ExportedPage { rows, last_write, .. } = self.rows()?;
                     self.promises.rows = rows;

@@ -8,7 +8,7 @@ use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::ProducerId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::SplitMix;
 
 use crate::crash::unsynced::UnsyncedBytes;
@@ -28,7 +28,7 @@ pub(crate) struct NodePromises {
     pub(crate) state: StateMachine,
     /// The rows as of that entry, and the last entry that has written to them.
     pub(crate) rows: WriteBatch,
-    pub(crate) last_write: (LogIndex, Term),
+    pub(crate) last_write: EntryId,
     pub(crate) term: Term,
     /// The newest checkpoint that the node has reported as durable.
     pub(crate) checkpoint: LogIndex,

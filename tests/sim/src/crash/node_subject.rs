@@ -64,9 +64,10 @@ impl NodeSubject {
             let known = self.promises.checkpoint;
             return Err(Stop::Refused(format!("checkpoint {known} is gone, {found} is there")));
         }
-        let before = (self.promises.state.clone(), self.promises.rows.clone());
+        let state = self.promises.state.clone();
+        let rows = self.promises.rows.clone();
         let mut node = Node::open(&mut self.promises, disk, opened)?;
-        compare(&node, before)?;
+        compare(&node, state, rows)?;
         compare_events(&node)?;
         work::create(&mut node)?;
         work::resend(&mut node)?;
@@ -75,10 +76,7 @@ impl NodeSubject {
 }
 
 /// Checks that state and rows equal the remembered state and rows plus the entries after them.
-fn compare(
-    node: &Node<'_>,
-    (mut expected, mut rows): (StateMachine, WriteBatch),
-) -> Result<(), Stop> {
+fn compare(node: &Node<'_>, mut expected: StateMachine, mut rows: WriteBatch) -> Result<(), Stop> {
     let mut effects = Vec::new();
     let status = node.replica().status();
     if status.term < node.promises.term {
@@ -102,7 +100,7 @@ fn compare(
             if entry.index != expected.applied().next() {
                 return Err(Stop::wrong(format!("entry {} follows {known}", entry.index)));
             }
-            if state.applied() < entry.index {
+            if entry.index > state.applied() {
                 break;
             }
             // Membership changes do not affect the state machine.
@@ -125,7 +123,7 @@ fn compare(
     Ok(())
 }
 
-/// Each acknowledged batch must be readable at its offsets, in the log or the archive, unless it was trimmed.
+/// Checks that each acknowledged batch is readable at its offsets, in the log or the archive, unless it was trimmed.
 fn compare_events(node: &Node<'_>) -> Result<(), Stop> {
     let reader = node.replica().reader();
     for (&(producer, sequence), Sent { section, offset_range: placed }) in &node.promises.sent {

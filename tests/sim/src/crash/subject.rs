@@ -5,7 +5,7 @@ use tidings_log::{Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadEr
 use tidings_store::StoreError;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 
-/// Small, so that a short run uses many segments.
+/// The size of a segment. It is small, so that a short run uses many segments.
 const SEGMENT_BYTES: u64 = 16 << 10;
 
 /// Why a run stopped early.

@@ -24,7 +24,7 @@ const REMOVED_TOPIC: TopicId = TopicId::new(2);
 /// The keys of the events in each batch. An event has the number of its key.
 const KEYS: [u64; 3] = [1, ERASED, 3];
 const ERASED: u64 = 2;
-/// Enough for a wipe in which a step fails.
+/// The most ticks that a wipe gets, which are enough for a wipe in which a step fails.
 const TICKS_MAX: u32 = 200;
 
 #[derive(Default)]

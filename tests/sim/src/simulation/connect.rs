@@ -56,14 +56,20 @@ impl Simulation {
     /// The process of a node, if it is running and not suspended.
     pub(crate) fn reachable(&self, at: usize) -> Option<ProcessKey> {
         let node = self.node(at);
-        (node.running.is_some() && node.suspended_until <= self.now_us).then_some((at, node.start))
+        (node.running.is_some() && node.suspended_until <= self.now_us)
+            .then_some(self.process_key(at))
+    }
+
+    /// The current or next process of a node.
+    fn process_key(&self, at: usize) -> ProcessKey {
+        ProcessKey { node: at, start: self.node(at).start }
     }
 
     fn link_up(&mut self, ends: [ProcessKey; 2]) {
         let delays = [(); 2].map(|()| Net::latency(&mut self.rng));
         let link = self.links.connect(ends, delays.map(|delay| self.now_us + delay));
         let [first, second] = ends;
-        for ((node, start), (peer, _), delay) in
+        for (ProcessKey { node, start }, ProcessKey { node: peer, .. }, delay) in
             [(first, second, delays[0]), (second, first, delays[1])]
         {
             let event = ProcessEvent::LinkUp {
@@ -79,10 +85,11 @@ impl Simulation {
     pub(crate) fn link_established(
         &mut self,
         at: usize,
-        (peer, admission): (NodeId, Option<Admission>),
+        peer: NodeId,
+        admission: Option<Admission>,
         link: u64,
     ) {
-        let process = (at, self.node(at).start);
+        let process = self.process_key(at);
         if self.links.get(link).and_then(|found| found.open_end_of(process)).is_none() {
             return;
         }
@@ -102,14 +109,14 @@ impl Simulation {
 
     /// Sends a message to a process, if there is a link to it.
     pub(crate) fn send(&mut self, at: usize, to: NodeId, message: Message) {
-        let process = (at, self.node(at).start);
+        let process = self.process_key(at);
         let arrives_us = self.now_us + Net::latency(&mut self.rng);
         let Some(&link) = self.running_mut(at).and_then(|running| running.links.get(&to)) else {
             return;
         };
         let Some(found) = self.links.get(link) else { return };
         let Some(end) = found.open_end_of(process) else { return };
-        let (node, start) = found.end(1 - end);
+        let ProcessKey { node, start } = found.end(1 - end);
         if self.net.is_cut(at, node) {
             found.lose(end);
             return self.link_breaks(link, SILENCE_US);
@@ -144,7 +151,7 @@ impl Simulation {
         for end in [0, 1] {
             let delay = within_us / 8 + self.rng.below(within_us);
             let Some(found) = self.links.get(link) else { return };
-            let (node, start) = found.end(end);
+            let ProcessKey { node, start } = found.end(end);
             self.after(
                 delay,
                 SimEvent::To {
@@ -160,12 +167,12 @@ impl Simulation {
     pub(crate) fn close_links(&mut self, at: usize, exit: Exit) {
         let noticed_us = if exit == Exit::Silence { SILENCE_US } else { CLOSE_US };
         let is_reset = exit == Exit::Reset;
-        let process = (at, self.node(at).start);
+        let process = self.process_key(at);
         for (link, end) in self.links.of(process) {
             let delay = noticed_us / 8 + self.rng.below(noticed_us);
             let Some(found) = self.links.get(link) else { continue };
             found.close(end);
-            let (node, start) = found.end(1 - end);
+            let ProcessKey { node, start } = found.end(1 - end);
             self.after(
                 delay,
                 SimEvent::To { node, start, event: ProcessEvent::LinkDown { link, is_reset } },
@@ -176,7 +183,7 @@ impl Simulation {
 
     /// Breaks the links of a process that is suspended for longer than their timeout.
     pub(crate) fn suspend_links(&mut self, at: usize, for_us: u64) {
-        let process = (at, self.node(at).start);
+        let process = self.process_key(at);
         for (link, _) in self.links.of(process) {
             if for_us > SECOND {
                 let delay = SECOND + self.rng.below(SECOND);
@@ -187,7 +194,7 @@ impl Simulation {
 
     /// Handles a broken link in a process.
     pub(crate) fn link_down(&mut self, at: usize, link: u64, is_reset: bool) {
-        let process = (at, self.node(at).start);
+        let process = self.process_key(at);
         let Some(found) = self.links.get(link) else { return };
         let Some(end) = found.open_end_of(process) else { return };
         found.close(end);

@@ -21,13 +21,19 @@ use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Exit, Running, Store};
 use crate::simulation::disk_shares::scaled_limits;
 use crate::simulation::{MS, SECOND, Simulation};
+use crate::workers::GroupEvent;
 
 const CLUSTER: ClusterId = ClusterId::new([7; 16]);
-/// Short, so that most wipes meet faults.
+/// The time within which a replica wipes erased data. It is short, so that most wipes meet faults.
 const WIPE_WITHIN: Duration = Duration::from_secs(4);
 
-/// A replica and the outputs of opening it.
-type Opened = (Box<Replica>, Vec<Output>);
+/// What a node opens from its disk when it starts.
+struct Opened {
+    store: Store,
+    /// The replica and the outputs of opening it.
+    replica: (Box<Replica>, Vec<Output>),
+    incarnation: Incarnation,
+}
 
 impl Simulation {
     /// Starts a node's process, unless it is running or the node was removed. An instance first needs its id.
@@ -47,7 +53,9 @@ impl Simulation {
         self.node_mut(at).start += 1;
         self.trace.note(at as u64 | 1 << 40);
         let (store, incarnation) = match self.open(at) {
-            Ok(Some((store, opened, incarnation))) => (Some((store, opened)), incarnation),
+            Ok(Some(Opened { store, replica, incarnation })) => {
+                (Some((store, replica)), incarnation)
+            }
             Ok(None) => (None, admission.map(|it| it.incarnation).unwrap_or_default()),
             Err(error) if is_temporary(&error) => {
                 self.trace.line(self.now_us, || format!("{id} cannot start: {error}"));
@@ -110,7 +118,7 @@ impl Simulation {
     }
 
     /// Opens log and replica. Returns `None` for an instance.
-    fn open(&mut self, at: usize) -> Result<Option<(Store, Opened, Incarnation)>, OpenError> {
+    fn open(&mut self, at: usize) -> Result<Option<Opened>, OpenError> {
         let now = self.now(at);
         let seed = self.rng.number();
         let node = self.node(at);
@@ -168,7 +176,8 @@ impl Simulation {
                     leads: false,
                     settled: BTreeSet::new(),
                 };
-                Ok(Some((store, (Box::new(replica), out), identity.incarnation)))
+                let replica = (Box::new(replica), out);
+                Ok(Some(Opened { store, replica, incarnation: identity.incarnation }))
             }
             Err(tidings_replica::OpenError::Store(
                 error @ (StoreError::Io { .. } | StoreError::SyncFailed { .. }),
@@ -198,7 +207,8 @@ impl Simulation {
             for PoisonEvent { group, topic, offset, .. } in
                 mem::take(&mut self.node_mut(at).poison_events)
             {
-                if let Some(n_crashes) = self.crashes.get_mut(&(group, topic, offset)) {
+                if let Some(n_crashes) = self.crashes.get_mut(&GroupEvent { group, topic, offset })
+                {
                     *n_crashes = n_crashes.saturating_sub(1);
                 }
             }

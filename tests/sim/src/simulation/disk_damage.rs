@@ -8,6 +8,7 @@ use tidings_core::Input;
 use tidings_log::Disk;
 use tidings_types::effect::Accepted;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
+use tidings_types::offset::TopicOffset;
 
 use crate::disk::SimDisk;
 use crate::event_queue::SimEvent;
@@ -15,7 +16,7 @@ use crate::fault::{Cut, Fault, FaultTarget};
 use crate::node::Store;
 use crate::simulation::{MS, SECOND, Simulation};
 
-/// A flip within this distance from the end of the log often hits the last batch.
+/// The distance from the end of the log within which a flip often hits the last batch.
 const LAST_BATCH_BYTES: u64 = 400;
 /// How long nodes may take to find a fork once all faults have ended.
 const FORK_FOUND_US: u64 = 8 * SECOND;
@@ -26,7 +27,7 @@ impl Simulation {
         self.admin.is_changing() || self.stores().iter().any(|at| self.node(*at).is_flipped)
     }
 
-    /// Power failure, after which a bit of the newest segment is flipped.
+    /// Cuts the power, and then flips a bit of the newest segment.
     pub(crate) fn flip(&mut self, at: usize, down_us: u64) {
         let Some(disk) = self.node(at).disk.clone() else { return };
         if self.leaders.n_terms() == 0 || self.node(at).is_gone || self.has_damaged_disk() {
@@ -86,12 +87,12 @@ impl Simulation {
     pub(crate) fn copy(&mut self, at: usize) {
         let n_topics = self.plan.n_topics as usize;
         let node = self.node_mut(at);
-        if node.replica().is_some_and(|it| n_topics <= it.state().topics().count()) {
+        if node.replica().is_some_and(|it| it.state().topics().count() >= n_topics) {
             node.copy = node.disk.as_ref().map(SimDisk::copy);
         }
     }
 
-    /// Power failure, after which the disk is replaced by its last copy or by an empty one.
+    /// Cuts the power, and then replaces the disk by its last copy or by an empty one.
     pub(crate) fn roll_back(&mut self, at: usize) {
         self.power_failure(at);
         let node = self.node_mut(at);
@@ -119,7 +120,7 @@ impl Simulation {
 
     /// Records a batch that a node has applied. It must never apply another batch in its place.
     pub(crate) fn remember_batch(&mut self, at: usize, accepted: &Accepted, hash: u64) {
-        let place = (accepted.offset_range.topic, accepted.offset_range.first);
+        let place = TopicOffset::new(accepted.offset_range.topic, accepted.offset_range.first);
         let earlier = self.node_mut(at).batches.insert(place, (accepted.index, hash));
         if earlier.is_some_and(|(_, earlier)| earlier != hash) {
             self.fail(format!("{} has replaced its committed batch at {place:?}", self.id(at)));
@@ -141,7 +142,7 @@ impl Simulation {
         };
         for (node, replica) in replicas() {
             let is_lost = |(place, (_, hash)): (&_, &(_, u64))| {
-                let &(topic, first) = place;
+                let &TopicOffset { topic, offset: first } = place;
                 leading.state().topic(topic).is_none_or(|topic| topic.end <= first)
                     || leader.batches.get(place).is_some_and(|(_, other)| other != hash)
             };

@@ -17,10 +17,11 @@ use crate::simulation::Simulation;
 
 /// The free space of a disk without a shortage.
 const AMPLE_BYTES: u64 = u64::MAX / 2;
-/// The handlers of the first group emit for each event whose offset is a multiple of this number.
+/// The number of events per emit. The handlers of the first group emit for each event whose offset is a multiple of
+/// this number.
 const OFFSETS_PER_EMIT: u64 = 4;
 
-/// A group may have this many bytes of dead letters, however small its share is.
+/// The bytes of dead letters that a group may have, however small its share is.
 const DEAD_LETTER_BYTES_MIN: u64 = 256 << 10;
 
 /// How far the shortage of a run has got.

@@ -12,6 +12,7 @@ use tidings_types::limits::TICK;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Caller, Running};
 use crate::simulation::{MS, Simulation};
+use crate::workers::WorkerKey;
 
 /// Bytes per read of entries for a follower. Small, so that it needs several rounds.
 const ENTRIES_BYTES: usize = 32 * 1024;
@@ -19,7 +20,7 @@ const ENTRIES_BYTES: usize = 32 * 1024;
 const PART_BYTES: usize = 1_000;
 /// Bytes per page of rows, so that a small store takes many pages.
 const ROWS_BYTES: usize = 512;
-/// On average, delivery is postponed once in this number of steps.
+/// The average number of steps between two postponements of delivery.
 const STEPS_PER_PAUSE: u64 = 60;
 /// Maximum postponement. One in `LONG_POSTPONEMENTS` has the higher, long maximum.
 const POSTPONED_US_MAX: u64 = 5 * MS;
@@ -136,12 +137,14 @@ impl Simulation {
                     let id = self.id(at);
                     self.trace.line(self.now_us, || format!("{id} has reported {poison_events:?}"));
                 }
-                Output::WorkerReady { group, worker } => self.worker_ready(at, (group, worker)),
+                Output::WorkerReady { group, worker } => {
+                    self.worker_ready(at, WorkerKey { group, worker })
+                }
                 Output::Deliver { group, worker, batch, deliveries } => {
-                    self.deliver_batch(at, (group, worker), batch, deliveries);
+                    self.deliver_batch(at, WorkerKey { group, worker }, batch, deliveries);
                 }
                 Output::Recall { group, worker, batch, when } => {
-                    self.recall(at, (group, worker), batch, when)
+                    self.recall(at, WorkerKey { group, worker }, batch, when)
                 }
                 Output::Send { to, message: Message::Raft(bytes) } => {
                     self.send_raft(at, to, &bytes)
@@ -272,7 +275,7 @@ impl Simulation {
                 MS + self.disk_delay(at)
             }
             Task::ReadEvents(EventRead { group, topic, from, .. }) => {
-                self.count_reload(group.get(), (topic.get(), from.get()));
+                self.count_reload(group.get(), topic.get(), from.get());
                 100 + self.rng.below(4 * MS)
             }
             Task::ReadStore(_) | Task::ReadScheduled(_) => 100 + self.rng.below(4 * MS),
@@ -350,7 +353,7 @@ impl Simulation {
     pub(crate) fn wake_process(&mut self, at: usize) {
         let now_us = self.now_us;
         let Some(running) = self.running_mut(at) else { return };
-        running.wakes_at_us = running.wakes_at_us.filter(|at_us| now_us < *at_us);
+        running.wakes_at_us = running.wakes_at_us.filter(|at_us| *at_us > now_us);
         self.send_input(at, Input::Wake);
     }
 

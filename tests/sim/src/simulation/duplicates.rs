@@ -19,7 +19,8 @@ use crate::payload;
 use crate::simulation::Simulation;
 use crate::workload::key_text;
 
-/// Most repeats are of the newest events, whose first publish may still be under way.
+/// The number of events that count as the newest. Most repeats are of the newest events, whose first publish may still
+/// be under way.
 const NEWEST_EVENTS: usize = 3;
 
 /// The events with chosen ids.
@@ -85,7 +86,7 @@ impl Simulation {
         }
         let event = self.calls.event();
         let key = self.rng.below(self.plan.n_keys);
-        self.record_unanswered((event, key), topic.get());
+        self.record_unanswered(event, key, topic.get());
         self.chosen_ids.published.entry(topic).or_default().push((event, key));
         self.chosen_ids.offsets.insert(event, None);
         (event, key)

@@ -11,22 +11,23 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::{LogIndex, Offset};
 
+use crate::check::group_model::Place;
 use crate::payload;
 use crate::remains::{self, Remains};
 use crate::simulation::Simulation;
 use crate::simulation::admin::AdminRequest;
 use crate::workload::key_text;
 
-/// On average, the operator erases a key once in this number of turns.
+/// The average number of the operator's turns between two erasures.
 const TURNS_PER_ERASURE: u64 = 60;
 
 #[derive(Default)]
 pub(crate) struct Erasures {
     by_key: BTreeMap<KeyDigest, BTreeSet<StoredEvent>>,
     /// The topics and offsets of the events that the operator has asked to erase.
-    pub(crate) requested: BTreeSet<(u32, u64)>,
+    pub(crate) requested: BTreeSet<Place>,
     /// The topics and offsets of dead letters. The simulated operator does not discard them, so their bytes stay.
-    pub(crate) dead: BTreeSet<(u32, u64)>,
+    pub(crate) dead: BTreeSet<Place>,
     /// The start, the last entry with erased data and the last wipe of each node, when it was last checked.
     checked: BTreeMap<usize, (u32, LogIndex, LogIndex)>,
 }
@@ -40,8 +41,8 @@ struct StoredEvent {
 }
 
 impl StoredEvent {
-    const fn place(&self) -> (u32, u64) {
-        (self.topic.get(), self.offset.get())
+    fn place(&self) -> Place {
+        Place::of(self.topic, self.offset)
     }
 }
 
@@ -89,7 +90,7 @@ impl Simulation {
         let is_urgent = self.rng.percent(50);
         let Some(state) = self.leading_replica().map(Replica::state) else { return };
         let is_open = |event: &&StoredEvent| {
-            let (topic, offset) = event.place();
+            let Place { topic, offset } = event.place();
             state.readers(event.topic).any(|it| !self.settled.contains(&(it.get(), topic, offset)))
         };
         let first_open = self.erasures.events(&scope, state.applied()).find(is_open);
@@ -117,7 +118,7 @@ impl Simulation {
             self.require(self.check_reads(at));
         }
         if (before.0, before.2) != (start, wiped) {
-            self.stats.wipes += u64::from(before.2 < wiped);
+            self.stats.wipes += u64::from(wiped > before.2);
             // Later entries may repeat erased events, and need another wipe.
             self.require(self.check_files(at, |remains| remains.entry <= Some(wiped)));
         }

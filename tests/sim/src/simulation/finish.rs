@@ -44,7 +44,7 @@ impl Simulation {
                 self.after(100 * MS, SimEvent::CheckFinished);
             }
             None => self.finish(),
-            Some(why) if self.plan.load_us + drain_us < self.now_us => {
+            Some(why) if self.now_us > self.plan.load_us + drain_us => {
                 self.fail(format!("{} s after the last fault, {why}", drain_us / 1_000_000));
             }
             Some(_) => self.after(100 * MS, SimEvent::CheckFinished),
@@ -163,7 +163,7 @@ impl Simulation {
         for (at, node) in self.nodes.iter().enumerate() {
             let Some(running) = &node.running else { continue };
             let may_start = self.mono(at) < running.member_lease_end;
-            let workers = running.workers.iter().filter(|(key, _)| key.0 == group);
+            let workers = running.workers.iter().filter(|(key, _)| key.group == group);
             let held: Vec<_> = workers
                 .map(|(_, worker)| {
                     (worker.is_up, worker.batches.running().is_some(), worker.batches.is_idle())
@@ -202,7 +202,7 @@ impl Simulation {
             Err(error) => return Some(error),
         };
         assert_eq!(page.next(), None, "the rows of a run fit into one page");
-        let index = page.last_write.0.get();
+        let index = page.last_write.index.get();
         let compared = self.agreement.rows(self.id(at), index, page.rows);
         self.stats.row_checks += u64::from(index > 0 && compared == Ok(true));
         self.require(compared.map(drop));
@@ -271,7 +271,7 @@ impl Simulation {
         for (event, offset) in
             block.records.events().flatten().zip(block.offset_range.first.get()..)
         {
-            if from.get() <= offset {
+            if offset >= from.get() {
                 let content = payload::decode(event.payload());
                 let event = content.event;
                 let is_whole = content.is_whole;

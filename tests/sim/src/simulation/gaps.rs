@@ -11,6 +11,7 @@ use tidings_types::effect::OffsetRange;
 use tidings_types::layout::records::Records;
 use tidings_types::offset::Offset;
 
+use crate::check::group_model::Place;
 use crate::payload;
 use crate::plan::COMPACTED_TOPIC;
 use crate::simulation::Simulation;
@@ -42,7 +43,7 @@ impl Simulation {
     fn may_be_gap(&self, topic: u32, offset: u64) -> bool {
         let events = self.stored_events.range((topic, offset)..(topic, u64::MAX));
         let mut keys = events.map(|(_, (_, key))| key);
-        self.erasures.requested.contains(&(topic, offset))
+        self.erasures.requested.contains(&Place { topic, offset })
             || self.plan.compacts
                 && topic == COMPACTED_TOPIC.get()
                 && keys.next().is_some_and(|key| !key.is_empty() && keys.any(|later| later == key))

@@ -1,10 +1,10 @@
 //! The operator's commands for groups: pause, resume, retry and dead-letter.
 
 use tidings_replica::Replica;
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, TopicOffset};
 
 use crate::simulation::Simulation;
 use crate::simulation::admin::AdminRequest;
@@ -31,11 +31,14 @@ impl Simulation {
                 let failing: Vec<_> = replica.state().failing(group).take(EVENTS_MAX).collect();
                 if self.admin.n_requests().is_multiple_of(3) {
                     let Some(event) = failing.first() else { return };
-                    let place = (event.topic, event.offset);
+                    let place = TopicOffset::new(event.topic, event.offset);
                     let attempts = event.attempts;
                     return self.force_dead_letter(group, place, attempts);
                 }
-                let events = failing.iter().map(|event| (event.topic, event.offset)).collect();
+                let events = failing
+                    .iter()
+                    .map(|event| TopicOffset::new(event.topic, event.offset))
+                    .collect();
                 Command::RetryNow { group, events }
             }
         };
@@ -59,7 +62,7 @@ impl Simulation {
     pub(crate) fn force_dead_letter(
         &mut self,
         group: GroupId,
-        (topic, offset): (TopicId, Offset),
+        TopicOffset { topic, offset }: TopicOffset,
         attempts: u32,
     ) {
         let blocks = self.leading_replica().and_then(|it| it.reader().read(topic, offset, 1).ok());

@@ -50,7 +50,7 @@ impl Simulation {
         (0..self.nodes.len()).filter(serves).map(|at| self.version(at))
     }
 
-    /// After a rollback of all processes, the operator makes a group forget the new type.
+    /// Lets the operator make a group forget the new type, after a rollback of all processes.
     pub(crate) fn forget_unhandled_type(&mut self) {
         for group in self.admin.groups().to_vec() {
             if self.versions(group).all(|it| it == Version::Old) && self.forgetting.insert(group) {

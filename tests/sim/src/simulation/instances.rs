@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_core::Input;
 use tidings_state_machine::StateMachine;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
+use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::single_event;
 use tidings_types::limits::INSTANCE_SILENT_MAX;
@@ -57,7 +57,7 @@ impl Simulation {
         self.node_mut(at).nonce.get_or_insert(InstanceNonce::new(nonce.to_le_bytes()));
     }
 
-    /// Each process that has no id yet reaches one node, which admits it or asks the leader to open it.
+    /// Lets each process that has no id yet reach one node, which admits it or asks the leader to open it.
     pub(crate) fn admit_instances(&mut self) {
         for at in self.instance_machines() {
             let Some(nonce) = self
@@ -77,7 +77,9 @@ impl Simulation {
             let Some(verifier) = state.credential(&credential).map(|it| it.verifier) else {
                 continue;
             };
-            if let Some((id, incarnation)) = state.find_instance(&credential, nonce) {
+            if let Some(ProcessId { node: id, incarnation }) =
+                state.find_instance(&credential, nonce)
+            {
                 self.stats.instances += 1;
                 self.stats.reused_ids += u64::from(!self.instances.ids.insert(id));
                 let machine = self.node_mut(at);
@@ -98,8 +100,8 @@ impl Simulation {
         self.node(node).replica().is_some_and(|it| is_admitted(it.state(), admission))
     }
 
-    /// A node has not admitted a running instance. If the node cannot be behind, the instance exits, and its
-    /// machine starts another.
+    /// Handles a running instance that a node has not admitted. If the node cannot be behind, the instance exits, and
+    /// its machine starts another.
     pub(crate) fn refuse(&mut self, node: usize, at: usize) {
         let now = self.now(node);
         let leads = self.node(node).leads();
@@ -129,22 +131,23 @@ impl Simulation {
     /// The operator revokes the credential of a machine, and creates it with another secret after this time.
     pub(crate) fn revoke(&mut self, at: usize, for_us: u64) {
         let restore = create_credential(&self.plan, at, self.now_us);
-        self.change_credential(at, CredentialChange::Revoke, (for_us, restore));
+        self.change_credential(at, CredentialChange::Revoke, for_us, restore);
     }
 
-    /// The operator takes the first group out of the permissions of a machine, for this time.
+    /// Lets the operator take the first group out of the permissions of a machine, for this time.
     pub(crate) fn withdraw(&mut self, at: usize, for_us: u64) {
         let change = CredentialChange::SetPermissions(permissions(&self.plan, 0));
         let restore = Command::ChangeCredential { name: credential_name(at), change };
         let change = CredentialChange::SetPermissions(permissions(&self.plan, 1));
-        self.change_credential(at, change, (for_us, restore));
+        self.change_credential(at, change, for_us, restore);
     }
 
     fn change_credential(
         &mut self,
         at: usize,
         change: CredentialChange,
-        (for_us, restore): (u64, Command),
+        for_us: u64,
+        restore: Command,
     ) {
         self.stats.other_faults += 1;
         self.disturb_for(for_us);
@@ -184,7 +187,7 @@ impl Simulation {
         )
     }
 
-    /// Every stored event of an instance was permitted. Only instances write to the private topic.
+    /// Checks that every stored event of an instance was permitted. Only instances write to the private topic.
     pub(crate) fn check_permitted(&mut self, topic: TopicId) {
         if topic == self.private_topic() {
             self.fail(format!(
@@ -193,14 +196,14 @@ impl Simulation {
         }
     }
 
-    /// Only open instances are members.
+    /// Checks that only open instances are members.
     pub(crate) fn check_members_are_open(&mut self, at: usize) {
         let Some(state) = self.node(at).replica().map(|it| it.state()) else { return };
-        let is_closed = |&(_, member, incarnation): &(GroupId, NodeId, Incarnation)| {
-            member.is_instance() && !state.is_open((member, incarnation))
+        let is_closed = |&(_, ProcessId { node: member, incarnation }): &(GroupId, ProcessId)| {
+            member.is_instance() && !state.is_open(ProcessId { node: member, incarnation })
         };
         let closed = state.memberships().find(is_closed);
-        if let Some((group, member, _)) = closed {
+        if let Some((group, ProcessId { node: member, .. })) = closed {
             self.fail(format!(
                 "{member} is closed, but {} has it as a member of {group}",
                 self.id(at)
@@ -208,12 +211,12 @@ impl Simulation {
         }
     }
 
-    /// A member of these groups has crashed, and the leader may learn of it.
+    /// Records that a member of these groups has crashed, and the leader may learn of it.
     pub(crate) fn note_crash(&mut self, groups: impl Iterator<Item = GroupId>) {
         self.instances.crashed_groups.extend(groups);
     }
 
-    /// Silence alone blames no event.
+    /// Checks that a counted crash has happened. Silence alone blames no event.
     pub(crate) fn check_crash_has_happened(&mut self, group: GroupId) {
         self.stats.counted_crashes += 1;
         if !self.instances.crashed_groups.contains(&group) {

@@ -184,7 +184,7 @@ impl Simulation {
     pub(crate) fn stop_drained(&mut self, at: usize, until_us: u64, down_us: u64) {
         self.disturb();
         let Some(running) = self.running_mut(at) else { return };
-        if running.process.is_drained() || until_us <= self.now_us {
+        if running.process.is_drained() || self.now_us >= until_us {
             if self.node(at).is_instance() {
                 self.close_instance(at)
             } else {

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Note, Notice};
 use tidings_types::effect::{Accepted, Effect};
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, ProcessId};
 use tidings_types::offset::GroupEpoch;
 use tidings_types::store::{StoreWrite, Table};
 
+use crate::check::agreement::RunPlace;
+use crate::check::group_model::Place;
 use crate::payload;
 use crate::simulation::Simulation;
+use crate::workers::GroupEvent;
 
 impl Simulation {
     pub(crate) fn note(&mut self, at: usize, note: Note) {
@@ -66,7 +69,7 @@ impl Simulation {
                 Effect::Settled { group, topic, range, dead } => {
                     let first = range.start.get();
                     let offsets = first..first + u64::from(range.len);
-                    self.settled(at, (group.get(), topic.get()), offsets, *dead);
+                    self.settled(at, group.get(), topic.get(), offsets, *dead);
                 }
                 // Only the leader's view counts, because it delivers by the entries that it has
                 // applied, possibly later than other nodes.
@@ -74,16 +77,16 @@ impl Simulation {
                     self.membership(*group, *epoch, members);
                 }
                 Effect::Failed { group, topic, offset, failures } => {
-                    self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
+                    self.failure_applied(group.get(), Place::of(*topic, *offset), *failures);
                 }
                 Effect::CrashCounted { group, topic, offset, n_crashes, failures } => {
                     self.check_crash_has_happened(*group);
                     self.follow_crash_count(
-                        (*group, *topic, *offset),
+                        GroupEvent { group: *group, topic: *topic, offset: *offset },
                         *n_crashes,
                         failures.attempts,
                     );
-                    self.crash_counted(group.get(), (topic.get(), offset.get()));
+                    self.crash_counted(group.get(), Place::of(*topic, *offset));
                 }
                 Effect::Write(StoreWrite::Put {
                     table: Table::Scheduled(topic), value, ..
@@ -118,10 +121,14 @@ impl Simulation {
         let events: Vec<u64> = contents.map(|content| content.event).collect();
         let topic = accepted.offset_range.topic.get();
         let first = accepted.offset_range.first.get();
-        let position = (accepted.index.get(), accepted.at, accepted.n_skipped_bytes);
+        let place = RunPlace {
+            index: accepted.index.get(),
+            section_start: accepted.at,
+            run_start: accepted.n_skipped_bytes,
+        };
         let hash = u64::from(records.stored().header_crc) << 32 ^ first ^ u64::from(topic);
         self.trace.note(hash);
-        let agrees = self.agreement.applied(node, position, hash);
+        let agrees = self.agreement.applied(node, place, hash);
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
         self.check_appended(accepted, &events);
@@ -135,14 +142,9 @@ impl Simulation {
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
 
-    /// There is no redrive in the simulation, so a replica must settle each event only once.
-    fn settled(
-        &mut self,
-        at: usize,
-        (group, topic): (u32, u32),
-        offsets: Range<u64>,
-        is_dead: bool,
-    ) {
+    /// Records events that a replica has settled. There is no redrive in the simulation, so a replica must settle each
+    /// event only once.
+    fn settled(&mut self, at: usize, group: u32, topic: u32, offsets: Range<u64>, is_dead: bool) {
         let id = self.id(at);
         let Some(store) = self.node_mut(at).store_mut() else { return };
         let is_repeated = |offset: &u64| !store.settled.insert((group, topic, *offset));
@@ -150,7 +152,7 @@ impl Simulation {
         // A leader can read the gap of an erased event before its dispatcher has seen the ack, and then acks the gap.
         let is_wrong = |offset: &&u64| {
             !self.forced.contains(&(group, topic, **offset))
-                && !self.erasures.requested.contains(&(topic, **offset))
+                && !self.erasures.requested.contains(&Place { topic, offset: **offset })
         };
         if let Some(offset) = twice.iter().find(is_wrong) {
             self.fail(format!("{id} settles {topic}/{offset} twice for group {group}"));
@@ -159,7 +161,7 @@ impl Simulation {
         let is_new = |offset: &u64| self.settled.insert((group, topic, *offset));
         let new: Vec<u64> = offsets.filter(is_new).collect();
         for &offset in new.iter().filter(|_| is_dead) {
-            self.erasures.dead.insert((topic, offset));
+            self.erasures.dead.insert(Place { topic, offset });
             if self.forced.contains(&(group, topic, offset)) {
                 self.record(HistoryEvent::ForcedDeadLetter { group, topic, offset });
             }
@@ -172,7 +174,7 @@ impl Simulation {
     }
 
     /// Records which members were removed from a group since the last report.
-    fn membership(&mut self, group: GroupId, epoch: GroupEpoch, members: &[(NodeId, Incarnation)]) {
+    fn membership(&mut self, group: GroupId, epoch: GroupEpoch, members: &[ProcessId]) {
         let epoch = u64::from(epoch.get());
         let (known_epoch, known) = self.memberships.entry(group).or_default();
         // Ignores reports of replicas that are behind.
@@ -182,10 +184,9 @@ impl Simulation {
         *known_epoch = epoch;
         let before = std::mem::replace(known, members.to_vec());
         self.disturb();
-        for (node, _) in before {
-            if !members.iter().any(|(member, _)| *member == node) {
-                self.unreported_crashes
-                    .retain(|(of, (of_group, ..))| (*of, *of_group) != (node, group));
+        for ProcessId { node, .. } in before {
+            if !members.iter().any(|member| member.node == node) {
+                self.unreported_crashes.retain(|(of, event)| *of != node || event.group != group);
                 self.record(HistoryEvent::Removed { group: group.get(), node: node.get() });
             }
         }

@@ -9,6 +9,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Records, only_event};
 
+use crate::check::group_model::Place;
 use crate::node::Caller;
 use crate::payload;
 use crate::simulation::admin::AdminRequest;
@@ -20,10 +21,10 @@ const DELAY_MS_MAX: u64 = 8_000;
 /// The events that were stored with a later time.
 #[derive(Debug, Default)]
 pub(crate) struct ScheduledEvents {
-    /// Not in their topic yet, with their time and that topic.
+    /// The events that are not in their topic yet, with their time and that topic.
     waiting: BTreeMap<u64, (u64, TopicId)>,
     /// Topic and offset of the scheduled events that are published.
-    published: BTreeMap<u64, (u32, u64)>,
+    published: BTreeMap<u64, Place>,
     cancelled: BTreeSet<u64>,
     /// The event that the operator is cancelling.
     cancelling: Option<u64>,
@@ -65,7 +66,7 @@ impl Simulation {
         }
     }
 
-    /// A node has stored the row of a scheduled event.
+    /// Records that a node has stored the row of a scheduled event.
     pub(crate) fn note_scheduled(&mut self, row: &Bytes) {
         let Some((event, records)) = only_event(row.clone()).zip(Records::parse(row.clone()).ok())
         else {
@@ -84,7 +85,7 @@ impl Simulation {
         let topic = accepted.offset_range.topic.get();
         let first = accepted.offset_range.first.get();
         for (&event, offset) in events.iter().zip(first..) {
-            let place = (topic, offset);
+            let place = Place { topic, offset };
             if let Some((at_ms, _)) = self.scheduled.waiting.remove(&event) {
                 self.stats.scheduled += 1;
                 self.scheduled.published.insert(event, place);

@@ -8,25 +8,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_checker::history::HistoryEvent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::effect::{Accepted, FailureRecord};
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::ISOLATION_QUIET;
-use tidings_types::offset::Offset;
 
 use crate::check::breakers::{check_exhausted, may_be_suspect, must_count};
 use crate::check::group_model::{
-    Attempt, Ending, Failure, GroupModel, Place, Stage, Unsettled, WorkerName,
+    Attempt, Breaker, Ending, Failure, GroupModel, Place, Stage, Unsettled, WorkerName,
 };
 use crate::check::healing::{check_dead_letter, check_probe, check_resumed};
 use crate::check::limits::{check_limits, check_pools};
-use crate::check::progress::Moment;
+use crate::check::progress::{Moment, WorkerStatus};
 use crate::payload;
 use crate::simulation::{SECOND, Simulation};
-use crate::workers::{HANDLER_TIMEOUT, WorkerKey};
-use crate::workload::{EventType, Version};
+use crate::workers::{GroupEvent, HANDLER_TIMEOUT, WorkerKey};
+use crate::workload::EventType;
 
-/// After a disturbance, the cluster has this long to remove members, resume and read its backlog.
+/// The time that the cluster has after a disturbance to remove members, resume and read its backlog.
 const RECOVERY_US: u64 = 2 * SECOND;
 
 /// The models of all groups.
@@ -41,7 +40,7 @@ pub(crate) struct Scheduling {
     /// process crashed.
     poison_events: BTreeSet<(u32, Place)>,
     /// The failed attempts that events had after their second crash.
-    second_crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
+    second_crashes: BTreeMap<GroupEvent, u32>,
     /// For each group and topic, the highest offset from which the disk was read since the last
     /// disturbance.
     read_from: BTreeMap<(u32, u32), u64>,
@@ -55,7 +54,7 @@ impl Simulation {
         self.plan.is_steady || self.is_calm
     }
 
-    /// Something has happened after which events may wait for a while.
+    /// Records that something has happened after which events may wait for a while.
     pub(crate) fn disturb(&mut self) {
         self.disturb_for(0);
     }
@@ -66,17 +65,18 @@ impl Simulation {
         self.scheduling.read_from.clear();
     }
 
-    /// A process takes no events until its handlers have ended, it has been quiet, and one event has run there alone.
+    /// Records the start of an isolation. A process takes no events until its handlers have ended, it has been quiet,
+    /// and one event has run there alone.
     pub(crate) fn isolation_began(&mut self) {
         self.stats.isolations += 1;
         self.disturb_for((2 * HANDLER_TIMEOUT + ISOLATION_QUIET).as_micros() as u64);
     }
 
-    /// The log has changed the number of crashes of an event. If it has taken the second crash back, the event may
-    /// crash one more process.
+    /// Records that the log has changed the number of crashes of an event. If it has taken the second crash back, the
+    /// event may crash one more process.
     pub(crate) fn follow_crash_count(
         &mut self,
-        event: (GroupId, TopicId, Offset),
+        event: GroupEvent,
         n_crashes: u32,
         n_attempts: u32,
     ) {
@@ -91,7 +91,7 @@ impl Simulation {
     }
 
     /// A leader reads events from its disk. A read that goes back is for deferred events.
-    pub(crate) fn count_reload(&mut self, group: u32, (topic, from): Place) {
+    pub(crate) fn count_reload(&mut self, group: u32, topic: u32, from: u64) {
         let highest = self.scheduling.read_from.entry((group, topic)).or_default();
         self.stats.reloads += u64::from(from < *highest);
         *highest = from.max(*highest);
@@ -100,7 +100,7 @@ impl Simulation {
     /// The start of the time without disturbances, if there are none now.
     fn quiet_from_us(&self) -> Option<u64> {
         let from_us = self.scheduling.disturbed_us + RECOVERY_US;
-        (self.is_steady() && from_us <= self.now_us).then_some(from_us)
+        (self.is_steady() && self.now_us >= from_us).then_some(from_us)
     }
 
     fn report_violation(&mut self, group: u32, result: Result<(), String>) {
@@ -133,14 +133,14 @@ impl Simulation {
             HistoryEvent::Up { .. } | HistoryEvent::Healed => self.disturb(),
             HistoryEvent::Settled { group, topic, first, n_events, is_dead } => {
                 for offset in first..first + n_events {
-                    self.event_settled(group, (topic, offset), is_dead);
+                    self.event_settled(group, Place { topic, offset }, is_dead);
                 }
             }
             _ => {}
         }
     }
 
-    /// A replica has appended events to a topic.
+    /// Records that a replica has appended events to a topic.
     pub(crate) fn events_appended(&mut self, accepted: &Accepted, records: &Records) {
         let topic = accepted.offset_range.topic.get();
         let first = accepted.offset_range.first.get();
@@ -167,9 +167,9 @@ impl Simulation {
             };
             for &(group, _) in &subscriptions {
                 let model = self.scheduling.groups.entry(group).or_default();
-                model.add((topic, offset), unsettled.clone());
+                model.add(Place { topic, offset }, unsettled.clone());
                 if self.plan.has_state(GroupId::new(group)) {
-                    self.stateful_event_appended((topic, offset), stored.payload());
+                    self.stateful_event_appended(Place { topic, offset }, stored.payload());
                 }
             }
         }
@@ -186,7 +186,7 @@ impl Simulation {
         let now_us = self.now_us;
         let n_tracked = self.plan.workload.tracked_events / 4;
         for model in
-            self.scheduling.groups.values_mut().filter(|it| n_tracked <= it.unsettled.len())
+            self.scheduling.groups.values_mut().filter(|it| it.unsettled.len() >= n_tracked)
         {
             model.crowded_us = now_us;
         }
@@ -214,24 +214,30 @@ impl Simulation {
 
     /// A handler starts on an event.
     pub(crate) fn attempt_started(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
-        let place = (delivery.topic.get(), delivery.offset.get());
+        let place = Place::of(delivery.topic, delivery.offset);
         let attempt = Attempt {
-            worker: (self.id(at).get(), key.1.get()),
+            worker: WorkerName { node: self.id(at).get(), number: key.worker.get() },
             place,
-            order: self.scheduling.groups.get(&key.0.get()).map_or(0, |model| model.order(place)),
+            order: self
+                .scheduling
+                .groups
+                .get(&key.group.get())
+                .map_or(0, |model| model.order(place)),
             key: payload::decode(delivery.event.payload()).key,
             number: delivery.attempt,
             n_bytes: delivery.event.payload().len(),
             started_us: self.now_us,
         };
-        let group = key.0.get();
+        let group = key.group.get();
         let is_quiet = self.quiet_from_us().is_some();
         let Self { scheduling, plan, stats, nodes, .. } = self;
         let model = scheduling.groups.entry(group).or_default();
-        let handlers = ((place.0, EventType::of(delivery.event.kind())), attempt.worker.0);
+        let breaker =
+            Breaker { topic: place.topic, event_type: EventType::of(delivery.event.kind()) };
         let is_judged =
             plan.is_healing && plan.workload.defect.during_us.contains(&attempt.started_us);
-        let results = model.member_results.get(&handlers).filter(|_| is_judged);
+        let results =
+            model.member_results.get(&(breaker, attempt.worker.node)).filter(|_| is_judged);
         let probed = results.map_or(Ok(false), |results| check_probe(results, attempt.started_us));
         stats.probe_checks += u64::from(probed == Ok(true));
         model.start(attempt);
@@ -239,14 +245,14 @@ impl Simulation {
         let n_workers = if is_quiet { 1 } else { nodes.len() * plan.n_workers as usize };
         let n_held = n_workers * n_per_call;
         let mut result =
-            check_limits(model, &plan.workload, (&attempt, n_held), stats).and(probed.map(drop));
+            check_limits(model, &plan.workload, &attempt, n_held, stats).and(probed.map(drop));
         if is_quiet {
             result = result.and(check_pools(model, &plan.workload, &attempt, stats));
         }
         self.report_violation(group, result);
     }
 
-    /// A worker has finished an event.
+    /// Records that a worker has finished an event.
     pub(crate) fn attempt_ended(
         &mut self,
         at: usize,
@@ -267,21 +273,21 @@ impl Simulation {
                 Ending::Error { after_us: Some(after.as_micros() as u64) }
             }
         };
-        let worker = (self.id(at).get(), key.1.get());
+        let worker = WorkerName { node: self.id(at).get(), number: key.worker.get() };
         let now_us = self.now_us;
-        let place = (delivery.topic.get(), delivery.offset.get());
-        let model = self.scheduling.groups.entry(key.0.get()).or_default();
-        model.end(worker, (place, delivery.attempt), ending, now_us);
+        let place = Place::of(delivery.topic, delivery.offset);
+        let model = self.scheduling.groups.entry(key.group.get()).or_default();
+        model.end(worker, place, delivery.attempt, ending, now_us);
     }
 
-    /// A replica has applied the report that a process crashed while it handled an event.
+    /// Records that a replica has applied the report that a process crashed while it handled an event.
     pub(crate) fn crash_counted(&mut self, group: u32, place: Place) {
         if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
             self.scheduling.poison_events.insert((group, place));
         }
     }
 
-    /// A replica has applied a failed attempt.
+    /// Records that a replica has applied a failed attempt.
     pub(crate) fn failure_applied(&mut self, group: u32, place: Place, failures: FailureRecord) {
         let FailureRecord { attempts: attempt, n_uncounted, .. } = failures;
         let known = self.scheduling.failures.entry((group, place)).or_default();
@@ -295,8 +301,8 @@ impl Simulation {
             self.stats.uncounted += 1;
             self.record(HistoryEvent::Uncounted {
                 group,
-                topic: place.0,
-                offset: place.1,
+                topic: place.topic,
+                offset: place.offset,
                 attempt,
             });
         }
@@ -312,7 +318,7 @@ impl Simulation {
         let may_be_excused = |it: &Failure| {
             attempt > 1
                 || self.plan.attempts_max == 1
-                || may_be_suspect(model, (event, it.node), from_us, it.at_us)
+                || may_be_suspect(model, event, it.node, from_us, it.at_us)
         };
         if must_count
             && self.plan.has_several_members(group)
@@ -371,7 +377,7 @@ impl Simulation {
     /// Whether a write buffer is half full, so that the leader slows down the writers of rows.
     fn is_any_buffer_high(&self) -> bool {
         let mut replicas = self.nodes.iter().filter_map(|node| node.replica());
-        replicas.any(|it| self.plan.buffer_bytes_max() / 2 <= it.store().buffer_bytes())
+        replicas.any(|it| it.store().buffer_bytes() >= self.plan.buffer_bytes_max() / 2)
     }
 
     /// Adds the leader's view of a group, and the settings that can make its events wait.
@@ -381,13 +387,14 @@ impl Simulation {
         format!("{what}\nat the leader: {backlogs:?}\n{:?}", self.plan.workload)
     }
 
-    fn workers_of(&self, group: GroupId) -> Vec<(WorkerName, Version, bool)> {
+    fn workers_of(&self, group: GroupId) -> Vec<WorkerStatus> {
         let mut found = Vec::new();
         for (at, node) in self.nodes.iter().enumerate() {
             let workers = node.running.iter().flat_map(|running| &running.workers);
-            for ((_, id), worker) in workers.filter(|(key, it)| key.0 == group && it.is_up) {
+            for (key, worker) in workers.filter(|(key, it)| key.group == group && it.is_up) {
                 let is_idle = worker.batches.running().is_none();
-                found.push(((node.id.get(), id.get()), self.version(at), is_idle));
+                let name = WorkerName { node: node.id.get(), number: key.worker.get() };
+                found.push(WorkerStatus { name, version: self.version(at), is_idle });
             }
         }
         found

@@ -12,7 +12,7 @@ use crate::workers::WorkerKey;
 const RETRY_US: u64 = 200 * MS;
 
 impl Simulation {
-    /// Each service requests once to join its group, as soon as the group exists.
+    /// Lets each service request once to join its group, as soon as the group exists.
     pub(crate) fn join_groups(&mut self, at: usize) {
         let groups = self.admin.groups().iter().zip(self.plan.serves(at));
         let served: Vec<GroupId> =
@@ -32,7 +32,7 @@ impl Simulation {
     pub(crate) fn service_reply(&mut self, at: usize, group: GroupId, has_joined: bool) {
         if has_joined {
             for worker in (0..self.plan.n_workers).map(WorkerId::new) {
-                self.worker_up(at, (group, worker));
+                self.worker_up(at, WorkerKey { group, worker });
             }
         } else if let Some(running) = self.running_mut(at) {
             running.services.remove(&group);
@@ -49,7 +49,7 @@ impl Simulation {
         }
         worker.start += 1;
         running.new_workers.push_back((key, worker.start));
-        let (group, worker) = key;
+        let WorkerKey { group, worker } = key;
         self.send_input(at, Input::Member(member::Input::WorkerUp { group, worker }));
     }
 

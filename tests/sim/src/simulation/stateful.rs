@@ -9,7 +9,7 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, RowTimer, row_hash};
 use tidings_types::limits::COMPRESSED_BYTES_MIN;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::FiredTimer;
 
@@ -24,7 +24,8 @@ use crate::workload::{EventType, key_text};
 
 /// Longest delay of a timer. Less than the time for finishing all work.
 const DELAY_MS_MAX: u64 = 2_000;
-/// Without faults, a timer fires within this time. After a jump of its clock, a leader takes up to a second.
+/// The time within which a timer fires if there are no faults. After a jump of its clock, a leader takes up to a
+/// second.
 const LATE_MS_MAX: u64 = 200;
 
 /// The model of the stateful group, and how far it has got.
@@ -63,15 +64,15 @@ pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResu
     (fired.name == RowTimer::EXPIRY).then_some(DeliveryResult::Done)
 }
 
-/// A state is a count of events and a hash chain over them. Some states are large enough to be compressed.
+/// Encodes a state: a count of events and a hash chain over them. Some states are large enough to be compressed.
 fn encode_state(count: u64, chain: u64) -> Bytes {
     let padding = " ".repeat(if chain.is_multiple_of(8) { COMPRESSED_BYTES_MIN } else { 0 });
     format!("[{count},{chain}]{padding}").into()
 }
 
 impl Simulation {
-    /// The running event of a worker of the stateful group is about to end with this result. A handler that
-    /// fails changes its row too, which the worker must discard.
+    /// Changes the state for the running event of a worker of the stateful group, which is about to end with this
+    /// result. A handler that fails changes its row too, which the worker must discard.
     pub(crate) fn change_state(&mut self, at: usize, key: WorkerKey, result: &DeliveryResult) {
         let running = self.worker(at, key).and_then(|worker| worker.batches.running());
         let Some(delivery) = running.map(|it| it.delivery.clone()) else { return };
@@ -97,7 +98,7 @@ impl Simulation {
         self.stats.skipped_timers += u64::from(is_skipped);
         self.stats.timer_effects += u64::from(is_timer_effect);
         self.stats.expiries += u64::from(has_run && event_type == EventType::Expiry);
-        let place = (delivery.topic.get(), delivery.offset.get());
+        let place = Place::of(delivery.topic, delivery.offset);
         let success = Success { seen, left, emitted, is_timer_effect };
         self.stats.rejected_successes += u64::from(self.stateful.model.succeed(place, success));
     }
@@ -132,28 +133,29 @@ impl Simulation {
         row
     }
 
-    /// Half of the timers are due almost at once, so that they are often cancelled after they have fired.
+    /// Creates a timer. Half of the timers are due almost at once, so that they are often cancelled after they have
+    /// fired.
     fn new_timer(&mut self, name: &str, key: u64) -> RowTimer {
         let event = self.calls.event();
-        self.record_unanswered((event, key), self.plan.timer_topic());
+        self.record_unanswered(event, key, self.plan.timer_topic());
         let delay_ms_max = if self.rng.percent(50) { 20 } else { DELAY_MS_MAX };
         let due_ms = self.wall_ms() + self.rng.below(delay_ms_max);
         RowTimer { due_ms, token: event, name: name.to_owned() }
     }
 
-    /// From time to time the operator edits a key, or gives up an event whose handler is running.
+    /// Lets the operator edit a key from time to time, or give up an event whose handler is running.
     pub(crate) fn operate_state(&mut self) {
         let may_operate = self.plan.is_stateful && !self.is_steady() && self.admin.is_idle();
         if !may_operate || !self.rng.percent(4) {
             return;
         }
         let workers = self.nodes.iter().flat_map(|node| &node.running).flat_map(|it| &it.workers);
-        let workers = workers.filter(|(key, _)| key.0 == STATEFUL_GROUP);
+        let workers = workers.filter(|(key, _)| key.group == STATEFUL_GROUP);
         let running: Vec<_> = workers.filter_map(|(_, it)| it.batches.running()).collect();
         let running = self.rng.pick(&running).map(|it| it.delivery.clone());
         if let Some(delivery) = running.as_ref().filter(|_| self.rng.percent(20)) {
             let Delivery { topic, offset, attempt, .. } = *delivery;
-            return self.force_dead_letter(STATEFUL_GROUP, (topic, offset), attempt);
+            return self.force_dead_letter(STATEFUL_GROUP, TopicOffset { topic, offset }, attempt);
         }
         let key = running.map(|it| Bytes::copy_from_slice(it.event.key()));
         let key = key.filter(|key| !key.is_empty());
@@ -162,14 +164,15 @@ impl Simulation {
         self.admin.request(AdminRequest::Edit(StateEdit { key, state }));
     }
 
-    /// The leader may reject the outcomes of one key, or of all keys.
+    /// Records that the leader may reject the outcomes of one key, or of all keys.
     pub(crate) fn invalidate(&mut self, key: Option<u64>) {
-        for (topic, offset) in self.stateful.model.invalidate(key) {
+        for Place { topic, offset } in self.stateful.model.invalidate(key) {
             self.record(HistoryEvent::Invalidated { group: STATEFUL_GROUP.get(), topic, offset });
         }
     }
 
-    /// While the disks are full, a leader drops the outcomes that make a row larger.
+    /// Allows the rejection of all outcomes if the leader has no room for state. While the disks are full, a leader
+    /// drops the outcomes that make a row larger.
     pub(crate) fn invalidate_without_room(&mut self, at: usize) {
         let may_be_full =
             self.plan.is_stateful && (self.stats.disk_errors > 0 || self.plan.shortage.is_some());
@@ -182,18 +185,19 @@ impl Simulation {
         }
     }
 
-    /// A new leader must read the events whose outcomes it validates, and its pool may be too small for that.
+    /// Allows the rejection of all outcomes if many events are unsettled. A new leader must read the events whose
+    /// outcomes it validates, and its pool may be too small for that.
     pub(crate) fn invalidate_beyond_pool(&mut self) {
-        if self.plan.workload.tracked_events / 4 <= self.stateful.model.n_unsettled() {
+        if self.stateful.model.n_unsettled() >= self.plan.workload.tracked_events / 4 {
             self.invalidate(None);
         }
     }
 
-    /// The first replica has appended an event to a topic of the stateful group.
+    /// Records that the first replica has appended an event to a topic of the stateful group.
     pub(crate) fn stateful_event_appended(&mut self, place: Place, payload: &[u8]) {
         let payload::Content { event, key, .. } = payload::decode(payload);
-        self.stateful.model.add(place, (event, key));
-        if place.0 == self.plan.timer_topic()
+        self.stateful.model.add(place, event, key);
+        if place.topic == self.plan.timer_topic()
             && let Ok(timer) = serde_json::from_slice::<FiredTimer>(payload)
             && self.stateful.leader_wall_ms < timer.due_ms
         {
@@ -201,18 +205,19 @@ impl Simulation {
         }
     }
 
-    /// The first replica has settled an event. The later events of its key may have seen its changes.
+    /// Records that the first replica has settled an event. The later events of its key may have seen its changes.
     pub(crate) fn stateful_event_settled(&mut self, place: Place, is_dead: bool) {
-        let is_forced = is_dead && self.forced.contains(&(STATEFUL_GROUP.get(), place.0, place.1));
+        let is_forced =
+            is_dead && self.forced.contains(&(STATEFUL_GROUP.get(), place.topic, place.offset));
         if let Some(key) = self.stateful.model.settle(place, is_dead).filter(|_| is_forced) {
             self.invalidate(Some(key));
         }
     }
 
-    /// A replica has written to its store. Only the replica that is ahead of all others counts.
+    /// Records that a replica has written to its store. Only the replica that is ahead of all others counts.
     pub(crate) fn state_written(&mut self, at: usize, write: &StoreWrite) {
         let applied = self.node(at).replica().map(|replica| replica.state().applied());
-        if let Some(applied) = applied.filter(|applied| self.stateful.checked < *applied) {
+        if let Some(applied) = applied.filter(|applied| *applied > self.stateful.checked) {
             self.stateful.applied = applied;
             self.stateful.model.write(write);
         }

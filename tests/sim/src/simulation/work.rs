@@ -12,7 +12,6 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_CRASHES_MAX;
-use tidings_types::offset::Offset;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Running;
@@ -20,7 +19,7 @@ use crate::payload;
 use crate::plan::topic_id;
 use crate::simulation::stateful::result_without_handler;
 use crate::simulation::{MS, Simulation};
-use crate::workers::{HANDLER_TIMEOUT, HandlerEnding, Worker, WorkerKey};
+use crate::workers::{GroupEvent, HANDLER_TIMEOUT, HandlerEnding, Worker, WorkerKey};
 use crate::workload::{EventType, key_text};
 
 /// One event in this number kills every process that handles it.
@@ -43,7 +42,11 @@ impl Simulation {
         deliveries: Vec<Delivery>,
     ) {
         let Some(running) = self.running_mut(at) else { return };
-        let named = deliveries.iter().map(|it| (key.0, it.topic, it.offset));
+        let named = deliveries.iter().map(|it| GroupEvent {
+            group: key.group,
+            topic: it.topic,
+            offset: it.offset,
+        });
         running.delivered.extend(named);
         if let Some(worker) = self.worker(at, key).filter(|worker| worker.is_reached()) {
             worker.batches.deliver(batch, deliveries);
@@ -66,13 +69,13 @@ impl Simulation {
         let Some(worker) = running.workers.get_mut(&key).filter(is_free) else { return };
         let next = worker.batches.next(now, has_member_lease);
         let report = worker.batches.take_report(now);
-        if let Some(started) = worker.batches.take_started(key.0) {
+        if let Some(started) = worker.batches.take_started(key.group) {
             worker.started = started.collect();
         }
         report.into_iter().for_each(|report| self.send_report(at, key, report));
         match next {
             Some(next) if next.given_up.is_some() => self.react(at, key),
-            Some(next) if !self.has_handler(at, key.0, &next) => self.ignore(at, key, &next),
+            Some(next) if !self.has_handler(at, key.group, &next) => self.ignore(at, key, &next),
             Some(next) => self.start_call(at, key, next),
             None => {}
         }
@@ -80,7 +83,7 @@ impl Simulation {
 
     fn ignore(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
         self.stats.ignored += 1;
-        let group = key.0.get();
+        let group = key.group.get();
         let topic = delivery.topic.get();
         let offset = delivery.offset.get();
         self.record(HistoryEvent::Ignored { group, topic, offset });
@@ -90,7 +93,7 @@ impl Simulation {
 
     /// A service reacts to a dead letter, sometimes with an event.
     fn react(&mut self, at: usize, key: WorkerKey) {
-        let is_emitter = self.admin.groups().first() == Some(&key.0);
+        let is_emitter = self.admin.groups().first() == Some(&key.group);
         let emits = is_emitter && self.rng.percent(50);
         let emitted: Vec<_> = emits.then(|| self.unanswered_event(None).1).into_iter().collect();
         emitted.iter().for_each(|section| self.count_emitted(section));
@@ -99,7 +102,7 @@ impl Simulation {
 
     /// Ends the running event. The worker continues with the next event.
     fn finish_event(&mut self, at: usize, key: WorkerKey, result: DeliveryResult) {
-        if self.plan.has_state(key.0) {
+        if self.plan.has_state(key.group) {
             self.change_state(at, key, &result);
         }
         let now = self.mono(at);
@@ -111,7 +114,12 @@ impl Simulation {
         self.notify(at, key);
     }
 
-    fn send_report(&mut self, at: usize, (group, worker): WorkerKey, report: BatchReport) {
+    fn send_report(
+        &mut self,
+        at: usize,
+        WorkerKey { group, worker }: WorkerKey,
+        report: BatchReport,
+    ) {
         self.send_input(at, Input::Member(member::Input::Report { group, worker, report }));
     }
 
@@ -122,7 +130,7 @@ impl Simulation {
         let mut next = Some(first);
         while let Some(delivery) = next {
             self.record_start(at, key, &delivery);
-            let (ending, ends_us) = self.handler_ending(at, key.0, &delivery);
+            let (ending, ends_us) = self.handler_ending(at, key.group, &delivery);
             takes_us = takes_us.max(ends_us);
             next = self.next_of_call(at, key, &delivery);
             endings.push((delivery, ending));
@@ -152,10 +160,14 @@ impl Simulation {
         let node = self.id(at).get();
         self.trace.note(content.event << 20 | delivery.offset.get());
         self.trace.line(self.now_us, || {
-            format!("n{node} {key:?} starts {} attempt {}", content.event, delivery.attempt)
+            let WorkerKey { group, worker } = key;
+            format!(
+                "n{node} ({group:?}, {worker:?}) starts {} attempt {}",
+                content.event, delivery.attempt
+            )
         });
         self.record(HistoryEvent::Started {
-            group: key.0.get(),
+            group: key.group.get(),
             node,
             worker: worker_name(at, key),
             topic: delivery.topic.get(),
@@ -285,20 +297,20 @@ impl Simulation {
             builder.mark_scheduled();
         }
         // The event gets no result of its own: it is committed with the ack, or published later.
-        self.record_unanswered((event, key), topic);
+        self.record_unanswered(event, key, topic);
         let section = builder.finish_compressed(TopicId::new(topic));
         (event, section)
     }
 
     /// Records an event with its key, for which the history gets no result.
-    pub(crate) fn record_unanswered(&mut self, event: (u64, u64), topic: u32) {
+    pub(crate) fn record_unanswered(&mut self, event: u64, key: u64, topic: u32) {
         self.n_emitted += 1;
         let publisher = EMITTERS + self.n_emitted;
         let op = self.calls.emitting();
         self.record(HistoryEvent::Publish {
             op,
             publisher,
-            events: vec![event],
+            events: vec![(event, key)],
             topic,
             place: None,
         });
@@ -316,11 +328,11 @@ impl Simulation {
             && delivery.attempt == 1
             && let Some(topic) = self.tries_private_topic(at)
         {
-            return self.emit_forbidden(at, key, (delivery, topic));
+            return self.emit_forbidden(at, key, delivery, topic);
         }
         let killer = endings.iter().find(|(_, it)| matches!(it, HandlerEnding::EndsProcess));
         if let Some((culprit, _)) = killer {
-            return self.process_crashed(at, key.0, culprit);
+            return self.process_crashed(at, key.group, culprit);
         }
         let has_crashed = endings.iter().any(|(_, it)| matches!(it, HandlerEnding::Crashes));
         let mut results = Vec::new();
@@ -343,17 +355,12 @@ impl Simulation {
 
     /// A handler emits to a topic that its credential does not allow. The leader must turn that into a failed
     /// attempt, so the history records one.
-    fn emit_forbidden(
-        &mut self,
-        at: usize,
-        key: WorkerKey,
-        (delivery, topic): (&Delivery, TopicId),
-    ) {
+    fn emit_forbidden(&mut self, at: usize, key: WorkerKey, delivery: &Delivery, topic: TopicId) {
         let after = Duration::from_secs(1);
         let class = FailureClass::Error;
         let message = String::new();
         self.record_end(at, key, delivery, &DeliveryResult::Retry { after, class, message });
-        if self.plan.has_state(key.0) {
+        if self.plan.has_state(key.group) {
             // The earlier successes of its run have given their change to this outcome.
             self.invalidate(Some(payload::decode(delivery.event.payload()).key));
         }
@@ -361,7 +368,8 @@ impl Simulation {
         self.finish_event(at, key, DeliveryResult::DoneEmitting(vec![section]));
     }
 
-    /// Only the leader that has delivered the events of an instance can report its crash.
+    /// Takes back the crashes that were not reported. Only the leader that has delivered the events of an instance can
+    /// report its crash.
     pub(crate) fn forgive_unreported_crashes(&mut self) {
         for (_, event) in std::mem::take(&mut self.unreported_crashes) {
             self.crashes
@@ -375,11 +383,11 @@ impl Simulation {
     fn process_crashed(&mut self, at: usize, group: GroupId, culprit: &Delivery) {
         self.trace.line(self.now_us, || format!("a handler crashes node {at}"));
         self.stats.kills += 1;
-        let place = (group, culprit.topic, culprit.offset);
+        let event = GroupEvent { group, topic: culprit.topic, offset: culprit.offset };
         if self.node(at).is_instance() {
-            self.unreported_crashes.push((self.id(at), place));
+            self.unreported_crashes.push((self.id(at), event));
         }
-        let n_crashes = self.crashes.entry(place).or_default();
+        let n_crashes = self.crashes.entry(event).or_default();
         *n_crashes += 1;
         let n_crashes = *n_crashes;
         let n_max = EVENT_CRASHES_MAX * self.nodes.len() as u32;
@@ -413,7 +421,7 @@ impl Simulation {
         self.attempt_ended(at, key, delivery, result);
         self.stats.failures += u64::from(outcome != HandlerOutcome::Done);
         self.record(HistoryEvent::Ended {
-            group: key.0.get(),
+            group: key.group.get(),
             node: self.id(at).get(),
             worker: worker_name(at, key),
             topic: delivery.topic.get(),
@@ -427,7 +435,7 @@ impl Simulation {
     fn worker_crashed(&mut self, at: usize, key: WorkerKey, results: Vec<DeliveryResult>) {
         let now = self.mono(at);
         let mut results = results.into_iter();
-        let group = key.0.get();
+        let group = key.group.get();
         let node = self.id(at).get();
         let worker = worker_name(at, key);
         self.record(HistoryEvent::WorkerGone { group, node, worker });
@@ -439,7 +447,7 @@ impl Simulation {
         if let Some(report) = report {
             self.send_report(at, key, report);
         }
-        let (group, worker) = key;
+        let WorkerKey { group, worker } = key;
         self.send_input(at, Input::Member(member::Input::WorkerDown { group, worker }));
         let delay = 100 + self.rng.below(5 * MS);
         self.schedule(at, delay, ProcessEvent::WorkerUp { worker: key });
@@ -448,7 +456,7 @@ impl Simulation {
     /// Number of events delivered to workers of this process and not settled. Each may be
     /// redelivered.
     pub(crate) fn in_flight(&self, running: &Running) -> u64 {
-        let is_open = |(group, topic, offset): &&(GroupId, TopicId, Offset)| {
+        let is_open = |GroupEvent { group, topic, offset }: &&GroupEvent| {
             !self.settled.contains(&(group.get(), topic.get(), offset.get()))
         };
         running.delivered.iter().filter(is_open).count() as u64
@@ -456,6 +464,6 @@ impl Simulation {
 }
 
 /// Encodes node, group and worker in one number for the history.
-fn worker_name(at: usize, (group, worker): WorkerKey) -> u64 {
+fn worker_name(at: usize, WorkerKey { group, worker }: WorkerKey) -> u64 {
     (at as u64) << 32 | u64::from(group.get()) << 8 | u64::from(worker.get())
 }

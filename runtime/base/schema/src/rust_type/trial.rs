@@ -20,9 +20,10 @@ pub(super) type Decoder = fn(&Value, &[String]) -> Trial;
 
 /// The result of a trial.
 pub(super) struct Trial {
-    /// `None` if the payload was decoded.
+    /// The error of the decoder; `None` if the payload was decoded.
     pub(super) error: Option<String>,
-    /// `None` if the place has no struct, or serde has buffered it, as it does inside tagged and untagged enums.
+    /// The names of the fields of the struct at the place. `None` if the place has no struct, or serde has buffered it,
+    /// as it does inside tagged and untagged enums.
     pub(super) fields: Option<FieldNames>,
     /// Whether the decoder went on to a neighbour of the place.
     has_passed_place: bool,
@@ -39,7 +40,8 @@ pub(super) fn try_to_decode<T: DeserializeOwned>(payload: &Value, path: &[String
     }
 }
 
-/// A made-up payload must not stop a service whose decoder panics on it.
+/// Runs a decoder, and returns `None` if it panics. A made-up payload must not stop a service whose decoder panics on
+/// it.
 pub(super) fn unless_panic<T>(decode: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(decode)).ok()
 }
@@ -171,7 +173,8 @@ impl<'de> Deserializer<'de> for Guide<'de> {
 impl<'de> IntoDeserializer<'de, Error> for Guide<'de> {
     type Deserializer = Self;
 
-    /// A map or a sequence calls this when the decoder asks for the member.
+    /// Notes if the decoder has gone on to a neighbour of the place. A map or a sequence calls this when the decoder
+    /// asks for the member.
     fn into_deserializer(self) -> Self {
         if self.path.is_none() {
             self.seen.has_passed_place.set(true);

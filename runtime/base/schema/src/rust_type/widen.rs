@@ -15,7 +15,7 @@ use crate::subschemas::{
     text, types,
 };
 
-/// No type has a field or a variant with this name.
+/// A name that no field and no variant of any type has.
 const UNKNOWN: &str = "?unknown?";
 
 /// Keys that tell the usual key types of maps apart. Only a string takes all of them.
@@ -41,7 +41,7 @@ pub(super) fn widen(root: &Value, decoder: Decoder) -> Value {
 struct Place {
     payload: Value,
     path: Vec<String>,
-    /// It is inside an untagged enum, whose decoder hides the errors of its variants.
+    /// Whether it is inside an untagged enum, whose decoder hides the errors of its variants.
     is_untagged: bool,
 }
 
@@ -144,7 +144,7 @@ impl Widener<'_> {
         object.extend(example(schema, self.root).as_object().cloned().unwrap_or_default());
 
         self.definition(schema, place, &own);
-        self.members(schema, (place, &object), &mut widened);
+        self.members(schema, place, &object, &mut widened);
         let samples = self.map_keys(schema, place, &object).or_else(|| self.texts(schema, place));
         widened.extend(samples.map(|samples| (SAMPLES.to_owned(), samples)));
         let is_untagged = place.is_untagged || schema.get("anyOf").is_some();
@@ -173,12 +173,12 @@ impl Widener<'_> {
         }
         if schema.get("properties").is_some() {
             own.names.extend(property_names(schema));
-            self.aliases(schema, (place, &own), &mut widened);
+            self.aliases(schema, place, &own, &mut widened);
         }
         widened.into()
     }
 
-    /// A definition is widened at the first place that refers to it.
+    /// Widens the definition to which a schema refers. A definition is widened at the first place that refers to it.
     fn definition(&mut self, schema: &Value, place: &Place, outer: &Neighbours) {
         let pointer =
             text(schema, "$ref").and_then(|it| it.strip_prefix('#')).filter(|it| !it.is_empty());
@@ -191,12 +191,7 @@ impl Widener<'_> {
     }
 
     /// Widens the schemas of properties and items. `object` is an example of the value.
-    fn members(
-        &mut self,
-        schema: &Value,
-        (place, object): (&Place, &Object),
-        widened: &mut Object,
-    ) {
+    fn members(&mut self, schema: &Value, place: &Place, object: &Object, widened: &mut Object) {
         let mut members = Vec::new();
         let property = |name: &str| place.member(with(object, name, Value::Null), name);
         for (name, _) in properties(schema).filter(|(_, field)| field.get("const").is_none()) {
@@ -309,7 +304,7 @@ impl Widener<'_> {
     }
 
     /// Adds the aliases of a struct's fields.
-    fn aliases(&self, schema: &Value, (place, own): (&Place, &Neighbours), widened: &mut Object) {
+    fn aliases(&self, schema: &Value, place: &Place, own: &Neighbours, widened: &mut Object) {
         let tags: Object =
             own.required.clone().into_iter().filter(|(name, _)| is_tag(schema, name)).collect();
         let trial = self.attempt(place, with(&tags, UNKNOWN, Value::Null));
@@ -342,7 +337,8 @@ impl Widener<'_> {
     }
 }
 
-/// `aliases` has the name of a field and one of its aliases in each pair.
+/// Adds the aliases of fields to the schema of an object. `aliases` has the name of a field and one of its aliases in
+/// each pair.
 fn add_aliases(object: &mut Object, aliases: &[(&String, String)]) {
     for name in aliases.iter().map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>() {
         let of_field = aliases.iter().filter(|it| it.0 == name).map(|it| it.1.as_str());

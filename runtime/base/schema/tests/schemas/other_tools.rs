@@ -75,8 +75,8 @@ fn a_costly_pattern_is_left_unchecked_with_a_warning() {
 /// Each payload is valid, and would be refused if only the pattern were removed.
 #[test]
 fn an_unchecked_pattern_refuses_no_valid_event() {
-    let (a, for_names) =
-        (json!({"$ref": "#/$defs/a"}), json!({"patternProperties": {"^(?=a)": true}}));
+    let a = json!({"$ref": "#/$defs/a"});
+    let for_names = json!({"patternProperties": {"^(?=a)": true}});
     for (mut schema, payload) in [
         (json!({"not": {"items": a}}), json!(["b"])),
         (json!({"oneOf": [a, {"const": "b"}]}), json!("b")),

@@ -39,7 +39,7 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
     TopicRules::new(types, CompiledSchemas::default())
 }
 
-fn check(rules: &TopicRules, (kind, key): (&str, &str), payload: &str) -> CheckedEvents {
+fn check(rules: &TopicRules, kind: &str, key: &str, payload: &str) -> CheckedEvents {
     let key = key.as_bytes();
     let payload = payload.as_bytes();
     let event = NewEvent { id: "1", kind, key, time_ms: 0, headers: b"", payload };
@@ -54,7 +54,7 @@ fn check_all(
 ) -> (CheckedEvents, usize) {
     let mut checked = CheckedEvents::default();
     let mut budgets = [Budget::Brief].into_iter().chain([Budget::Slice(clock); 100]);
-    let n_slices = budgets.position(|it| rules.check((events, usize::MAX), &mut checked, it));
+    let n_slices = budgets.position(|it| rules.check(events, usize::MAX, &mut checked, it));
     (checked, n_slices.unwrap())
 }
 
@@ -85,7 +85,7 @@ fn a_costly_event_is_refused_after_a_second_and_its_neighbours_are_accepted() {
     let [(1, refusal)] = &*checked.refused else { panic!("{checked:?}") };
     assert!(refusal.to_string().contains("cannot be checked within 1s"), "{refusal}");
     assert!(slow_clock() - began < Duration::from_secs(2));
-    assert_eq!(check(&rules, (BOOKED, ""), &long).refused, []);
+    assert_eq!(check(&rules, BOOKED, "", &long).refused, []);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_large_pattern_is_not_matched_against_a_long_string() {
     let long = json!("a".repeat(100_000)).to_string();
     let is_accepted = |pattern: &str, payload: &str| {
         let rules = rules(&[("shop", json!({"pattern": pattern}))], &[]);
-        check(&rules, (BOOKED, ""), payload).refused.is_empty()
+        check(&rules, BOOKED, "", payload).refused.is_empty()
     };
     assert!(is_accepted("^(a|b)", &long) && is_accepted(r"^(a|\p{L}b)", "\"a\""));
     assert!(!is_accepted(r"^(a|\p{L}b)", &long));
@@ -115,7 +115,7 @@ fn a_large_pattern_is_not_matched_against_a_long_string() {
 
 /// Which of a number, a string and a boolean are accepted.
 fn accepted(rules: &TopicRules) -> [bool; 3] {
-    ["1", "\"a\"", "true"].map(|payload| check(rules, (BOOKED, ""), payload).refused.is_empty())
+    ["1", "\"a\"", "true"].map(|payload| check(rules, BOOKED, "", payload).refused.is_empty())
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn an_invalid_schema_refuses_nothing_and_is_reported() {
 fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
     let of = |field: Value, key, id: &str| {
         let rules = rules(&[("shop", json!({"x-key": "/id", "properties": {"id": field}}))], &[]);
-        let mut checked = check(&rules, (BOOKED, key), &format!(r#"{{"id":{id}}}"#));
+        let mut checked = check(&rules, BOOKED, key, &format!(r#"{{"id":{id}}}"#));
         let refused = checked.refused.pop().map(|(_, refusal)| refusal.errors[0].pointer.clone());
         refused.or(checked.keys.pop().map(|(_, key)| key)).unwrap_or_default()
     };
@@ -180,7 +180,7 @@ fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
 fn a_missing_key_does_not_depend_on_the_order_of_deploys() {
     let groups: [(_, &[_]); 2] = [("billing", &[BOOKED]), ("crm", &[BOOKED])];
     let key = |schemas: &[_]| {
-        let mut checked = check(&rules(schemas, &groups), (BOOKED, ""), r#"{"a":"1","b":"2"}"#);
+        let mut checked = check(&rules(schemas, &groups), BOOKED, "", r#"{"a":"1","b":"2"}"#);
         let refused = checked.refused.pop().map(|(_, refusal)| refusal.is_about_key());
         refused.map_or(Ok(checked.keys.pop().map(|(_, key)| key)), Err)
     };
@@ -203,7 +203,7 @@ fn owners_agree_on_a_uuid_that_one_of_them_reads_as_text() {
     for [a, b] in [[&as_text, &as_uuid], [&as_uuid, &as_text]] {
         let rules = rules(&[("a", a.clone()), ("b", b.clone())], &groups);
         let payload = json!({"id": usual.to_uppercase()}).to_string();
-        assert_eq!(check(&rules, (BOOKED, ""), &payload).keys, [(0, usual.to_owned())]);
+        assert_eq!(check(&rules, BOOKED, "", &payload).keys, [(0, usual.to_owned())]);
     }
 }
 
@@ -213,14 +213,14 @@ fn a_key_is_found_under_an_alias() {
     let schema = serde_json::from_str(&schema_of::<Order>(|order| order.id.clone())).unwrap();
     let rules = rules(&[("shop", schema)], &[]);
     let payload = r#"{"order_id":"a"}"#;
-    assert_eq!(check(&rules, (BOOKED, ""), payload).keys, [(0, "a".to_owned())]);
-    assert!(check(&rules, (BOOKED, "b"), payload).refused[0].1.is_about_key());
+    assert_eq!(check(&rules, BOOKED, "", payload).keys, [(0, "a".to_owned())]);
+    assert!(check(&rules, BOOKED, "b", payload).refused[0].1.is_about_key());
 }
 
 #[test]
 fn a_type_without_a_handler_names_the_nearest_known_type() {
     let billing: (_, &[_]) = ("billing", &[BOOKED, "parcel.lost.v1"]);
-    let warning = |groups: &[_], kind| check(&rules(&[], groups), (kind, ""), "1").unhandled.pop();
+    let warning = |groups: &[_], kind| check(&rules(&[], groups), kind, "", "1").unhandled.pop();
     let misspelled = warning(&[billing], "parcel.boked.v1").unwrap();
     let expected =
         "no group handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1";

@@ -241,10 +241,12 @@ impl DiskShares {
         // Scheduled events end up in their topic.
         let may_schedule =
             timing == EventTiming::Immediate || self.may_grow(Holder::Scheduled(topic));
-        match may_schedule && self.may_grow(Holder::Events(topic)) {
-            true => Ok(()),
-            false if self.is_disk_full => Err(Refused::DiskFull),
-            false => Err(Refused::DiskShareUsedUp { share_bytes: self.share_bytes }),
+        if may_schedule && self.may_grow(Holder::Events(topic)) {
+            Ok(())
+        } else if self.is_disk_full {
+            Err(Refused::DiskFull)
+        } else {
+            Err(Refused::DiskShareUsedUp { share_bytes: self.share_bytes })
         }
     }
 

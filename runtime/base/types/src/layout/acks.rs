@@ -197,7 +197,7 @@ pub struct FailedAttempt {
 pub struct Acks {
     pub group: GroupId,
     pub topic: TopicId,
-    /// In ascending order.
+    /// The events that are acked, in ascending order.
     pub ranges: Vec<AckRange>,
     pub failed_attempts: Vec<FailedAttempt>,
     /// Whether the events of the ranges were compacted or erased, so that no handler has got them.

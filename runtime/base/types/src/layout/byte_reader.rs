@@ -33,7 +33,7 @@ macro_rules! number {
 }
 
 impl ByteReader {
-    /// `what` names the layout in errors.
+    /// A reader at the start of these bytes. `what` names the layout in errors.
     pub const fn new(what: &'static str, bytes: Bytes) -> Self {
         Self { bytes, what }
     }

@@ -20,7 +20,7 @@ use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
-use crate::offset::{GroupEpoch, LogIndex, Offset};
+use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
 use crate::version::ClusterVersion;
@@ -57,7 +57,7 @@ pub enum Command {
     LeaveGroup {
         group: GroupId,
         node: NodeId,
-        /// An older incarnation changes nothing.
+        /// The incarnation that leaves. An older incarnation changes nothing.
         incarnation: Incarnation,
     },
     /// Delivers dead letters again, ahead of queued events with the same key. It takes the first dead
@@ -94,14 +94,14 @@ pub enum Command {
     RetryNow {
         group: GroupId,
         /// Events that are not waiting for a retry are ignored.
-        events: Vec<(TopicId, Offset)>,
+        events: Vec<TopicOffset>,
     },
     /// Deletes dead letters and their payloads permanently.
     DiscardDeadLetters {
         group: GroupId,
         /// As in [`Command::Redrive`].
         read_at: LogIndex,
-        /// Each with the bytes of the quota that it holds.
+        /// The dead letters, each with the bytes of the quota that it holds.
         dead_letters: Vec<(DeadLetterKey, u64)>,
     },
     /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
@@ -136,7 +136,7 @@ pub enum Command {
         dead_letter: DeadLetter,
         /// Wall time of its proposer, to show to operators.
         wall_ms: u64,
-        /// An operator gives the event up, wherever it is. Otherwise its epoch must be current.
+        /// Whether an operator gives the event up, wherever it is. Otherwise its epoch must be current.
         is_forced: bool,
     },
     /// A process crashed while it handled these events, so one of them may have caused the crash.
@@ -187,9 +187,9 @@ pub enum Command {
     ChangeCredential { name: CredentialName, change: CredentialChange },
     /// Gives a service instance its id. The node that proposes it has checked the instance's secret.
     OpenInstance {
-        /// `None` for a client over HTTP that has the rights of an operator.
+        /// The credential of the instance; `None` for a client over HTTP that has the rights of an operator.
         credential: Option<CredentialName>,
-        /// A repeat with the same nonce gets the same id.
+        /// Identifies this start of the instance. A repeat with the same nonce gets the same id.
         nonce: InstanceNonce,
         host: Option<InstanceHost>,
     },
@@ -239,7 +239,7 @@ pub enum Command {
     /// Replaces the limit of a stateful group for its keyed state. A lower limit deletes no state.
     SetStateLimit {
         group: GroupId,
-        /// `None`: only the share of the disk limits the state.
+        /// The new limit; `None` if only the share of the disk limits the state.
         n_bytes: Option<u64>,
     },
     /// Replaces the holders that may not grow. The leader proposes it whenever they change.
@@ -261,7 +261,7 @@ pub enum Command {
     AppendFromSource {
         /// Names the source, in at most [`ID_BYTES_MAX`](crate::limits::ID_BYTES_MAX) bytes.
         source: String,
-        /// The command is refused unless this is the stored position. A new source has the position 0.
+        /// The position that must be stored, or the command is refused. A new source has the position 0.
         after: u64,
         /// The new position, which must be higher.
         through: u64,
@@ -277,7 +277,7 @@ pub enum Command {
     ChangeCron(ScheduleChange),
     /// Settles events without a handler in every group that has not settled them, because they will be erased. The
     /// outcome of a handler that runs meanwhile is refused.
-    SkipEvents { events: Vec<(TopicId, Offset)> },
+    SkipEvents { events: Vec<TopicOffset> },
     /// Records an [erasure](crate::erasure::Erasure), and deletes the requests and the redriven events of its keys.
     /// The proposer has removed their rows from the store.
     Erase {
@@ -318,7 +318,8 @@ pub enum Command {
 /// A change to one credential. The order is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CredentialChange {
-    /// It is refused if the credential exists. It is boxed, so that it makes no other command larger.
+    /// Creates the credential. It is refused if the credential exists. It is boxed, so that it makes no other command
+    /// larger.
     Create(Box<Credential>),
     /// Replaces the permissions, also for running instances.
     SetPermissions(Permissions),

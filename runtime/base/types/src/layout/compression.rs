@@ -13,14 +13,14 @@ use super::byte_reader::Malformed;
 use crate::limits::COMPRESSION_RATIO_MAX;
 
 const HEADER_BYTES: usize = 8;
-/// Compression must save this fraction of the bytes, or it is not worth the time of the readers.
+/// The fraction of the bytes that compression must save, or it is not worth the time of the readers.
 const SAVED_FRACTION_MIN: usize = 8;
 
 /// Returns `prefix`, followed by the compressed `content`. `None` if that would save too little.
 pub(super) fn compress(prefix: &[u8], content: &[u8]) -> Option<Vec<u8>> {
     let block = lz4_flex::block::compress(content);
     let n_bytes = (HEADER_BYTES + block.len()).max(content.len().div_ceil(COMPRESSION_RATIO_MAX));
-    if content.len() - content.len() / SAVED_FRACTION_MIN < n_bytes {
+    if n_bytes > content.len() - content.len() / SAVED_FRACTION_MIN {
         return None;
     }
     let mut bytes = Vec::with_capacity(prefix.len() + n_bytes);
@@ -44,7 +44,7 @@ impl<'a> Compressed<'a> {
     pub(super) fn parse(bytes: &'a [u8], n_bytes_max: usize) -> Result<Self, Malformed> {
         let (uncompressed_bytes, rest) = split_length(bytes)?;
         let (block_bytes, rest) = split_length(rest)?;
-        if n_bytes_max.min(bytes.len() * COMPRESSION_RATIO_MAX) < uncompressed_bytes {
+        if uncompressed_bytes > n_bytes_max.min(bytes.len() * COMPRESSION_RATIO_MAX) {
             return Err(malformed("the uncompressed size exceeds its limit"));
         }
         if uncompressed_bytes < bytes.len() {

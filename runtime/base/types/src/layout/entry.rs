@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::byte_reader::{ByteReader, Malformed};
 use crate::id::NodeId;
-use crate::offset::{LogIndex, Term};
+use crate::offset::EntryId;
 
 /// Size of the header before the first section.
 pub const ENTRY_HEADER_BYTES: usize = 32;
@@ -51,8 +51,8 @@ impl Checksum {
 
     /// The checksum of the next entry, if its bytes have no header that could store it.
     #[must_use]
-    pub fn next(self, (index, term): (LogIndex, Term), bytes: &[u8]) -> Self {
-        let position = [index.get().to_le_bytes(), term.get().to_le_bytes()];
+    pub fn next(self, id: EntryId, bytes: &[u8]) -> Self {
+        let position = [id.index.get().to_le_bytes(), id.term.get().to_le_bytes()];
         Self(xxh3_64_with_seed(bytes, xxh3_64_with_seed(position.as_flattened(), self.0)))
     }
 
@@ -60,22 +60,22 @@ impl Checksum {
     ///
     /// # Panics
     /// If the data is not from [`EntryBuilder::finish`].
-    pub fn chain(self, position: (LogIndex, Term), data: Bytes) -> Bytes {
-        let checksum = self.of_data(position, &data).expect("the data has a header");
+    pub fn chain(self, id: EntryId, data: Bytes) -> Bytes {
+        let checksum = self.of_data(id, &data).expect("the data has a header");
         let mut data = BytesMut::from(data);
         data.split_at_mut(CHECKSUM_AT).1.put_u64_le(checksum.0);
         data.freeze()
     }
 
     /// Whether the data belongs to the next entry, as [`Checksum::chain`] has returned it.
-    pub fn is_followed_by(self, position: (LogIndex, Term), data: &[u8]) -> bool {
-        self.of_data(position, data) == Some(Self::stored_in(data))
+    pub fn is_followed_by(self, id: EntryId, data: &[u8]) -> bool {
+        self.of_data(id, data) == Some(Self::stored_in(data))
     }
 
-    fn of_data(self, position: (LogIndex, Term), data: &[u8]) -> Option<Self> {
+    fn of_data(self, id: EntryId, data: &[u8]) -> Option<Self> {
         let header = data.get(..CHECKSUM_AT)?;
         let sections = data.get(ENTRY_HEADER_BYTES..)?;
-        Some(Self(xxh3_64_with_seed(sections, self.next(position, header).0)))
+        Some(Self(xxh3_64_with_seed(sections, self.next(id, header).0)))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::key::key_hash;
 
 /// The numbers and lengths of an encoded erasure, rounded up.
 const FIXED_BYTES: usize = 64;
-/// Digests are persisted, so it must never change.
+/// The seed of the second hash in a digest. Digests are persisted, so it must never change.
 const CHECK_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Identifies a key by 128 bits.
@@ -26,7 +26,7 @@ pub struct KeyDigest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasureScope {
     pub keys: BTreeSet<KeyDigest>,
-    /// `None` for all topics.
+    /// The topics in which events are erased; `None` for all topics.
     pub topics: Option<BTreeSet<TopicId>>,
 }
 

@@ -129,7 +129,7 @@ impl FrameHeader {
     }
 }
 
-/// The crc covers everything except its own field.
+/// The crc of a frame, which covers everything except its own field.
 fn frame_crc(salt: u32, header: &[u8; FRAME_HEADER_BYTES], body: &[u8]) -> u32 {
     let (magic, rest) = header.split_at(4);
     let after_crc = rest.get(4..).unwrap_or_default();

@@ -39,7 +39,8 @@ const ORIGIN_BYTES: usize = 28;
 /// Where the original of an event in a [copy](crate::name::TopicSource::Copy) is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
-    /// A process gets a new session each time that it takes over a partition. Never reused.
+    /// The session in which the event was read. A process gets a new session each time that it takes over a partition,
+    /// and no session is ever reused.
     pub session: u64,
     pub position: EventPosition,
     /// The fencing token of the session: the wall time at which it began, in milliseconds since 1970.
@@ -161,7 +162,7 @@ impl Event {
         self.publisher().map(|publisher| publisher.trim_start_matches(PROGRAM_PREFIX))
     }
 
-    /// `None` unless the event is a request.
+    /// The reply address of the event; `None` unless it is a request.
     pub fn reply_address(&self) -> Option<ReplyAddress<'_>> {
         ReplyAddress::split(self.headers()).map(|(address, _)| address)
     }
@@ -172,7 +173,7 @@ impl Event {
         headers.into_iter().find(|header| header.0 == name).map(|header| header.1)
     }
 
-    /// `None` unless the event is a copy.
+    /// Where the original of the event is stored; `None` unless the event is a copy.
     pub fn origin(&self) -> Option<Origin> {
         Origin::split(self.headers()).map(|(origin, _)| origin)
     }

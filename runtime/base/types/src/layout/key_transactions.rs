@@ -16,7 +16,7 @@ use super::byte_reader::{ByteReader, Malformed};
 use super::records::records_bytes;
 use super::row::{Row, RowTimer, put_timers, read_timers, row_bytes, timers_bytes};
 use crate::id::{GroupId, TopicId};
-use crate::offset::{GroupEpoch, Offset};
+use crate::offset::{GroupEpoch, Offset, TopicOffset};
 
 /// Size of the section before its first transaction.
 pub const KEY_TRANSACTIONS_HEADER_BYTES: usize = 8;
@@ -37,8 +37,8 @@ pub struct KeyTransactions {
 pub struct KeyTransaction {
     pub key: Bytes,
     /// The events that it settles. The write of an operator has none.
-    pub events: Vec<(TopicId, Offset)>,
-    /// `None` if the row stays as it is.
+    pub events: Vec<TopicOffset>,
+    /// The replacement of the key's row; `None` if the row stays as it is.
     pub write: Option<RowWrite>,
     /// Records sections, in the order in which they were emitted.
     pub emitted: Vec<Bytes>,
@@ -102,7 +102,7 @@ impl KeyTransaction {
         bytes.put_u16_le(short(self.key.len()));
         bytes.put_slice(&self.key);
         bytes.put_u16_le(short(self.events.len()));
-        for (topic, offset) in &self.events {
+        for TopicOffset { topic, offset } in &self.events {
             bytes.put_u32_le(topic.get());
             bytes.put_u64_le(offset.get());
         }
@@ -124,7 +124,7 @@ impl KeyTransaction {
         let n_bytes = reader.u16()?;
         let key = reader.bytes(n_bytes.into())?;
         let events = (0..reader.u16()?)
-            .map(|_| Ok((TopicId::new(reader.u32()?), Offset::new(reader.u64()?))));
+            .map(|_| Ok(TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?))));
         let events = events.collect::<Result<_, _>>()?;
         let write = match reader.u8()? {
             0 => None,
@@ -176,7 +176,7 @@ mod tests {
         let old_timers = vec![RowTimer { due_ms: 6, token: 7, name: "t".to_owned() }];
         let transaction = KeyTransaction {
             key: Bytes::from_static(b"k"),
-            events: vec![(TopicId::new(3), Offset::new(4))],
+            events: vec![TopicOffset::new(TopicId::new(3), Offset::new(4))],
             write: Some(RowWrite { old_bytes: 5, old_timers, row: Bytes::from_static(b"row") }),
             emitted: vec![Bytes::from_static(b"xy")],
         };

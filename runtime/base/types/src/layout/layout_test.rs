@@ -24,7 +24,7 @@ use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, Top
 use crate::layout::command::CredentialChange;
 use crate::name::CredentialName;
 use crate::name::{GroupName, TopicName};
-use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
+use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
 use crate::retention::{Retention, TopicRetention};
 use crate::schema::{RegisteredSchema, SchemaOwner};
 
@@ -287,7 +287,8 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
 /// All commands. A new variant that is missing here fails to compile in [`kind_of`].
 fn command() -> impl Strategy<Value = Command> {
     let member = || (group(), any::<u32>(), any::<u64>());
-    let events = prop::collection::vec((topic(), offset()), 0..9);
+    let event = (topic(), offset()).prop_map(|(topic, offset)| TopicOffset { topic, offset });
+    let events = prop::collection::vec(event, 0..9);
     Union::new([
         declarations().boxed(),
         member()

@@ -126,7 +126,7 @@ impl RecordsBuilder {
         self.flags |= FLAG_REPLY;
     }
 
-    /// The events are appended to their topic later, each at its time.
+    /// Marks the section as scheduled: its events are appended to their topic later, each at its time.
     pub fn mark_scheduled(&mut self) {
         self.flags |= FLAG_SCHEDULED;
     }
@@ -144,7 +144,7 @@ impl RecordsBuilder {
     /// Completes the header. Producer and sequence are only known now, when the batch is sent.
     pub fn finish(mut self, topic: TopicId, producer: ProducerId, sequence: Sequence) -> Bytes {
         let crc = crc32c::crc32c(self.bytes.get(RECORDS_HEADER_BYTES..).unwrap_or_default());
-        let header = encode_header(topic, self.n_events, (producer, sequence), self.flags, crc);
+        let header = encode_header(topic, self.n_events, producer, sequence, self.flags, crc);
         self.bytes.split_at_mut(RECORDS_HEADER_BYTES).0.copy_from_slice(&header);
         self.bytes.freeze()
     }
@@ -168,7 +168,8 @@ impl RecordsBuilder {
 fn encode_header(
     topic: TopicId,
     n_events: u32,
-    (producer, sequence): (ProducerId, Sequence),
+    producer: ProducerId,
+    sequence: Sequence,
     flags: u8,
     crc: u32,
 ) -> [u8; RECORDS_HEADER_BYTES] {
@@ -220,7 +221,7 @@ pub struct StoredSection {
 pub struct Records {
     pub topic: TopicId,
     pub n_events: u32,
-    /// [`ProducerId::NONE`] in a transaction.
+    /// The producer of the batch; [`ProducerId::NONE`] in a transaction.
     pub producer: ProducerId,
     pub sequence: Sequence,
     /// A combination of the `FLAG_` constants.
@@ -228,7 +229,7 @@ pub struct Records {
     crc: u32,
     /// The events as they are stored.
     body: Bytes,
-    /// `None` unless the body is compressed.
+    /// The cache for the decompressed events; `None` unless the body is compressed.
     decompressed: Option<Arc<Decompressed>>,
 }
 
@@ -289,13 +290,7 @@ impl Records {
 
     /// The header of the uncompressed section.
     fn header(&self) -> [u8; RECORDS_HEADER_BYTES] {
-        encode_header(
-            self.topic,
-            self.n_events,
-            (self.producer, self.sequence),
-            self.flags,
-            self.crc,
-        )
+        encode_header(self.topic, self.n_events, self.producer, self.sequence, self.flags, self.crc)
     }
 
     pub const fn is_compressed(&self) -> bool {
@@ -411,7 +406,7 @@ impl Records {
 
 #[derive(Debug)]
 pub struct Events {
-    /// An error if the section does not decompress.
+    /// The events that are not read yet, or an error if the section does not decompress.
     rest: Result<Bytes, Malformed>,
 }
 
@@ -449,21 +444,28 @@ impl EventHead {
         let encoded_bytes = (fixed.get_u32_le() as usize).saturating_add(size_of::<u32>());
         let key_hash = fixed.get_u64_le();
         let time_ms = fixed.get_u64_le();
-        let lengths = (fixed.get_u8(), fixed.get_u8(), fixed.get_u16_le(), fixed.get_u16_le());
+        let lengths = PartLengths {
+            id: fixed.get_u8(),
+            kind: fixed.get_u8(),
+            key: fixed.get_u16_le(),
+            headers: fixed.get_u16_le(),
+        };
         let body = bytes.get(EVENT_FIXED_BYTES..encoded_bytes).ok_or(TOO_SHORT)?;
-        Self::new((key_hash, time_ms, fixed.get_u8()), lengths, body)
+        Self::new(key_hash, time_ms, fixed.get_u8(), lengths, body)
     }
 
     #[inline]
     fn new(
-        (key_hash, time_ms, check): (u64, u64, u8),
-        (id, kind, key, headers): PartLengths,
+        key_hash: u64,
+        time_ms: u64,
+        check: u8,
+        lengths: PartLengths,
         body: &[u8],
     ) -> Result<Self, Malformed> {
-        let id_end = u32::from(id);
-        let kind_end = id_end + u32::from(kind);
-        let key_end = kind_end + u32::from(key);
-        let headers_end = key_end + u32::from(headers);
+        let id_end = u32::from(lengths.id);
+        let kind_end = id_end + u32::from(lengths.kind);
+        let key_end = kind_end + u32::from(lengths.key);
+        let headers_end = key_end + u32::from(lengths.headers);
         if body.len() < headers_end as usize {
             return Err(TOO_SHORT);
         }
@@ -493,7 +495,7 @@ const TOO_SHORT: Malformed = Malformed { what: "event", why: "too short" };
 /// An event from another process is validated on receipt, and shares the memory of its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Events with equal hashes are handled in order.
+    /// The hash of the key, or of the id if the event has no key. Events with equal hashes are handled in order.
     pub key_hash: u64,
     /// The publisher's wall time in milliseconds since 1970.
     pub time_ms: u64,
@@ -534,12 +536,12 @@ impl Event {
         self.part(u32::from(self.id_end), self.kind_end) == kind.as_bytes()
     }
 
-    /// Empty if the event has no key.
+    /// The ordering key; empty if the event has no key.
     pub fn key(&self) -> &[u8] {
         self.part(self.kind_end, self.key_end)
     }
 
-    /// Encoded as in [`headers`](super::headers).
+    /// The headers, encoded as in [`headers`](super::headers).
     pub fn headers(&self) -> &[u8] {
         self.part(self.key_end, self.headers_end)
     }
@@ -594,26 +596,34 @@ impl Event {
 impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Each length was read from a field of this width.
-        let lengths: PartLengths = (
-            self.id_end,
-            (self.kind_end - u32::from(self.id_end)) as u8,
-            (self.key_end - self.kind_end) as u16,
-            (self.headers_end - self.key_end) as u16,
-        );
+        let lengths = PartLengths {
+            id: self.id_end,
+            kind: (self.kind_end - u32::from(self.id_end)) as u8,
+            key: (self.key_end - self.kind_end) as u16,
+            headers: (self.headers_end - self.key_end) as u16,
+        };
         ((self.key_hash, self.time_ms, self.check as u8), lengths, &self.body).serialize(serializer)
     }
 }
 
 /// The lengths of the id, the type, the key and the headers of an event.
-type PartLengths = (u8, u8, u16, u16);
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct PartLengths {
+    id: u8,
+    kind: u8,
+    key: u16,
+    headers: u16,
+}
 
 impl<'de> Deserialize<'de> for Event {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         struct Body(#[serde(deserialize_with = "crate::codec::shared_bytes")] Bytes);
 
-        let (fields, lengths, Body(body)) = Deserialize::deserialize(deserializer)?;
-        let head = EventHead::new(fields, lengths, &body).map_err(D::Error::custom)?;
+        let ((key_hash, time_ms, check), lengths, Body(body)) =
+            Deserialize::deserialize(deserializer)?;
+        let head =
+            EventHead::new(key_hash, time_ms, check, lengths, &body).map_err(D::Error::custom)?;
         Ok(head.with_body(body))
     }
 }

@@ -11,9 +11,9 @@ use thiserror::Error;
 
 use super::records::{Event, RECORDS_HEADER_BYTES, Records, RecordsBuilder};
 use crate::event::NewEvent;
-use crate::id::{ProducerId, Sequence, TopicId};
+use crate::id::{ProducerId, Sequence};
 use crate::limits::REPLY_BYTES_MAX;
-use crate::offset::Offset;
+use crate::offset::{Offset, TopicOffset};
 
 /// A reply cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -33,7 +33,7 @@ pub fn is_wanted(event: &Event, group: &str) -> bool {
 /// If `json` exceeds [`REPLY_BYTES_MAX`].
 pub fn section(
     request: &Event,
-    (topic, offset): (TopicId, Offset),
+    TopicOffset { topic, offset }: TopicOffset,
     json: &[u8],
 ) -> Result<Bytes, ReplyTooLarge> {
     if json.len() > REPLY_BYTES_MAX {

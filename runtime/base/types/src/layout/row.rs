@@ -21,7 +21,7 @@ use crate::limits::{COMPRESSED_BYTES_MIN, KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER
 
 const HEADER_BYTES: usize = 5;
 const TIMER_HEADER_BYTES: usize = 17;
-/// In the number of timers: the state is compressed.
+/// The bit in the number of timers which says that the state is compressed.
 const COMPRESSED_BIT: u8 = 0x80;
 
 /// The decoded row of a key. The default is a key without a row.
@@ -31,7 +31,7 @@ pub struct Row {
     pub version: u32,
     /// The timers that are set, each until its handler has succeeded. Their names differ.
     pub timers: Vec<RowTimer>,
-    /// JSON; empty if the key has only timers.
+    /// The state as JSON; empty if the key has only timers.
     pub state: Bytes,
 }
 
@@ -150,8 +150,9 @@ impl Row {
 impl RowTimer {
     /// The name of the timer that deletes its row. Authors cannot choose it.
     pub const EXPIRY: &str = "";
-    /// In a token: the key is the hexadecimal text of a binary key of Kafka. The event of the timer then has the
-    /// header [`KEY_ENCODING`](super::headers::KEY_ENCODING), like the event whose handler has set it.
+    /// The bit in a token which says that the key is the hexadecimal text of a binary key of Kafka. The event of the
+    /// timer then has the header [`KEY_ENCODING`](super::headers::KEY_ENCODING), like the event whose handler has set
+    /// it.
     pub const HEX_KEY_BIT: u64 = 1 << 63;
 
     /// The key under which [`Table::Timers`](crate::store::Table::Timers) has this timer of a key, until the

@@ -86,14 +86,11 @@ impl ScheduledRef {
     }
 
     /// Parses a row of [`Table::Scheduled`], and checks the crc of its event.
-    pub fn parse_row(
-        topic: TopicId,
-        (key, value): (Bytes, Bytes),
-    ) -> Result<(Self, Event), Malformed> {
+    pub fn parse_row(topic: TopicId, key: &[u8], value: Bytes) -> Result<(Self, Event), Malformed> {
         let records = Records::parse(value)?;
         records.check()?;
         let event = records.events().next().ok_or(malformed("no event"))??;
-        Ok((Self::new(topic, ScheduleKey::parse(&key)?, &event), event))
+        Ok((Self::new(topic, ScheduleKey::parse(key)?, &event), event))
     }
 
     /// The keys in [`Table::ScheduledIds`] of the events with this id in a range. `None` if no id is that long.
@@ -102,7 +99,7 @@ impl ScheduledRef {
     }
 
     /// Parses a row of [`Table::ScheduledIds`].
-    pub fn parse_id_row(topic: TopicId, (key, value): (Bytes, Bytes)) -> Result<Self, Malformed> {
+    pub fn parse_id_row(topic: TopicId, key: &[u8], value: &[u8]) -> Result<Self, Malformed> {
         let parts = key.get(1..).and_then(<[u8]>::split_last_chunk::<KEY_BYTES>);
         let (id, key) = parts.ok_or(malformed("invalid key"))?;
         let id = str::from_utf8(id).map_err(|_| malformed("id is not UTF-8"))?.to_owned();
@@ -162,7 +159,8 @@ fn put_sender(target: &mut Vec<u8>, event: &Event) {
     }
 }
 
-/// The length comes first, so that no id is the beginning of another id.
+/// The key of an event in [`Table::ScheduledIds`]. The length comes first, so that no id is the beginning of another
+/// id.
 fn id_key(id: &str, key: ScheduleKey) -> Option<Bytes> {
     let len = [u8::try_from(id.len()).ok()?];
     Some([&len, id.as_bytes(), &key.encode()].concat().into())
@@ -197,8 +195,8 @@ mod tests {
             put(Table::Scheduled(TOPIC), by_time.clone()),
             put(Table::ScheduledIds(TOPIC), by_id.clone()),
         ]));
-        assert_eq!(ScheduledRef::parse_id_row(TOPIC, by_id).as_ref(), Ok(&scheduled));
-        assert_eq!(ScheduledRef::parse_row(TOPIC, by_time), Ok((scheduled, event)));
+        assert_eq!(ScheduledRef::parse_id_row(TOPIC, &by_id.0, &by_id.1).as_ref(), Ok(&scheduled));
+        assert_eq!(ScheduledRef::parse_row(TOPIC, &by_time.0, by_time.1), Ok((scheduled, event)));
 
         let finds = |id: &str| {
             ScheduledRef::keys_of_id(id, &ScheduleKey::ALL).is_some_and(|it| it.contains(&id_key))
@@ -237,9 +235,8 @@ mod tests {
 
         #[test]
         fn parsing_arbitrary_rows_never_panics(key in any::<Vec<u8>>(), value in any::<Vec<u8>>()) {
-            let row = (Bytes::from(key), Bytes::from(value));
-            let _ = ScheduledRef::parse_id_row(TOPIC, row.clone());
-            let _ = ScheduledRef::parse_row(TOPIC, row);
+            let _ = ScheduledRef::parse_id_row(TOPIC, &key, &value);
+            let _ = ScheduledRef::parse_row(TOPIC, &key, value.into());
         }
     }
 }

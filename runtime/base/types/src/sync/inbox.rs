@@ -79,7 +79,7 @@ impl<A: Clone, W> Inbox<A, W> {
         take(&mut inner.work, has_timed_out)
     }
 
-    /// Critical sections run short closures of the callers, never a handler or anything that waits.
+    /// Locks the inbox. Critical sections run short closures of the callers, never a handler or anything that waits.
     fn lock(&self) -> MutexGuard<'_, Inner<A, W>> {
         self.inner.lock().expect("a panic under this lock may have broken an invariant")
     }

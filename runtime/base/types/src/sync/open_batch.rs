@@ -33,7 +33,7 @@ pub struct OpenBatch<T> {
 
 #[derive(Debug)]
 struct State<T> {
-    /// Oldest first. Only the last batch accepts more events.
+    /// The batches, the oldest first. Only the last batch accepts more events.
     batches: VecDeque<SealedBatch<T>>,
     /// Size of the last batch that was taken; the next batch is probably similar.
     capacity: usize,
@@ -46,7 +46,7 @@ pub struct PushResult<T> {
     pub cell: Arc<BatchCell<T>>,
     /// Index of the event in its batch; for a request, of its first event.
     pub idx: u32,
-    /// The caller must notify the producer of a batch that it does not know about.
+    /// Whether the caller must notify the producer of a batch that it does not know about.
     pub must_kick: bool,
 }
 
@@ -54,7 +54,7 @@ pub struct PushResult<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextBatch {
     pub n_bytes: usize,
-    /// Waiting longer would not add events.
+    /// Whether the batch is full, so that waiting longer would not add events.
     pub is_full: bool,
     /// When its first event was added.
     pub opened: Duration,
@@ -64,7 +64,7 @@ pub struct NextBatch {
 #[derive(Debug)]
 pub struct SealedBatch<T> {
     pub builder: RecordsBuilder,
-    /// To be completed with the result.
+    /// The cell that is to be completed with the result.
     pub cell: Arc<BatchCell<T>>,
     /// Holds the bytes of the events; dropped with the result.
     pub permit: Permit,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{InstanceNonce, Sequence, Token, WorkerId};
+use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, WorkerId};
 use tidings_types::layout::command::{CredentialChange, PoisonEvent};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};

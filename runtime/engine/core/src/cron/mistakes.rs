@@ -10,9 +10,9 @@ const FIELDS_TEXT: &str = "minute, hour, day, month and weekday";
 const FIELDS: [(&str, u32, u32); 5] =
     [("minute", 0, 59), ("hour", 0, 23), ("day", 1, 31), ("month", 1, 12), ("weekday", 0, 6)];
 const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
-/// A zone that is less similar than this is not suggested.
+/// The lowest similarity at which a zone is suggested.
 const SIMILARITY_MIN: f64 = 0.65;
-/// Such as `CEST`, which only resembles a city by chance.
+/// The length of the longest abbreviation of a zone, such as `CEST`, which only resembles a city by chance.
 const ABBREVIATION_BYTES_MAX: usize = 4;
 
 /// Parses an expression. The error says why it is wrong, and which expression was probably meant.
@@ -49,7 +49,8 @@ pub(super) fn check_expression(expression: &str) -> Result<croner::Cron, String>
     }
 }
 
-/// Quartz and Spring begin with the second. Quartz and EventBridge can end with the year.
+/// Drops the fields beyond the usual five. Quartz and Spring begin with the second. Quartz and EventBridge can end with
+/// the year.
 fn drop_extra_fields(fields: &mut Vec<String>) -> Option<String> {
     let extra = match fields.as_slice() {
         [_, _, day, _, weekday, _] if day == "?" || weekday == "?" => "year",
@@ -64,7 +65,8 @@ fn drop_extra_fields(fields: &mut Vec<String>) -> Option<String> {
     Some(format!("a schedule has no {extra}, only {FIELDS_TEXT}"))
 }
 
-/// croner takes `?` as `*`. But the expression comes from Quartz, so its weekdays would be off by one.
+/// Replaces the question marks in the fields. croner takes `?` as `*`. But the expression comes from Quartz, so its
+/// weekdays would be off by one.
 fn replace_question_marks(fields: &mut [String; 5]) -> Option<String> {
     if !fields.iter().any(|field| field.contains('?')) {
         return None;
@@ -104,8 +106,9 @@ fn complete_steps(fields: &mut [String; 5]) -> Option<String> {
     (before != *fields).then(|| "a step needs '*' or a range before it".to_owned())
 }
 
-/// A step starts again with each hour, day, month, year or week, so croner takes `*/90` minutes as hourly. Moves such
-/// a step to the next field, or fails if no single expression has that interval.
+/// Corrects the steps that are too long for their field. A step starts again with each hour, day, month, year or week,
+/// so croner takes `*/90` minutes as hourly. Moves such a step to the next field, or fails if no single expression has
+/// that interval.
 fn carry_long_steps(fields: &mut [String; 5]) -> Result<Option<String>, String> {
     let too_long = fields.iter().zip(FIELDS).find_map(|(field, (name, first, last))| {
         let mut steps = field.split(',').filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok());
@@ -137,7 +140,7 @@ fn carry_long_steps(fields: &mut [String; 5]) -> Result<Option<String>, String> 
     Ok(Some(mistake))
 }
 
-/// The errors of croner do not name their field, so each field is tried alone.
+/// Explains why the fields are invalid. The errors of croner do not name their field, so each field is tried alone.
 fn explain(fields: &[String; 5], error: &CronError) -> String {
     for (idx, (field, (name, first, last))) in fields.iter().zip(FIELDS).enumerate() {
         let alone = format!("{}{field}{}", "* ".repeat(idx), " *".repeat(FIELDS.len() - 1 - idx));

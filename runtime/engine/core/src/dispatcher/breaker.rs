@@ -19,16 +19,12 @@
 use std::collections::BTreeMap;
 
 use tidings_types::erasure::ERASED_TEXT;
-use tidings_types::id::TopicId;
 use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL};
-use tidings_types::offset::Offset;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::ResultNumber;
-
-/// An event, by its place in the log.
-pub(super) type EventRef = (TopicId, Offset);
 
 /// The circuit breakers of one group. A type has a breaker from its first failure on.
 #[derive(Debug, Default)]
@@ -40,11 +36,11 @@ pub(super) struct CircuitBreakers {
 #[derive(Debug, Default)]
 struct Breaker {
     /// The different events that have failed since the last success, until the breaker opens.
-    failed: Vec<EventRef>,
+    failed: Vec<TopicOffset>,
     last_success: ResultNumber,
     last_error: String,
     /// The retry that may start although the breaker is open.
-    probe: Option<EventRef>,
+    probe: Option<TopicOffset>,
     next_probe_ms: u64,
     /// Wall time at which operators were told that the breaker is open.
     reported_ms: Option<u64>,
@@ -56,6 +52,23 @@ pub(super) struct Judgement {
     pub(super) number: ResultNumber,
     /// Whether the failure uses an attempt.
     pub(super) is_counted: bool,
+}
+
+/// A breaker that has opened or closed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BreakerChange {
+    pub(super) breaker: BreakerId,
+    pub(super) is_open: bool,
+    pub(super) last_error: String,
+}
+
+/// Lasting failures of the events of one breaker, in the whole group or at one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Outage<'a> {
+    pub(super) breaker: BreakerId,
+    pub(super) last_error: &'a str,
+    /// The wall time at which it was reported.
+    pub(super) since_ms: u64,
 }
 
 impl Breaker {
@@ -83,10 +96,11 @@ impl CircuitBreakers {
         }
     }
 
-    /// An attempt has failed. `previous` is the failure of the same event before it.
+    /// Counts a failed attempt, and judges it. `previous` is the failure of the same event before it.
     pub(super) fn failed(
         &mut self,
-        (id, event): (BreakerId, EventRef),
+        id: BreakerId,
+        event: TopicOffset,
         previous: Option<ResultNumber>,
         error: &str,
         now_ms: u64,
@@ -102,8 +116,8 @@ impl CircuitBreakers {
         Judgement { number, is_counted: !breaker.is_open() || follows_success }
     }
 
-    /// Another breaker judges the event from now on.
-    pub(super) fn forget(&mut self, id: BreakerId, event: EventRef) {
+    /// Forgets the failure of an event that another breaker judges from now on.
+    pub(super) fn forget(&mut self, id: BreakerId, event: TopicOffset) {
         if let Some(breaker) = self.breakers.get_mut(&id) {
             breaker.failed.retain(|failed| *failed != event);
         }
@@ -113,7 +127,7 @@ impl CircuitBreakers {
         self.breakers.values_mut().for_each(|it| it.last_error = ERASED_TEXT.to_owned());
     }
 
-    /// An operator closes all breakers.
+    /// Closes all breakers, at the request of an operator.
     pub(super) fn close_all(&mut self) {
         let number = self.next_number();
         self.breakers.values_mut().for_each(|breaker| breaker.close(number));
@@ -125,7 +139,7 @@ impl CircuitBreakers {
         breaker.is_some_and(|breaker| breaker.is_open() && breaker.last_success < failure)
     }
 
-    pub(super) fn is_probe(&self, id: BreakerId, event: EventRef) -> bool {
+    pub(super) fn is_probe(&self, id: BreakerId, event: TopicOffset) -> bool {
         self.breakers.get(&id).is_some_and(|breaker| breaker.probe == Some(event))
     }
 
@@ -135,12 +149,12 @@ impl CircuitBreakers {
         breaker.probe.is_none().then_some(breaker.next_probe_ms)
     }
 
-    pub(super) fn start_probe(&mut self, id: BreakerId, event: EventRef) {
+    pub(super) fn start_probe(&mut self, id: BreakerId, event: TopicOffset) {
         self.breakers.entry(id).or_default().probe = Some(event);
     }
 
-    /// If the event is the probe, the next probe follows after a pause.
-    pub(super) fn end_probe(&mut self, id: BreakerId, event: EventRef, now_ms: u64) {
+    /// Ends the probe, if it is this event. The next probe follows after a pause.
+    pub(super) fn end_probe(&mut self, id: BreakerId, event: TopicOffset, now_ms: u64) {
         if let Some(breaker) = self.breakers.get_mut(&id)
             && breaker.probe.take_if(|probe| *probe == event).is_some()
         {
@@ -148,15 +162,11 @@ impl CircuitBreakers {
         }
     }
 
-    /// The breakers that have opened (`true`) or closed since the last call, with their last error.
+    /// The breakers that have opened or closed since the last call.
     ///
     /// Beside healthy events, the breaker of a failing tenant opens and closes all the time. So a
     /// breaker counts as open only once it has stayed open until its first probe.
-    pub(super) fn take_changes(
-        &mut self,
-        now_ms: u64,
-        wall_ms: u64,
-    ) -> Vec<(BreakerId, bool, String)> {
+    pub(super) fn take_changes(&mut self, now_ms: u64, wall_ms: u64) -> Vec<BreakerChange> {
         let mut changes = Vec::new();
         for (&id, breaker) in &mut self.breakers {
             let has_lasted = breaker.probe.is_some() || breaker.next_probe_ms <= now_ms;
@@ -165,15 +175,20 @@ impl CircuitBreakers {
                 (Some(_), false) => None,
                 _ => continue,
             };
-            changes.push((id, breaker.is_open(), breaker.last_error.clone()));
+            let last_error = breaker.last_error.clone();
+            changes.push(BreakerChange { breaker: id, is_open: breaker.is_open(), last_error });
         }
         changes
     }
 
-    /// The breakers that were reported as open, with their last error and the wall time of the report.
-    pub(super) fn reported(&self) -> impl Iterator<Item = (BreakerId, &str, u64)> {
+    /// The outages of the breakers that were reported as open.
+    pub(super) fn reported(&self) -> impl Iterator<Item = Outage<'_>> {
         self.breakers.iter().filter_map(|(&id, breaker)| {
-            Some((id, breaker.last_error.as_str(), breaker.reported_ms?))
+            Some(Outage {
+                breaker: id,
+                last_error: &breaker.last_error,
+                since_ms: breaker.reported_ms?,
+            })
         })
     }
 
@@ -185,15 +200,19 @@ impl CircuitBreakers {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::id::TopicId;
+    use tidings_types::offset::Offset;
+
     use super::*;
 
     fn fail(
         breakers: &mut CircuitBreakers,
-        (id, offset): (BreakerId, u64),
+        id: BreakerId,
+        offset: u64,
         previous: Option<Judgement>,
     ) -> Judgement {
-        let event = (TopicId::new(1), Offset::new(offset));
-        breakers.failed((id, event), previous.map(|it| it.number), "down", 0)
+        let event = TopicOffset::new(TopicId::new(1), Offset::new(offset));
+        breakers.failed(id, event, previous.map(|it| it.number), "down", 0)
     }
 
     /// One event must never open the breaker, and the fifth different event must open it.
@@ -203,13 +222,13 @@ mod tests {
         let [a, b] = [0, 1].map(BreakerId);
         let mut last = None;
         for _ in 0..100 {
-            last = Some(fail(&mut breakers, (a, 0), last));
+            last = Some(fail(&mut breakers, a, 0, last));
             assert!(last.unwrap().is_counted);
         }
-        let counted = [1, 2, 3, 4, 5].map(|at| fail(&mut breakers, (a, at), None).is_counted);
+        let counted = [1, 2, 3, 4, 5].map(|at| fail(&mut breakers, a, at, None).is_counted);
         assert_eq!(counted, [true, true, true, false, false]);
         assert!(breakers.holds(a, last.unwrap().number));
-        assert!(fail(&mut breakers, (b, 9), None).is_counted, "each type has its own breaker");
+        assert!(fail(&mut breakers, b, 9, None).is_counted, "each type has its own breaker");
         breakers.succeeded(b);
         assert!(breakers.holds(a, last.unwrap().number));
     }
@@ -220,15 +239,15 @@ mod tests {
     fn success_lets_one_retry_count() {
         let mut breakers = CircuitBreakers::default();
         let [a, _] = [0, 1].map(BreakerId);
-        let first: Vec<_> = (0..9).map(|at| fail(&mut breakers, (a, at), None)).collect();
+        let first: Vec<_> = (0..9).map(|at| fail(&mut breakers, a, at, None)).collect();
         breakers.succeeded(a);
         for (at, &first) in (0..).zip(&first) {
             assert!(!breakers.holds(a, first.number));
-            assert!(fail(&mut breakers, (a, at), Some(first)).is_counted);
+            assert!(fail(&mut breakers, a, at, Some(first)).is_counted);
         }
-        let last = fail(&mut breakers, (a, 9), None);
+        let last = fail(&mut breakers, a, 9, None);
         assert!(breakers.holds(a, last.number) && !last.is_counted);
-        assert!(!fail(&mut breakers, (a, 9), Some(last)).is_counted, "a probe uses no attempt");
+        assert!(!fail(&mut breakers, a, 9, Some(last)).is_counted, "a probe uses no attempt");
     }
 
     /// Operators must be told of an outage once, and not of a breaker that closes at once.
@@ -236,12 +255,14 @@ mod tests {
     fn only_a_lasting_outage_is_reported() {
         let mut breakers = CircuitBreakers::default();
         let [a, _] = [0, 1].map(BreakerId);
-        (0..5).for_each(|at| _ = fail(&mut breakers, (a, at), None));
+        (0..5).for_each(|at| _ = fail(&mut breakers, a, at, None));
+        let change = |is_open| BreakerChange { breaker: a, is_open, last_error: "down".to_owned() };
         assert_eq!(breakers.take_changes(999, 7), []);
-        assert_eq!(breakers.take_changes(1_000, 7), [(a, true, "down".to_owned())]);
+        assert_eq!(breakers.take_changes(1_000, 7), [change(true)]);
         assert_eq!(breakers.take_changes(2_000, 8), []);
-        assert_eq!(breakers.reported().collect::<Vec<_>>(), [(a, "down", 7)]);
+        let outage = Outage { breaker: a, last_error: "down", since_ms: 7 };
+        assert_eq!(breakers.reported().collect::<Vec<_>>(), [outage]);
         breakers.close_all();
-        assert_eq!(breakers.take_changes(2_000, 8), [(a, false, "down".to_owned())]);
+        assert_eq!(breakers.take_changes(2_000, 8), [change(false)]);
     }
 }

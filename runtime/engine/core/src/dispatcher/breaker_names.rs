@@ -11,8 +11,8 @@ use tidings_types::layout::records::Event;
 use tidings_types::limits::{GROUP_TYPES_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
-/// Breakers of types. A bridge handles every type, so publishers could otherwise add breakers without a
-/// limit.
+/// The maximum number of event types with a breaker of their own. A bridge handles every type, so publishers could
+/// otherwise add breakers without a limit.
 const TYPES_MAX: usize = GROUP_TYPES_MAX + 1_000;
 /// The name of the breaker that further types share.
 const OTHER_TYPES: &str = "*";

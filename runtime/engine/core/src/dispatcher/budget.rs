@@ -6,9 +6,9 @@
 
 use std::ops::{Add, Sub};
 
-/// An empty table gives its memory back if it has room for more entries than this.
+/// The capacity beyond which an empty table gives its memory back.
 pub(super) const ENTRIES_KEPT: usize = 1 << 16;
-/// Each group may track this fraction of the pool, also if the pool is used up.
+/// The divisor for the part of the pool that each group may track, also if the pool is used up.
 const GUARANTEED_FRACTION: usize = 200;
 
 /// An amount of memory, in the units of the two pools.
@@ -57,6 +57,8 @@ impl Sub for Budget {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
+        assert!(other.payload_bytes <= self.payload_bytes, "only bytes that are in use are freed");
+        assert!(other.n_events <= self.n_events, "only events that are tracked are freed");
         Self {
             payload_bytes: self.payload_bytes - other.payload_bytes,
             n_events: self.n_events - other.n_events,

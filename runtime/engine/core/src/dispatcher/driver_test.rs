@@ -14,7 +14,7 @@ use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
-    GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId, WorkerId,
+    GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, Token, TopicId, WorkerId,
 };
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
@@ -22,7 +22,7 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::seam::{Rng, SplitMix, millis};
 
 use crate::declaration::Declaration;
@@ -148,7 +148,7 @@ pub(super) struct World {
     in_flight: BTreeMap<Seen, InFlight>,
     /// The events of removed members that were not delivered again, and whether they have succeeded since.
     in_doubt: BTreeMap<Seen, (InFlight, Option<bool>)>,
-    keys: BTreeMap<u64, Vec<(TopicId, Offset)>>,
+    keys: BTreeMap<u64, Vec<TopicOffset>>,
     succeeded: BTreeSet<Seen>,
     /// How often an event was settled by a reported success, or by a dead letter.
     n_ends: BTreeMap<Seen, usize>,
@@ -392,7 +392,7 @@ impl World {
 
     fn notify(&mut self, node: NodeId, session: SessionId, message: ToMember) {
         if let ToMember::Deliver { group, batch, deliveries, .. } = &message {
-            self.check_batch((node, *group), *batch, deliveries);
+            self.check_batch(node, *group, *batch, deliveries);
         }
         if let ToMember::Decided { batch, is_kept: true, .. } = message {
             self.keep(node, batch);
@@ -518,10 +518,14 @@ impl World {
         };
         let lost: Vec<_> = process.down.iter().filter(|sent| is_lost(sent)).cloned().collect();
         lost.iter().for_each(|(_, sent)| self.lose_batch(node, sent));
-        let ping = self.step(|it, now| it.member_message(now, (node, session), message));
+        let ping = self.step(|it, now| it.member_message(now, node, session, message));
         let ping = ping.unwrap_or_else(|why| panic!("{node} sent an invalid message: {why}"));
         if let Some(sent) = ping
-            && self.failure_detector.pinged(self.now(), (node, session.incarnation), true)
+            && self.failure_detector.pinged(
+                self.now(),
+                ProcessId { node, incarnation: session.incarnation },
+                true,
+            )
         {
             self.notify(node, session, ToMember::Pong { sent });
         }
@@ -650,7 +654,8 @@ impl World {
 
     fn check_batch(
         &mut self,
-        (node, group): (NodeId, GroupId),
+        node: NodeId,
+        group: GroupId,
         batch: BatchId,
         deliveries: &[Delivery],
     ) {
@@ -668,7 +673,7 @@ impl World {
                 self.in_flight.insert((group, delivery.topic, delivery.offset), out);
                 continue;
             }
-            self.check_delivery((node, group), (batch, position), delivery);
+            self.check_delivery(node, group, batch, position, delivery);
         }
         self.n_delivered += deliveries.len();
         self.delivered.extend(deliveries.iter().map(|d| (group, d.topic, d.offset)));
@@ -677,8 +682,10 @@ impl World {
 
     fn check_delivery(
         &mut self,
-        (node, group): (NodeId, GroupId),
-        (batch, position): (BatchId, usize),
+        node: NodeId,
+        group: GroupId,
+        batch: BatchId,
+        position: usize,
         d: &Delivery,
     ) {
         let seen = (group, d.topic, d.offset);
@@ -703,8 +710,8 @@ impl World {
         }
         // In the order of the log, over all topics of the group.
         let is_earlier =
-            |event: &&(TopicId, Offset)| !is_redriven && **event != (d.topic, d.offset);
-        for &(topic, offset) in self.keys[&key_hash].iter().take_while(is_earlier) {
+            |event: &&TopicOffset| !is_redriven && **event != TopicOffset::new(d.topic, d.offset);
+        for &TopicOffset { topic, offset } in self.keys[&key_hash].iter().take_while(is_earlier) {
             let other = (group, topic, offset);
             let is_here = self.in_flight.get(&other).is_some_and(|out| out.batch == batch);
             let event_state = self.state.event_state(group, topic, offset);
@@ -827,7 +834,10 @@ impl World {
                 let records = accepted.records.clone();
                 for (event, n) in records.events().zip(0..) {
                     let event = event.unwrap();
-                    self.keys.entry(event.key_hash).or_default().push((topic, first.plus(n)));
+                    self.keys
+                        .entry(event.key_hash)
+                        .or_default()
+                        .push(TopicOffset::new(topic, first.plus(n)));
                     if topic == self.mails {
                         let is_new = self.mail_ids.insert(event.id().to_owned());
                         assert!(is_new, "a transaction was published twice");
@@ -858,8 +868,8 @@ impl World {
     }
 
     /// The events that removed members hold are not in flight any more.
-    fn fence(&mut self, group: GroupId, members: &[(NodeId, Incarnation)]) {
-        let is_member = |node: NodeId| members.iter().any(|&(member, _)| member == node);
+    fn fence(&mut self, group: GroupId, members: &[ProcessId]) {
+        let is_member = |node: NodeId| members.iter().any(|member| member.node == node);
         self.in_flight.retain(|&seen, &mut out| {
             let stays = seen.0 != group || is_member(out.node);
             self.in_doubt.extend((!stays).then_some((seen, (out, None))));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tidings_types::erasure::ErasureScope;
 
 use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::MemberBatch;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::held_keys::HeldKeys;
@@ -18,7 +19,7 @@ impl Dispatcher {
         &self.held_keys
     }
 
-    /// See [`HeldKeys::set`]. Events that have started are not affected.
+    /// Starts or ends the hold of keys in all groups. See [`HeldKeys::set`]. Events that have started are not affected.
     pub(crate) fn hold_keys(&mut self, now: Clocks, scope: &Arc<ErasureScope>, is_on_hold: bool) {
         self.step(now, |this| {
             this.held_keys.set(scope, is_on_hold);
@@ -53,10 +54,11 @@ impl Dispatcher {
 }
 
 impl GroupDispatcher {
-    /// A batch can wait at its member for long, behind a slow handler or for the request of a client.
+    /// Recalls the batches with an unreported event of these keys. A batch can wait at its member for long, behind a
+    /// slow handler or for the request of a client.
     fn recall_keys(&self, scope: &ErasureScope, step: &mut StepContext<'_>) {
         let is_held = |id| scope.has_key_hash(self.scheduler.key_hash(id));
-        for (member, batch) in self.scheduler.batches().with_unreported(is_held) {
+        for MemberBatch { member, batch } in self.scheduler.batches().with_unreported(is_held) {
             self.members.send(member, ToMember::Recall { group: step.group, batch }, step);
         }
     }

@@ -14,7 +14,7 @@ use crate::worker_batches::FinalError;
 pub(super) struct ResultNumber(pub(super) u64);
 
 impl ResultNumber {
-    /// Before every success, so that a circuit breaker does not hold back the retry.
+    /// A failure that counts as earlier than every success, so that a circuit breaker does not hold back the retry.
     pub(super) const FORGIVEN: Self = Self(0);
     /// A failure under an earlier leader.
     pub(super) const EARLIER_TERM: Self = Self(1);
@@ -38,7 +38,8 @@ impl FailedAt {
         self.0.into_iter().filter_map(|stored| MemberIdx::from(stored).checked_sub(1))
     }
 
-    /// The later the event has failed at a member, the higher is this number. It is 0 for all other members.
+    /// How recently the event has failed at a member. The later the event has failed at a member, the higher is this
+    /// number. It is 0 for all other members.
     pub(super) fn recency(self, member: MemberIdx) -> usize {
         self.members().position(|it| it == member).map_or(0, |idx| idx + 1)
     }
@@ -57,7 +58,7 @@ pub(super) struct EventHistory {
     /// The number of processes that crashed while they handled the event. If there are any, the
     /// event is a possible poison event.
     pub(super) n_crashes: u32,
-    /// Its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
+    /// Whether its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
     pub(super) is_isolation_waived: bool,
     /// Number of the redrive, if the event was a dead letter before.
     pub(super) redrive: Option<u64>,
@@ -68,7 +69,8 @@ pub(super) struct EventHistory {
     pub(super) failed_at: FailedAt,
     /// The last failure that a circuit breaker takes into account.
     pub(super) last_failure: Option<ResultNumber>,
-    /// In a stateful group: its run could not be committed, so it is not delivered with other events of its key.
+    /// Whether the event gets a batch of its own. In a stateful group: its run could not be committed, so it is not
+    /// delivered with other events of its key.
     pub(super) must_run_alone: bool,
 }
 
@@ -91,7 +93,7 @@ impl EventHistory {
             && self.given_up().is_none()
     }
 
-    /// An operator retries the event now.
+    /// Makes the retry due now, at the request of an operator.
     pub(super) const fn retry_now(&mut self) {
         self.failures.next = NextAttempt::NOW;
         self.last_failure = Some(ResultNumber::FORGIVEN);

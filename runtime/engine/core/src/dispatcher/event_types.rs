@@ -26,7 +26,8 @@ pub(super) type MemberIdx = u32;
 /// The versions that may get an event. It is small, because each waiting key has room for one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Restriction {
-    /// A restriction of an earlier generation holds nothing back, so that its events are examined again.
+    /// The generation of the versions that the restriction refers to. A restriction of an earlier generation holds
+    /// nothing back, so that its events are examined again.
     generation: u16,
     /// The index of the first of these versions. If there is none, the index of the filter that has lost its handler.
     first: u16,
@@ -45,7 +46,8 @@ pub(super) struct EventTypes {
     version_of: BTreeMap<MemberIdx, usize>,
     /// Counts the changes of `remembered` and `versions`.
     generation: u16,
-    /// Outside of a deploy, one version has all remembered filters, and no event needs a look.
+    /// Whether any event can have a restriction. Outside of a deploy, one version has all remembered filters, and no
+    /// event needs a look.
     may_restrict: bool,
 }
 
@@ -120,7 +122,7 @@ impl EventTypes {
         Some(others)
     }
 
-    /// `None` if all versions accept the event.
+    /// The restriction to the versions that accept an event; `None` if all versions accept it.
     fn restrict_to(&self, accepts: impl Fn(&Declaration) -> bool) -> Option<Restriction> {
         let mut first = None;
         let mut versions = 0;

@@ -16,7 +16,7 @@ use tidings_types::offset::Offset;
 use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal};
 use crate::dispatcher::step::StepContext;
 
-/// The ranges in one section.
+/// The maximum number of ranges in one section.
 const RANGES_MAX: usize = 8_192;
 
 /// Why the leader acks offsets without a handler.
@@ -31,7 +31,7 @@ pub(super) enum SkipCause {
 pub(super) struct Gaps {
     unproposed: BTreeMap<TopicId, Vec<AckRange>>,
     n_in_flight: usize,
-    /// Nothing is proposed before this time.
+    /// The time before which nothing is proposed.
     propose_after_ms: u64,
 }
 

@@ -20,20 +20,20 @@ use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{Incarnation, NodeId, TopicId, WorkerId};
+use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId, WorkerId};
 use tidings_types::layout::acks::{FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::{BREAKER_PROBE_INTERVAL, EVENT_CRASHES_MAX, POISON_EVENT_RESTART_WAIT};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::seam::millis;
 
 use crate::backlog::{Backlog, WaitReason};
-use crate::dispatcher::breaker::EventRef;
+use crate::dispatcher::breaker::BreakerChange;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::gaps::{Gaps, SkipCause};
 use crate::dispatcher::group_members::{GroupMembers, MemberChange};
-use crate::dispatcher::in_flight::{Reported, SentBatch};
+use crate::dispatcher::in_flight::{MemberBatch, Reported, SentBatch};
 use crate::dispatcher::key_commits::KeyCommits;
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
@@ -55,9 +55,8 @@ const SCAN_STEP_EVENTS: usize = 256;
 const FULL_CHECK_MS: u64 = 1_000;
 /// How often a group whose ready events wait for memory checks the same.
 const MEMORY_CHECK_MS: u64 = 20;
-/// A member runs one possible poison event at a time for each of this many workers. So the possible
-/// poison events that a killed process leaves behind take about as long as this many events in a
-/// row.
+/// The number of workers for each of which a member runs one possible poison event at a time. So the possible poison
+/// events that a killed process leaves behind take about as long as this many events in a row.
 const WORKERS_PER_POISON_EVENT: usize = 8;
 
 /// All events of one group, from reading to settling.
@@ -69,30 +68,29 @@ pub(super) struct GroupDispatcher {
     pub(super) outcome_queue: OutcomeQueue,
     gaps: Gaps,
     pub(super) isolation: Option<Isolation>,
-    /// Empty unless the group is stateful.
+    /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
     pub(super) commits: KeyCommits,
-    /// `None` unless the group is stateful.
+    /// The timers of keys; `None` unless the group is stateful.
     pub(super) timers: Option<Timers>,
-    /// Batches before this one were delivered before the last seek of this term. Only the successes
-    /// of these batches still count.
+    /// The first batch after the last seek of this term. Only the successes of earlier batches still count.
     pub(super) first_batch: Option<BatchId>,
     /// The events that any version of the service has declared.
     filters: EventFilters,
-    /// Paused by an operator.
+    /// Whether an operator has paused the group.
     is_paused: bool,
-    /// Delivery is on hold for a seek, until the seek is applied or abandoned.
+    /// Whether delivery is on hold for a seek, until the seek is applied or abandoned.
     pub(super) is_on_hold: bool,
-    /// Its emitted events have used up the publish rate of their credential.
+    /// Whether its emitted events have used up the publish rate of their credential.
     pub(super) is_throttled: bool,
-    /// The pause for too many tracked events was reported.
+    /// Whether the pause for too many tracked events was reported.
     is_reported_full: bool,
-    /// First attempts are next, if retries are ready too.
+    /// Whether first attempts are next, if retries are ready too.
     is_turn_of_first: bool,
     /// The cluster time at which the next wait ends, apart from the wait for a timer.
     wait_end_ms: Option<u64>,
     /// The time of the last requested wake-up.
     requested_wake_ms: Option<u64>,
-    /// Changed since the last [`advance`](Self::advance).
+    /// Whether the group has changed since the last [`advance`](Self::advance).
     is_dirty: bool,
 }
 
@@ -117,7 +115,9 @@ impl GroupDispatcher {
         self.is_paused = snapshot.is_paused;
         self.filters.clone_from(&snapshot.filters);
         for &(topic, offset, n_crashes) in &snapshot.poison_events {
-            self.change_history((topic, offset), |history| history.n_crashes = n_crashes);
+            self.change_history(TopicOffset { topic, offset }, |history| {
+                history.n_crashes = n_crashes
+            });
         }
         self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
     }
@@ -135,13 +135,14 @@ impl GroupDispatcher {
                 }
             }
             &Effect::Failed { topic, offset, failures, .. } => {
-                match self.scheduler.find((topic, offset)) {
+                match self.scheduler.find(TopicOffset { topic, offset }) {
                     Some(id) => self.scheduler.set_failures(id, failures),
-                    None => self.change_history((topic, offset), |it| it.failures = failures),
+                    None => self
+                        .change_history(TopicOffset { topic, offset }, |it| it.failures = failures),
                 }
             }
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
-                self.change_history((topic, offset), |history| {
+                self.change_history(TopicOffset { topic, offset }, |history| {
                     history.n_crashes = n_crashes;
                     history.failures = failures;
                     history.is_isolation_waived = false;
@@ -158,7 +159,7 @@ impl GroupDispatcher {
                 OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(step),
             },
             &Effect::RetryNow { topic, offset, .. } => {
-                self.change_history((topic, offset), EventHistory::retry_now);
+                self.change_history(TopicOffset { topic, offset }, EventHistory::retry_now);
             }
             Effect::Redriven { dead_letter, .. } => self.scheduler.add_redriven(dead_letter),
             Effect::Discarded { .. } => {
@@ -175,10 +176,10 @@ impl GroupDispatcher {
         }
     }
 
-    /// The result of a read.
+    /// Takes the result of a read.
     pub(super) fn end_read(
         &mut self,
-        from: EventRef,
+        from: TopicOffset,
         result: ReadResult,
         step: &mut StepContext<'_>,
     ) {
@@ -189,7 +190,7 @@ impl GroupDispatcher {
         }
     }
 
-    /// The result of a read of the store.
+    /// Takes the result of a read of the store.
     pub(super) fn end_store_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
         match &mut self.timers {
             Some(timers) if timers.awaits(&result) => {
@@ -199,7 +200,7 @@ impl GroupDispatcher {
         }
     }
 
-    /// A proposal was applied. Its effects came before.
+    /// Takes the reply that a proposal was applied. Its effects came before.
     pub(super) fn proposal_applied(
         &mut self,
         pending: PendingProposal,
@@ -210,8 +211,10 @@ impl GroupDispatcher {
                 self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, step);
             }
             PendingProposal::Keys { epoch, keys } => self.commits.proposal_applied(
-                (epoch, keys),
-                (&mut self.scheduler, &mut self.outcome_queue),
+                epoch,
+                keys,
+                &mut self.scheduler,
+                &mut self.outcome_queue,
                 step,
             ),
             PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
@@ -220,7 +223,7 @@ impl GroupDispatcher {
         }
     }
 
-    /// A proposal was refused, or may be lost.
+    /// Takes the reply that a proposal was refused, or may be lost.
     pub(super) fn proposal_lost(&mut self, pending: PendingProposal, step: &StepContext<'_>) {
         let now_ms = step.now_ms;
         match pending {
@@ -243,7 +246,7 @@ impl GroupDispatcher {
     }
 
     /// Changes the history of an unsettled event, which may not be read yet.
-    fn change_history(&mut self, event: EventRef, change: impl FnOnce(&mut EventHistory)) {
+    fn change_history(&mut self, event: TopicOffset, change: impl FnOnce(&mut EventHistory)) {
         if let Some(id) = self.scheduler.find(event) {
             self.scheduler.change_history(id, change);
         } else if let Some(history) = self.scan.history_ahead(event) {
@@ -262,7 +265,7 @@ impl GroupDispatcher {
     fn change_members(
         &mut self,
         epoch: GroupEpoch,
-        members: &[(NodeId, Incarnation)],
+        members: &[ProcessId],
         removals: &[(NodeId, Incarnation, u32)],
         step: &mut StepContext<'_>,
     ) {
@@ -283,14 +286,14 @@ impl GroupDispatcher {
         self.update_declarations();
     }
 
-    /// All events at a member return. It can claim them when it resumes.
+    /// Takes back all events at a member. It can claim them when it resumes.
     pub(super) fn take_back_events(&mut self, member_idx: MemberIdx) {
         let claims = &mut self.members.get_mut(member_idx).process.claims;
         claims.extend(self.scheduler.batches().ids(member_idx));
         self.scheduler.return_all_events(member_idx);
     }
 
-    /// Members have come or gone, or have declared their services.
+    /// Updates the scheduler after members have come or gone, or have declared their services.
     pub(super) fn update_declarations(&mut self) {
         let declarations: Vec<_> = self.members.declarations().collect();
         self.scheduler.declare(&self.filters, &declarations);
@@ -348,7 +351,7 @@ impl GroupDispatcher {
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
         let must_scan = may_read && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
         while must_scan && self.scan_reported(step) {}
-        let rest = self.commits.propose((&mut self.scheduler, &mut self.outcome_queue), step);
+        let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, step);
         for (id, mut result) in rest.failures {
             self.apply_result(id, &mut result, step);
         }
@@ -384,7 +387,20 @@ impl GroupDispatcher {
             let message = ToMember::Confirmed { group: step.group, batches };
             self.members.send(member_idx, message, step);
         }
+        self.check_invariants();
         self.next_wake_ms(poison_wait_ms, step)
+    }
+
+    /// Checks the counts of all parts. It visits no event, so it can run in each step.
+    fn check_invariants(&self) {
+        self.scheduler.check_invariants();
+        self.outcome_queue.check_invariants();
+        self.commits.check_invariants();
+        assert!(self.is_stateful() || self.commits.is_empty(), "only a stateful group locks keys");
+        assert!(
+            self.scheduler.events().count(Stage::Reported) == 0 || !self.commits.is_empty(),
+            "the key of a reported event is locked"
+        );
     }
 
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
@@ -407,16 +423,18 @@ impl GroupDispatcher {
         scanned.map(|scanned| self.scheduler.add_scanned(scanned)).is_some()
     }
 
-    /// Possible poison events wait while a node is absent that may be restarting: such an event may
-    /// have crashed that node, and the crash of a second node could cost the cluster its majority.
+    /// The cluster time until which possible poison events wait, if they do. Possible poison events wait while a node
+    /// is absent that may be restarting: such an event may have crashed that node, and the crash of a second node could
+    /// cost the cluster its majority.
     fn poison_events_wait_until_ms(&mut self, step: &StepContext<'_>) -> Option<u64> {
         let since_ms = self.members.note_absences(step)?;
         Some(since_ms + millis(POISON_EVENT_RESTART_WAIT))
             .filter(|&until_ms| step.now_ms < until_ms)
     }
 
-    /// A process runs the possible poison events of one group at a time, so that its crash is blamed on
-    /// few events. A group without workers takes no turn: its service may wait for a read model that needs the turn.
+    /// Lets possible poison events start if their group has the turn. A process runs the possible poison events of one
+    /// group at a time, so that its crash is blamed on few events. A group without workers takes no turn: its service
+    /// may wait for a read model that needs the turn.
     fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
         let is_its_turn = step.poison_turns.is_free(step.group, self.members.crash_domains());
         let n_workers = self.members.workers().max().unwrap_or_default();
@@ -446,10 +464,10 @@ impl GroupDispatcher {
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
-        self.wait_end_ms = times.filter(|&time| now_ms < time).min();
+        self.wait_end_ms = times.filter(|&time| time > now_ms).min();
         let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(step));
-        let next_ms = timer_ms.filter(|&it| now_ms < it).into_iter().chain(self.wait_end_ms).min();
-        let requested_ms = self.requested_wake_ms.filter(|&requested_ms| now_ms < requested_ms);
+        let next_ms = timer_ms.filter(|&it| it > now_ms).into_iter().chain(self.wait_end_ms).min();
+        let requested_ms = self.requested_wake_ms.filter(|&requested_ms| requested_ms > now_ms);
         let wake_ms = next_ms
             .filter(|&next_ms| requested_ms.is_none_or(|requested_ms| next_ms < requested_ms));
         self.requested_wake_ms = wake_ms.or(requested_ms);
@@ -460,14 +478,16 @@ impl GroupDispatcher {
     /// that it does not flap.
     fn update_pauses(&mut self, step: &mut StepContext<'_>) {
         self.outcome_queue.resume_if_quota(step);
-        for (event_type, is_open, last_error) in self.scheduler.take_breaker_changes(step.wall_ms) {
+        for change in self.scheduler.take_breaker_changes(step.wall_ms) {
+            let BreakerChange { breaker, is_open, last_error } = change;
+            let event_type = self.scheduler.breaker_name(breaker).to_owned();
             let reason = PauseReason::BreakerOpen { event_type, last_error };
             if is_open { step.report_pause(reason) } else { step.report_resume(reason) }
         }
         let n_events = self.scheduler.events().len();
         let n_events_max = step.budget.n_events;
         let n_full = if self.is_reported_full { n_events_max * 9 / 10 } else { n_events_max };
-        let is_full = n_full <= n_events && self.scan.has_unread();
+        let is_full = n_events >= n_full && self.scan.has_unread();
         match (mem::replace(&mut self.is_reported_full, is_full), is_full) {
             (false, true) => step.report_pause(PauseReason::TooManyBlocked),
             (true, false) => step.report_resume(PauseReason::TooManyBlocked),
@@ -492,16 +512,17 @@ impl GroupDispatcher {
         let mut has_delivered = false;
         let mut without_work = Vec::new();
         while self.may_start_batch() {
-            let window = (self.scheduler.batches(), may_prefetch);
-            let Some(member) = self.members.least_busy(window, &without_work, step) else {
+            let batches = self.scheduler.batches();
+            let Some(member) = self.members.least_busy(batches, may_prefetch, &without_work, step)
+            else {
                 break;
             };
             let Some((kind, size)) = self.next_batch(member) else {
                 without_work.push(member);
                 continue;
             };
-            let ids = self.scheduler.take_batch((member, kind), size);
-            self.send_batch((member, kind), &ids, step);
+            let ids = self.scheduler.take_batch(member, kind, size);
+            self.send_batch(member, kind, &ids, step);
             self.members.chose(member);
             self.is_turn_of_first = kind == AttemptKind::Retry;
             has_delivered = true;
@@ -533,19 +554,30 @@ impl GroupDispatcher {
 
     pub(super) fn send_batch(
         &mut self,
-        (member, kind): (MemberIdx, AttemptKind),
+        member: MemberIdx,
+        kind: AttemptKind,
         ids: &[TrackedId],
         step: &mut StepContext<'_>,
     ) {
         let Self { scheduler, outcome_queue, members, .. } = self;
         let Some(&first) = ids.first() else { return };
+        debug_assert!(
+            members.can_deliver(step.sessions),
+            "nothing is delivered until every member has resumed"
+        );
         // Even the reaction of its service has crashed a process. A possible poison event is alone
         // in its batch.
         if scheduler.get(first).n_crashes() > EVENT_CRASHES_MAX
             && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
         {
-            let why = (error.reason, error.message.as_str());
-            return outcome_queue.dead_letter(first, why, Vec::new(), scheduler, step);
+            return outcome_queue.dead_letter(
+                first,
+                error.reason,
+                &error.message,
+                Vec::new(),
+                scheduler,
+                step,
+            );
         }
         let deliveries = scheduler.deliveries(ids, outcome_queue.epoch());
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
@@ -577,7 +609,8 @@ impl GroupDispatcher {
     /// If the report does not continue its batch. Then no part of the report is applied.
     pub(super) fn report(
         &mut self,
-        (member_idx, worker): (MemberIdx, WorkerId),
+        member_idx: MemberIdx,
+        worker: WorkerId,
         mut report: BatchReport,
         step: &mut StepContext<'_>,
     ) -> Result<(), BadMessage> {
@@ -599,18 +632,20 @@ impl GroupDispatcher {
                 if matches!(outcome.result, DeliveryResult::Retry { .. }) {
                     self.note_survived(id, step);
                 }
-                self.take_outcome((id, (member_idx, report.batch)), outcome, step);
+                let batch = MemberBatch { member: member_idx, batch: report.batch };
+                self.take_outcome(id, batch, outcome, step);
             }
         }
         returned.into_iter().for_each(|id| self.scheduler.requeue(id));
-        self.notify_outcomes((member_idx, worker), report.outcomes, step);
+        self.notify_outcomes(member_idx, worker, report.outcomes, step);
         Ok(())
     }
 
     /// Emits outcomes for logs, metrics and the delivery history.
     pub(super) fn notify_outcomes(
         &self,
-        (member_idx, worker): (MemberIdx, WorkerId),
+        member_idx: MemberIdx,
+        worker: WorkerId,
         outcomes: Vec<Outcome>,
         step: &mut StepContext<'_>,
     ) {
@@ -625,7 +660,8 @@ impl GroupDispatcher {
     /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
     pub(super) fn take_outcome(
         &mut self,
-        (id, batch): (TrackedId, (MemberIdx, BatchId)),
+        id: TrackedId,
+        batch: MemberBatch,
         outcome: &mut Outcome,
         step: &StepContext<'_>,
     ) {
@@ -640,7 +676,7 @@ impl GroupDispatcher {
         if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
             self.scheduler.note_success(id, step.wall_ms);
         }
-        self.commits.add_outcome((id, batch), outcome, &mut self.scheduler);
+        self.commits.add_outcome(id, batch, outcome, &mut self.scheduler);
     }
 
     /// Turns the result of an event into an outcome, or lets the event wait again.
@@ -665,24 +701,32 @@ impl GroupDispatcher {
             | DeliveryResult::Ignored => outcome_queue.succeed(id, scheduler),
             DeliveryResult::Retry { after, class, message } => {
                 let next = NextAttempt::after(step.now_ms, millis(*after));
-                outcome_queue.fail(id, (*class, message), (next, is_counted), scheduler);
+                outcome_queue.fail(id, *class, message, next, is_counted, scheduler);
             }
             DeliveryResult::GiveUp { reason, class, message } => {
                 outcome_queue.fail(
                     id,
-                    (*class, message),
-                    (NextAttempt::GivenUp(*reason), true),
+                    *class,
+                    message,
+                    NextAttempt::GivenUp(*reason),
+                    true,
                     scheduler,
                 );
             }
             DeliveryResult::DeadLetter { reason, message } => {
-                outcome_queue.dead_letter(id, (*reason, message), Vec::new(), scheduler, step);
+                outcome_queue.dead_letter(id, *reason, message, Vec::new(), scheduler, step);
             }
             DeliveryResult::Reacted(emitted) => {
                 match scheduler.get(id).history().and_then(EventHistory::final_error) {
                     Some(error) => {
-                        let why = (error.reason, error.message.as_str());
-                        outcome_queue.dead_letter(id, why, emitted.clone(), scheduler, step);
+                        outcome_queue.dead_letter(
+                            id,
+                            error.reason,
+                            &error.message,
+                            emitted.clone(),
+                            scheduler,
+                            step,
+                        );
                     }
                     None => scheduler.requeue(id),
                 }
@@ -722,7 +766,7 @@ impl GroupDispatcher {
             // the handler, or a system that it needs, is down.
             _ => return true,
         };
-        let after = match self.scheduler.note_failure(id, (message, back_off.is_none()), wall_ms) {
+        let after = match self.scheduler.note_failure(id, message, back_off.is_none(), wall_ms) {
             Blame::Event => return class != FailureClass::Unavailable,
             Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
             Blame::Member { has_substitute: true } => Duration::ZERO,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use tidings_types::id::{Incarnation, NodeId, TopicId};
+use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::seam::millis;
 
@@ -18,9 +18,9 @@ use crate::dispatcher::step::{Sessions, StepContext};
 use crate::session::{MemberService, ToMember};
 use crate::worker_batches::BatchId;
 
-/// A process is reported once it was removed this often for its silence.
+/// The number of removals for silence from which a process is reported.
 const FLAPPING_REMOVALS: u32 = 3;
-/// The removals of a process are forgotten after this time without another removal.
+/// The time without another removal after which the removals of a process are forgotten.
 const FLAPPING_MS: u64 = 600_000;
 
 /// The members of one group.
@@ -34,10 +34,10 @@ pub(super) struct GroupMembers {
     removals: Vec<(NodeId, Incarnation, u32)>,
     /// Members that have not resumed in this term.
     not_resumed: BTreeMap<NodeId, Incarnation>,
-    /// If several members are equally busy, the first of them after this member gets the next
-    /// batch.
+    /// The member that got the last batch. If several members are equally busy, the first of them after this member
+    /// gets the next batch.
     last_chosen: MemberIdx,
-    /// The group is stateful, so a service that is not gets no events.
+    /// Whether the group is stateful, so that a service without state gets no events.
     needs_state: bool,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct GroupMember {
     pub(super) node: NodeId,
     /// The incarnation of the node that is a member, if any.
     member_incarnation: Option<Incarnation>,
-    /// `None` unless its service is running and not draining.
+    /// The declaration of its service; `None` unless the service is running and not draining.
     pub(super) declaration: Option<Declaration>,
     pub(super) n_workers: usize,
     pub(super) speed: HandlerSpeed,
@@ -66,7 +66,7 @@ pub(super) struct MemberProcess {
     since_ms: u64,
     /// The batches whose events the leader has taken back since the process last resumed as a member.
     pub(super) claims: BTreeSet<BatchId>,
-    /// It has joined again, and gets no events until it has said which events it still has.
+    /// Whether it has joined again, and gets no events until it has said which events it still has.
     must_resume: bool,
     /// Its recent removals while its service was running, and the time of the last one.
     n_removals: u32,
@@ -102,14 +102,15 @@ impl GroupMembers {
     /// Applies the current members. Returns the changes, in their order.
     pub(super) fn update(
         &mut self,
-        members: &[(NodeId, Incarnation)],
+        members: &[ProcessId],
         removals: &[(NodeId, Incarnation, u32)],
         now_ms: u64,
     ) -> Vec<(MemberIdx, MemberChange)> {
         removals.clone_into(&mut self.removals);
-        self.not_resumed.retain(|&node, &mut incarnation| members.contains(&(node, incarnation)));
-        for &(node, _) in members {
-            self.find_or_add(node);
+        self.not_resumed
+            .retain(|&node, &mut incarnation| members.contains(&ProcessId { node, incarnation }));
+        for member in members {
+            self.find_or_add(member.node);
         }
         // A node that has left under an earlier leader is still absent.
         for &(node, ..) in removals {
@@ -117,8 +118,8 @@ impl GroupMembers {
         }
         let mut changes = Vec::new();
         for (member_idx, member) in (0..).zip(&mut self.members) {
-            let listed = members.iter().find(|(node, _)| *node == member.node);
-            let listed = listed.map(|&(_, incarnation)| incarnation);
+            let listed = members.iter().find(|it| it.node == member.node);
+            let listed = listed.map(|it| it.incarnation);
             let before = mem::replace(&mut member.member_incarnation, listed);
             if before.is_some() && before != listed {
                 changes.push((member_idx, MemberChange::Removed));
@@ -136,8 +137,8 @@ impl GroupMembers {
         changes
     }
 
-    /// A process has joined. If it was removed before, it is asked for the events that it still has. Returns
-    /// whether the process is new to this leader.
+    /// Admits a process that has joined. If it was removed before, it is asked for the events that it still has.
+    /// Returns whether the process is new to this leader.
     pub(super) fn admit(&mut self, member_idx: MemberIdx, step: &mut StepContext<'_>) -> bool {
         let member = self.get_mut(member_idx);
         let node = member.node;
@@ -164,13 +165,13 @@ impl GroupMembers {
         self.needs_state = true;
     }
 
-    /// A member's service has started with this declaration, or is draining.
+    /// Sets the declaration of a member's service that has started, or `None` if it is draining.
     pub(super) fn declare(&mut self, member_idx: MemberIdx, declaration: Option<Declaration>) {
         let is_fit = |it: &Declaration| !self.needs_state || it.is_stateful();
         self.get_mut(member_idx).declaration = declaration.filter(is_fit);
     }
 
-    /// The group no longer reads this topic.
+    /// Forgets a topic that the group no longer reads.
     pub(super) fn forget_topic(&mut self, topic: TopicId) {
         for member in &mut self.members {
             member.named_topics.remove(&topic);
@@ -241,7 +242,10 @@ impl GroupMembers {
 
     /// The domain of each member. A domain can occur several times.
     pub(super) fn crash_domains(&self) -> impl Iterator<Item = CrashDomain> {
-        self.members.iter().filter_map(|it| Some(CrashDomain::of(it.node, it.member_incarnation?)))
+        let process = |it: &GroupMember| {
+            Some(ProcessId { node: it.node, incarnation: it.member_incarnation? })
+        };
+        self.members.iter().filter_map(process).map(CrashDomain::of)
     }
 
     /// The number of workers of each member whose service runs.
@@ -285,7 +289,7 @@ impl GroupMembers {
         self.declarations().map(load).collect()
     }
 
-    /// A node has resumed with this service. Returns whether its process is a member.
+    /// Takes the service with which a node has resumed. Returns whether its process is a member.
     pub(super) fn resume(
         &mut self,
         member_idx: MemberIdx,
@@ -309,7 +313,8 @@ impl GroupMembers {
     /// `may_prefetch`, a member with fast handlers takes more batches than it has workers.
     pub(super) fn least_busy(
         &self,
-        (batches, may_prefetch): (&InFlightBatches, bool),
+        batches: &InFlightBatches,
+        may_prefetch: bool,
         skipped: &[MemberIdx],
         step: &StepContext<'_>,
     ) -> Option<MemberIdx> {
@@ -329,7 +334,7 @@ impl GroupMembers {
         self.iter().filter_map(rank).min().map(|(.., member_idx)| member_idx)
     }
 
-    /// A member has got a batch.
+    /// Notes that a member has got a batch.
     pub(super) const fn chose(&mut self, member_idx: MemberIdx) {
         self.last_chosen = member_idx;
     }

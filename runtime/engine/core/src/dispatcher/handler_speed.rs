@@ -18,7 +18,7 @@ pub(super) struct HandlerSpeed {
 }
 
 impl Default for HandlerSpeed {
-    /// Handlers count as slow until they have shown otherwise.
+    /// The speed of a new member. Handlers count as slow until they have shown otherwise.
     fn default() -> Self {
         Self { event_time: RETURN_AFTER, batch_time: RETURN_AFTER }
     }
@@ -31,7 +31,7 @@ impl HandlerSpeed {
         self.batch_time = (self.batch_time + duration.min(RETURN_AFTER)) / 2;
     }
 
-    /// A batch has returned events. If it has not run at all, the machine may only be busy; then small
+    /// Notes that a batch has returned events. If it has not run at all, the machine may only be busy; then small
     /// batches would make that worse.
     pub(super) fn batch_returned(&mut self, has_run: bool) {
         self.batch_time = RETURN_AFTER;

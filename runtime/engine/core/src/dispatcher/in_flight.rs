@@ -14,17 +14,24 @@ use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId}
 use crate::session::{BadMessage, Positions};
 use crate::worker_batches::{BatchId, BatchReport, FailedKeys};
 
+/// Identifies a batch in its group. The id of a batch is unique only at its member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MemberBatch {
+    pub(super) member: MemberIdx,
+    pub(super) batch: BatchId,
+}
+
 /// A batch at a member.
 #[derive(Debug)]
 pub(super) struct SentBatch {
     pub(super) id: BatchId,
     pub(super) member: MemberIdx,
     pub(super) kind: AttemptKind,
-    /// `false` if the batch was sent out of turn, because the member could take no attempt of the other kind.
+    /// Whether its kind had the turn; `false` if the member could take no attempt of the other kind.
     pub(super) had_turn: bool,
-    /// `None` for events that this leader does not track.
+    /// The events by position, with `None` for events that this leader does not track.
     pub(super) events: Vec<Option<TrackedId>>,
-    /// The first `n_reported` events have an outcome.
+    /// The number of events at the start of the batch that have an outcome.
     pub(super) n_reported: usize,
     pub(super) failed_keys: FailedKeys,
 }
@@ -49,7 +56,7 @@ pub(super) struct Running {
 /// The events of a report.
 #[derive(Debug)]
 pub(super) struct Reported {
-    /// One for each outcome.
+    /// The event of each outcome, if this leader tracks it.
     pub(super) ended: Vec<Option<TrackedId>>,
     /// The events that the member has returned without starting them.
     pub(super) returned: Vec<TrackedId>,
@@ -62,7 +69,7 @@ pub(super) struct Reported {
 pub(super) struct InFlightBatches {
     batches: Slab<InFlightBatch>,
     /// Batches with events that have no outcome yet.
-    reporting: BTreeMap<(MemberIdx, BatchId), usize>,
+    reporting: BTreeMap<MemberBatch, usize>,
     running: BTreeMap<MemberIdx, Running>,
     /// Batches that changed in this step.
     dirty: Vec<usize>,
@@ -80,7 +87,7 @@ impl InFlightBatches {
             }
         }
         if sent.n_reported < sent.events.len() {
-            self.reporting.insert((sent.member, sent.id), idx);
+            self.reporting.insert(MemberBatch { member: sent.member, batch: sent.id }, idx);
             let running = self.running.entry(sent.member).or_default();
             running.n_batches += 1;
             running.n_retries += usize::from(sent.kind == AttemptKind::Retry);
@@ -108,15 +115,14 @@ impl InFlightBatches {
     }
 
     /// The batches in which such an event has no outcome yet.
-    pub(super) fn with_unreported(
-        &self,
-        is_it: impl Fn(TrackedId) -> bool,
-    ) -> Vec<(MemberIdx, BatchId)> {
+    pub(super) fn with_unreported(&self, is_it: impl Fn(TrackedId) -> bool) -> Vec<MemberBatch> {
         let has_it = |sent: &&SentBatch| {
             sent.events.iter().skip(sent.n_reported).flatten().any(|&id| is_it(id))
         };
         let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
-        sent.filter(has_it).map(|sent| (sent.member, sent.id)).collect()
+        sent.filter(has_it)
+            .map(|sent| MemberBatch { member: sent.member, batch: sent.id })
+            .collect()
     }
 
     /// Batches of all members that occupy a worker, or wait for a worker.
@@ -136,7 +142,8 @@ impl InFlightBatches {
         report: &BatchReport,
         events: &TrackedEvents,
     ) -> Result<Option<Reported>, BadMessage> {
-        let Some(&idx) = self.reporting.get(&(member, report.batch)) else { return Ok(None) };
+        let batch = MemberBatch { member, batch: report.batch };
+        let Some(&idx) = self.reporting.get(&batch) else { return Ok(None) };
         let InFlightBatch { sent, unconfirmed, .. } = self.get_mut(idx);
         let first = sent.n_reported;
         let end = sent.n_reported + report.outcomes.len();
@@ -156,7 +163,7 @@ impl InFlightBatches {
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
             let is_retry = sent.kind == AttemptKind::Retry;
-            self.reporting.remove(&(member, report.batch));
+            self.reporting.remove(&batch);
             let running = self.running.entry(member).or_default();
             running.n_batches -= 1;
             running.n_retries -= usize::from(is_retry);
@@ -185,7 +192,7 @@ impl InFlightBatches {
             returned.extend(sent.events.iter().skip(sent.n_reported).flatten());
             false
         });
-        self.reporting.retain(|&(of, _), _| of != member);
+        self.reporting.retain(|batch, _| batch.member != member);
         self.running.remove(&member);
         returned
     }
@@ -195,7 +202,7 @@ impl InFlightBatches {
         &mut self.get_mut(position.batch_idx()).sent.failed_keys
     }
 
-    /// The outcome at this position is committed or stale.
+    /// Closes a position whose outcome is committed or stale.
     pub(super) fn close(&mut self, position: BatchPosition) {
         let batch = self.get_mut(position.batch_idx());
         batch.n_open -= 1;

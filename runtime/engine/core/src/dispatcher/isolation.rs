@@ -23,7 +23,8 @@ use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::output::Notice;
 
-/// The limits double this often. After that, a crash counts even if the isolation has ended early.
+/// How often the limits of an isolation double at most. After that, a crash counts even if the isolation has ended
+/// early.
 const DOUBLINGS_MAX: u32 = 6;
 
 impl GroupDispatcher {
@@ -43,7 +44,7 @@ impl GroupDispatcher {
         let Some(isolation) = self.isolation else { return };
         let id = self.scheduler.find(isolation.event).expect("it is still needed");
         let process = self.members.get(isolation.member).node;
-        if isolation.until_ms <= step.now_ms {
+        if step.now_ms >= isolation.until_ms {
             self.end_isolation_early(id, step);
         } else if !isolation.has_started
             && step.reserved.quiet_at_ms(process).is_some_and(|at_ms| at_ms <= step.now_ms)
@@ -60,7 +61,7 @@ impl GroupDispatcher {
         [Some(isolation.until_ms), step.reserved.quiet_at_ms(process)]
     }
 
-    /// A member has resumed with this event in flight. Its isolation continues under this leader.
+    /// Continues the isolation of an event with which a member has resumed in flight.
     pub(super) fn resume_isolation(
         &mut self,
         id: TrackedId,
@@ -79,7 +80,8 @@ impl GroupDispatcher {
         }
     }
 
-    /// The handler of an event has failed, and its process lives. Otherwise each retry would stop a process again.
+    /// Waives the isolation of an event whose handler has failed, while its process lives. Otherwise each retry would
+    /// stop a process again.
     pub(super) fn note_survived(&mut self, id: TrackedId, step: &mut StepContext<'_>) {
         if self.isolation.is_some_and(|it| self.scheduler.find(it.event) == Some(id)) {
             self.retract_crash(id, step);
@@ -118,7 +120,7 @@ impl GroupDispatcher {
 
     fn start_isolated(&mut self, id: TrackedId, member: MemberIdx, step: &mut StepContext<'_>) {
         let ids = self.scheduler.take_isolated(member, id);
-        self.send_batch((member, AttemptKind::Retry), &ids, step);
+        self.send_batch(member, AttemptKind::Retry, &ids, step);
         self.set_isolation(id, member, true, step);
     }
 
@@ -131,8 +133,7 @@ impl GroupDispatcher {
     ) {
         let limit = if has_started { POISON_EVENT_ALONE_MAX } else { ISOLATION_WAIT_MAX };
         let until_ms = step.now_ms + (millis(limit) << self.n_doublings(id));
-        let tracked = self.scheduler.get(id);
-        let event = (tracked.topic, tracked.offset);
+        let event = self.scheduler.get(id).address();
         self.isolation = Some(Isolation { event, member, has_started, until_ms });
         self.scheduler.extend_turn(id, until_ms);
     }
@@ -156,7 +157,7 @@ impl GroupDispatcher {
         });
     }
 
-    /// Each crash after the first one has used an attempt.
+    /// How often the limits have doubled for this event. Each crash after the first one has used an attempt.
     fn n_doublings(&self, id: TrackedId) -> u32 {
         let failures = self.scheduler.get(id).history().map(|it| it.failures).unwrap_or_default();
         let n_counted = failures.attempts.saturating_sub(failures.n_uncounted);

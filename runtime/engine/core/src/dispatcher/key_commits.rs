@@ -32,38 +32,38 @@ use tidings_types::layout::row::{Row, row_hash};
 use tidings_types::limits::{GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::offset::GroupEpoch;
 
-use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::in_flight::MemberBatch;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
-use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal, Proposed};
+use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal, Proposed, ProposedKey};
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::state_room::StateRoom;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::input::StateEdit;
 use crate::message::CommandFailure;
-use crate::worker_batches::{BatchId, DeliveryResult, Outcome, StateChange};
+use crate::worker_batches::{DeliveryResult, Outcome, StateChange};
 
-/// Proposed sections of one group. Further outcomes wait, and share the next section.
+/// The maximum number of proposed sections of one group. Further outcomes wait, and share the next section.
 const SECTIONS_IN_FLIGHT_MAX: usize = 3;
-/// The pause grows with each lost section up to this time, because each try reads and encodes its rows again.
+/// The longest pause after a lost section. The pause grows, because each try reads and encodes its rows again.
 const LOST_PAUSE_MAX_MS: u64 = 160;
-/// Bytes of the transactions in one section.
+/// The maximum size of the transactions in one section.
 const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
-/// Only a single transaction makes a section larger. The log is one queue, so every publisher waits for the
-/// sections that a group has in flight.
+/// The size up to which a section is filled. Only a single transaction makes a section larger. The log is one queue, so
+/// every publisher waits for the sections that a group has in flight.
 const SECTION_BYTES_TARGET: usize = 96 << 10;
 
 /// The outcomes and the edits of one group that are not committed.
 #[derive(Debug, Default)]
 pub(super) struct KeyCommits {
-    /// By the hash of the key.
+    /// The locked keys, by their hashes.
     keys: HashMap<u64, HeldKey>,
     /// The keys without a proposal, oldest first.
     due: VecDeque<u64>,
     /// The size of all rows and emitted events.
     n_bytes: usize,
     n_sections_in_flight: usize,
-    /// Nothing is proposed before this time.
+    /// The time before which nothing is proposed.
     propose_after_ms: u64,
     /// Sections that were lost since a section was applied.
     n_lost: u64,
@@ -72,11 +72,11 @@ pub(super) struct KeyCommits {
 
 #[derive(Debug, Default)]
 struct HeldKey {
-    /// In the order of their reports.
+    /// The results of its events, in the order of their reports.
     results: VecDeque<HeldResult>,
-    /// They follow the results.
+    /// The edits of operators, which follow the results.
     edits: VecDeque<(Token, StateEdit)>,
-    /// The key had a row when the first edit was proposed. A repeated removal no longer finds that row.
+    /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
     had_row: bool,
 }
 
@@ -85,7 +85,7 @@ struct HeldKey {
 struct HeldResult {
     id: TrackedId,
     delivery_id: u32,
-    batch: (MemberIdx, BatchId),
+    batch: MemberBatch,
     result: DeliveryResult,
     change: Option<Box<StateChange>>,
 }
@@ -127,6 +127,18 @@ impl KeyCommits {
 
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty()
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            self.n_sections_in_flight <= SECTIONS_IN_FLIGHT_MAX,
+            "the proposed sections stay within their limit"
+        );
+        assert!(
+            self.due.len() + self.n_sections_in_flight <= self.keys.len(),
+            "a locked key is either due or in one proposed section"
+        );
+        assert!(self.n_bytes == 0 || !self.keys.is_empty(), "only locked keys take memory");
     }
 
     /// When proposals that have to wait can be made.
@@ -235,7 +247,7 @@ impl HeldKey {
         if row_hash(row) != change.seen {
             return Verdict::Redeliver { n_events };
         }
-        transaction_of(run, (change, row), scheduler).map_or(Verdict::Reject { n_events }, |it| {
+        transaction_of(run, change, row, scheduler).map_or(Verdict::Reject { n_events }, |it| {
             let growth_bytes = it.growth_bytes();
             Verdict::Propose(it, Proposed::Run { n_events, growth_bytes })
         })
@@ -252,18 +264,19 @@ impl StateChange {
     }
 }
 
-/// `None` if the new row is malformed or the transaction is too large. Our workers keep these rules.
+/// The transaction of a run; `None` if the new row is malformed or the transaction is too large. Our workers keep these
+/// rules.
 fn transaction_of<'a>(
     run: impl Iterator<Item = &'a HeldResult>,
-    (change, old): (&StateChange, &Bytes),
+    change: &StateChange,
+    old: &Bytes,
     scheduler: &Scheduler,
 ) -> Option<KeyTransaction> {
     let write = change.row.clone().map(|row| RowWrite::new(old, row)).transpose().ok()?;
     let mut events = Vec::new();
     let mut emitted = Vec::new();
     for held in run {
-        let tracked = scheduler.get(held.id);
-        events.push((tracked.topic, tracked.offset));
+        events.push(scheduler.get(held.id).address());
         if let DeliveryResult::DoneEmitting(sections) = &held.result {
             emitted.extend_from_slice(sections);
         }
@@ -289,12 +302,13 @@ fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
 #[derive(Default)]
 struct OpenSection {
     transactions: Vec<KeyTransaction>,
-    keys: Vec<(u64, Proposed)>,
+    keys: Vec<ProposedKey>,
     n_bytes: usize,
 }
 
 impl OpenSection {
-    /// Edits share no section with outcomes, because a full disk still takes removals.
+    /// Whether the transaction fits into this section. Edits share no section with outcomes, because a full disk still
+    /// takes removals.
     fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
         self.transactions.first().is_none_or(|first| {
             self.n_bytes + transaction.uncompressed_bytes() <= SECTION_BYTES_TARGET
@@ -302,7 +316,7 @@ impl OpenSection {
         })
     }
 
-    fn add(&mut self, key: (u64, Proposed), transaction: KeyTransaction) {
+    fn add(&mut self, key: ProposedKey, transaction: KeyTransaction) {
         self.n_bytes += transaction.uncompressed_bytes();
         self.transactions.push(transaction);
         self.keys.push(key);
@@ -322,7 +336,8 @@ impl KeyCommits {
     /// Keeps the outcome of an event in flight until it can be validated. Takes its change.
     pub(super) fn add_outcome(
         &mut self,
-        (id, batch): (TrackedId, (MemberIdx, BatchId)),
+        id: TrackedId,
+        batch: MemberBatch,
         outcome: &mut Outcome,
         scheduler: &mut Scheduler,
     ) {
@@ -338,14 +353,15 @@ impl KeyCommits {
     /// Proposes the transactions that are valid.
     pub(super) fn propose(
         &mut self,
-        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
         step: &mut StepContext<'_>,
     ) -> Rest {
         let mut section = OpenSection::default();
         let mut rest = Rest::default();
         let mut waiting = Vec::new();
         while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
-            && self.propose_after_ms <= step.now_ms
+            && step.now_ms >= self.propose_after_ms
             && let Some(hash) = self.due.pop_front()
         {
             self.forget_settled(hash, scheduler);
@@ -353,11 +369,11 @@ impl KeyCommits {
                 Verdict::Propose(_, Proposed::Run { n_events, growth_bytes })
                     if !self.room.allows(growth_bytes) =>
                 {
-                    self.wait_for_room((hash, n_events), growth_bytes, scheduler);
+                    self.wait_for_room(hash, n_events, growth_bytes, scheduler);
                 }
                 Verdict::Propose(transaction, proposed) if section.has_room_for(&transaction) => {
                     self.room.proposed(proposed.growth_bytes());
-                    section.add((hash, proposed), transaction);
+                    section.add(ProposedKey { hash, proposed }, transaction);
                     continue;
                 }
                 Verdict::NeedsRow(key) => {
@@ -384,7 +400,7 @@ impl KeyCommits {
                     (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
                 }
                 Verdict::Reject { n_events } => {
-                    self.reject((hash, n_events), (scheduler, outcome_queue), step);
+                    self.reject(hash, n_events, scheduler, outcome_queue, step);
                 }
                 Verdict::RefuseEdit => {
                     let failure = CommandFailure::Refused(Refused::Malformed);
@@ -402,7 +418,8 @@ impl KeyCommits {
     /// Drops the first results of a key. Their events are delivered again when its row may grow.
     fn wait_for_room(
         &mut self,
-        (hash, n_events): (u64, usize),
+        hash: u64,
+        n_events: usize,
         n_bytes: u64,
         scheduler: &mut Scheduler,
     ) {
@@ -414,16 +431,24 @@ impl KeyCommits {
     /// Delivers the first events of a key again, each alone, which shows the event that is at fault.
     fn reject(
         &mut self,
-        (hash, n_events): (u64, usize),
-        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
+        hash: u64,
+        n_events: usize,
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
         step: &StepContext<'_>,
     ) {
         for _ in 0..n_events {
             let HeldResult { id, change, .. } = self.take_result(hash);
             if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
-                let why =
-                    (DeadReason::Fatal, "the new state or the emitted events cannot be stored");
-                outcome_queue.dead_letter(id, why, Vec::new(), scheduler, step);
+                let message = "the new state or the emitted events cannot be stored";
+                outcome_queue.dead_letter(
+                    id,
+                    DeadReason::Fatal,
+                    message,
+                    Vec::new(),
+                    scheduler,
+                    step,
+                );
             } else {
                 scheduler.change_history(id, |history| history.must_run_alone = true);
                 scheduler.requeue(id);
@@ -445,25 +470,28 @@ impl KeyCommits {
         }
     }
 
-    /// A section was applied. Its effects came before, so the events of its accepted transactions are settled.
+    /// Takes the reply that a section was applied. Its effects came before, so the events of its accepted transactions
+    /// are settled.
     ///
     /// If the epoch has changed, the other transactions are validated again. That also repeats an edit that was
     /// applied just before the change, which is harmless: its key has stayed locked.
     pub(super) fn proposal_applied(
         &mut self,
-        (epoch, keys): (GroupEpoch, Vec<(u64, Proposed)>),
-        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
+        epoch: GroupEpoch,
+        keys: Vec<ProposedKey>,
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
         step: &mut StepContext<'_>,
     ) {
         self.n_sections_in_flight -= 1;
         self.n_lost = 0;
         let is_current = epoch == outcome_queue.epoch();
-        for (hash, proposed) in keys {
+        for ProposedKey { hash, proposed } in keys {
             self.room.ended(proposed.growth_bytes());
             let has_settled = self.forget_settled(hash, scheduler);
             match proposed {
                 Proposed::Run { n_events, .. } if is_current && !has_settled => {
-                    self.reject((hash, n_events), (scheduler, outcome_queue), step);
+                    self.reject(hash, n_events, scheduler, outcome_queue, step);
                 }
                 Proposed::Edit { had_row } if is_current => {
                     let had_row = mem::take(&mut self.held(hash).had_row) || had_row;
@@ -483,17 +511,17 @@ impl KeyCommits {
         }
     }
 
-    /// A section was not proposed, so its keys are validated again after a pause.
+    /// Takes the reply that a section was not proposed. Its keys are validated again after a pause.
     pub(super) fn proposal_lost(
         &mut self,
-        keys: &[(u64, Proposed)],
+        keys: &[ProposedKey],
         scheduler: &mut Scheduler,
         now_ms: u64,
     ) {
         self.n_sections_in_flight -= 1;
         self.n_lost += 1;
         self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
-        for &(hash, proposed) in keys {
+        for &ProposedKey { hash, proposed } in keys {
             self.room.ended(proposed.growth_bytes());
             scheduler.forget_row(hash);
             self.due.push_back(hash);

@@ -23,9 +23,8 @@ use std::iter::successors;
 use std::ops::RangeFrom;
 
 use slab::Slab;
-use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
-use tidings_types::offset::Offset;
+use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::budget::ENTRIES_KEPT;
@@ -36,11 +35,12 @@ use crate::dispatcher::tracked_events::{
     KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
 };
 
-/// A key whose queue reaches this length is shown to operators.
+/// The length of its queue from which a key is shown to operators.
 const LARGE_KEY_EVENTS: u32 = 16;
 /// How much of a key is kept to show it.
 const NAME_BYTES_MAX: usize = 96;
-/// Redriven events have lower orders, and all other events have higher orders.
+/// The boundary between the orders of redriven events and of events from the log. Redriven events have lower orders,
+/// and all other events have higher orders.
 const FIRST_READ_ORDER: u64 = 1 << 48;
 
 /// A key with tracked events.
@@ -62,11 +62,11 @@ pub(super) struct Key {
     name: Option<Box<str>>,
     /// The member that got the key last.
     pub(super) member: MemberIdx,
-    /// `None` if the group has no limit per tenant, or no payload was read since the group got that
+    /// The tenant of the key; `None` if the group has no limit per tenant, or no payload was read since it got that
     /// limit.
     pub(super) tenant: Option<TenantId>,
     pub(super) has_permit: bool,
-    /// Its cached events may be erased.
+    /// Whether its cached events may be erased.
     pub(super) has_stale_payloads: bool,
     /// The turn of a key that has passed the limit of its tenant.
     pub(super) turn: Option<Turn>,
@@ -161,7 +161,7 @@ impl KeyTable {
     /// Tracks an event, which is not in the queue of its key yet.
     pub(super) fn track(
         &mut self,
-        event: (TopicId, Offset),
+        event: TopicOffset,
         hash: u64,
         history: Option<Box<EventHistory>>,
     ) -> TrackedId {
@@ -280,7 +280,7 @@ impl KeyTable {
         }
     }
 
-    /// A redriven event keeps its payload, because the log may not have it any more.
+    /// Drops the payload of an event. A redriven event keeps its payload, because the log may not have it any more.
     fn drop_payload(&mut self, id: TrackedId) {
         let tracked = self.events.get(id);
         let key = tracked.key;
@@ -306,7 +306,7 @@ impl KeyTable {
         }
     }
 
-    /// No event that was read so far has a higher order.
+    /// The highest order of the events that were read so far.
     pub(super) const fn last_order(&self) -> u64 {
         FIRST_READ_ORDER + self.n_ordered
     }
@@ -393,7 +393,7 @@ fn name_of(event: &Event) -> Box<str> {
     String::from_utf8_lossy(name.get(..NAME_BYTES_MAX).unwrap_or(name)).into()
 }
 
-/// First attempts and retries take turns, so that neither can occupy all workers.
+/// The kind of an attempt. First attempts and retries take turns, so that neither can occupy all workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AttemptKind {
     First,
@@ -522,7 +522,7 @@ impl KeyQueues {
         }
     }
 
-    /// A key in this queue has got or lost events.
+    /// Updates the counts after a key in this queue has got or lost events.
     pub(super) fn resize(&mut self, queue: Queue, n_before: usize, n_after: usize) {
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.n_events = queued.n_events + n_after - n_before;

@@ -13,7 +13,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::gaps::Gaps;
@@ -21,23 +21,26 @@ use crate::dispatcher::step::StepContext;
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
-/// Fetched events of one group that are not scanned yet. Each subscription may exceed it by one read.
+/// The maximum size of the fetched events of one group that are not scanned yet. Each subscription may exceed it by one
+/// read.
 const FETCHED_BYTES_MAX: usize = 8 * READ_STEP_BYTES;
-/// With smaller reads, a group with many topics would decompress each chunk of the archive many times.
+/// The smallest size of a read. With smaller reads, a group with many topics would decompress each chunk of the archive
+/// many times.
 const READ_BYTES_MIN: usize = READ_STEP_BYTES / 8;
-/// Concurrent reads of one scan.
+/// The maximum number of concurrent reads of one scan.
 const READS_IN_FLIGHT_MAX: usize = 8;
 /// Pause after a read that found nothing although there are events.
 pub(super) const PAUSE_AFTER_END_MS: u64 = 20;
 /// Pause after a failed read.
 pub(super) const PAUSE_AFTER_FAILURE_MS: u64 = 1_000;
-/// A smaller section is copied, so that it does not keep a large log entry in memory.
+/// The size from which a section is shared with its log entry. A smaller section is copied, so that it does not keep a
+/// large log entry in memory.
 const SHARED_SECTION_BYTES_MIN: usize = 64 << 10;
 
 /// The next unsettled event of a subscription.
 #[derive(Debug)]
 pub(super) struct ScannedEvent {
-    pub(super) at: (TopicId, Offset),
+    pub(super) at: TopicOffset,
     pub(super) event: Event,
     pub(super) history: Option<Box<EventHistory>>,
 }
@@ -65,7 +68,7 @@ impl LogScan {
         self.update_behind(topic);
     }
 
-    /// The result of a read that is still running will be ignored.
+    /// Removes a subscription. The result of a read that is still running will be ignored.
     pub(super) fn remove_subscription(&mut self, topic: TopicId, step: &mut StepContext<'_>) {
         let Some(removed) = self.subscriptions.remove(&topic) else { return };
         self.fetched.retain(|&(_, other)| other != topic);
@@ -81,7 +84,7 @@ impl LogScan {
         }
     }
 
-    /// New events of a topic. Unless the group `is_served`, they are read again later.
+    /// Takes new events of a topic. Unless the group `is_served`, they are read again later.
     pub(super) fn accept(&mut self, accepted: &Accepted, is_served: bool) {
         let has_capacity = is_served && self.fetched_bytes < FETCHED_BYTES_MAX;
         let topic = accepted.offset_range.topic;
@@ -97,7 +100,7 @@ impl LogScan {
                 if self.cell_filters.get(&topic).is_none_or(|it| it.accepts(&scanned.event)) {
                     return Some(scanned);
                 }
-                let (_, offset) = scanned.at;
+                let offset = scanned.at.offset;
                 self.filtered.add(topic, offset..offset.next());
             }
         }
@@ -119,10 +122,10 @@ impl LogScan {
         }
     }
 
-    /// The result of a read.
+    /// Takes the result of a read.
     pub(super) fn end_read(
         &mut self,
-        (topic, from): (TopicId, Offset),
+        TopicOffset { topic, offset: from }: TopicOffset,
         result: ReadResult,
         gaps: &mut Gaps,
         step: &mut StepContext<'_>,
@@ -134,7 +137,7 @@ impl LogScan {
         }
     }
 
-    /// The events that are fetched and not scanned will be read again.
+    /// Drops the events that are fetched and not scanned. They will be read again.
     pub(super) fn drop_fetched(&mut self) {
         while let Some(&(_, topic)) = self.fetched.first() {
             self.change(topic, SubscriptionReader::drop_fetched);
@@ -161,7 +164,7 @@ impl LogScan {
         self.subscriptions.get(&topic).is_some_and(|subscription| !subscription.has(offset))
     }
 
-    /// The scan will skip these events.
+    /// Notes settled events, which the scan will skip.
     pub(super) fn settle(&mut self, topic: TopicId, offsets: Range<Offset>) {
         if let Some(subscription) = self.subscriptions.get_mut(&topic) {
             subscription.settle(offsets);
@@ -172,7 +175,7 @@ impl LogScan {
     /// See [`SubscriptionReader::history_ahead`].
     pub(super) fn history_ahead(
         &mut self,
-        (topic, offset): (TopicId, Offset),
+        TopicOffset { topic, offset }: TopicOffset,
     ) -> Option<&mut EventHistory> {
         self.subscriptions.get_mut(&topic)?.history_ahead(offset)
     }
@@ -230,9 +233,9 @@ struct SubscriptionReader {
     sections_bytes: usize,
     /// Start of the current read.
     reading_from: Option<Offset>,
-    /// No read starts before this time.
+    /// The time before which no read starts.
     read_after_ms: u64,
-    /// The last read failed, and the pause was reported.
+    /// Whether the last read failed, and the pause was reported.
     is_failing: bool,
     /// Settled ranges from `next` on: start to end.
     settled_ahead: BTreeMap<Offset, Offset>,
@@ -273,8 +276,8 @@ impl SubscriptionReader {
         }
     }
 
-    /// New events of the topic. They are taken without a read if there is capacity and everything
-    /// before them is fetched.
+    /// Takes new events of the topic. They are taken without a read if there is capacity and everything before them is
+    /// fetched.
     fn accept(&mut self, accepted: &Accepted, has_capacity: bool) {
         let OffsetRange { first, n_events, .. } = accepted.offset_range;
         self.end = self.end.max(first.plus(n_events.into()));
@@ -336,7 +339,7 @@ impl SubscriptionReader {
         self.next = self.fetched;
     }
 
-    /// The result of a read.
+    /// Takes the result of a read.
     fn end_read(&mut self, result: ReadResult, gaps: &mut Gaps, step: &mut StepContext<'_>) {
         self.reading_from = None;
         let added = match result {
@@ -356,8 +359,8 @@ impl SubscriptionReader {
         }
     }
 
-    /// The log can be ahead of the effects that the dispatcher has seen. Such blocks are left out:
-    /// earlier events of another topic may still be unknown.
+    /// Takes the blocks of a read. The log can be ahead of the effects that the dispatcher has seen. Such blocks are
+    /// left out: earlier events of another topic may still be unknown.
     fn take_blocks(&mut self, blocks: &[Block], gaps: &mut Gaps) -> Result<(), String> {
         for block in blocks {
             let Range { start, end } = block.offsets();
@@ -435,7 +438,7 @@ impl SubscriptionReader {
             return None;
         }
         self.next = offset.next();
-        let at = (self.topic, offset);
+        let at = TopicOffset::new(self.topic, offset);
         let history = self.histories.remove(&offset);
         (!self.is_settled_ahead(offset)).then_some(ScannedEvent { at, event, history })
     }

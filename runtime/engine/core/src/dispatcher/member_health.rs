@@ -16,18 +16,23 @@ use std::collections::BTreeMap;
 
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL, RETRY_DELAY_MAX};
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
-use crate::dispatcher::breaker::EventRef;
+use crate::dispatcher::breaker::Outage;
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::ResultNumber;
 use crate::dispatcher::event_types::MemberIdx;
 
-/// A probe that hangs holds up its key. So the pause after it grows by this multiple of its duration.
+/// The multiple of a probe's duration by which the pause after it grows. A probe that hangs holds up its key.
 const PAUSE_PER_PROBE_TIME: u64 = 10;
 
 /// The handlers of one member for the events of one circuit breaker.
-pub(super) type Handlers = (BreakerId, MemberIdx);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Handlers {
+    pub(super) breaker: BreakerId,
+    pub(super) member: MemberIdx,
+}
 
 /// The health of a member, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,12 +56,12 @@ pub(super) struct MemberHealth {
 struct Streak {
     first: ResultNumber,
     /// The different events, until the member is a suspect.
-    events: Vec<EventRef>,
+    events: Vec<TopicOffset>,
     last_error: String,
-    /// An event that has failed here has succeeded at another member.
+    /// Whether an event that has failed here has succeeded at another member.
     has_failed_good_event: bool,
     /// The running probe, and its start.
-    probe: Option<(EventRef, u64)>,
+    probe: Option<(TopicOffset, u64)>,
     next_probe_ms: u64,
 }
 
@@ -80,20 +85,24 @@ impl MemberHealth {
     }
 
     pub(super) fn is_any_ejected_for(&self, breaker: BreakerId) -> bool {
-        self.ejected.range((breaker, 0)..=(breaker, MemberIdx::MAX)).next().is_some()
+        let of = |member| Handlers { breaker, member };
+        self.ejected.range(of(0)..=of(MemberIdx::MAX)).next().is_some()
     }
 
-    /// The ejected members, each with its last error and the wall time of its ejection.
-    pub(super) fn ejected(&self) -> impl Iterator<Item = (Handlers, &str, u64)> {
-        self.ejected.iter().filter_map(|(handlers, &since_ms)| {
-            Some((*handlers, self.streaks.get(handlers)?.last_error.as_str(), since_ms))
+    /// The outages for which a member is ejected.
+    pub(super) fn ejections(&self, member: MemberIdx) -> impl Iterator<Item = Outage<'_>> {
+        let own = self.ejected.iter().filter(move |(handlers, _)| handlers.member == member);
+        own.filter_map(|(handlers, &since_ms)| {
+            let last_error = self.streaks.get(handlers)?.last_error.as_str();
+            Some(Outage { breaker: handlers.breaker, last_error, since_ms })
         })
     }
 
     pub(super) fn failed(
         &mut self,
         handlers: Handlers,
-        (event, number): (EventRef, ResultNumber),
+        event: TopicOffset,
+        number: ResultNumber,
         error: &str,
         wall_ms: u64,
     ) {
@@ -115,14 +124,15 @@ impl MemberHealth {
         }
     }
 
-    /// An event has succeeded here that has failed at the member `other`, no later than `failure`.
+    /// Notes that an event has succeeded here that has failed at the member `other`, no later than `failure`.
     pub(super) fn succeeded_after(
         &mut self,
         handlers: Handlers,
-        (other, failure): (MemberIdx, ResultNumber),
+        other: MemberIdx,
+        failure: ResultNumber,
         wall_ms: u64,
     ) {
-        let other = (handlers.0, other);
+        let other = Handlers { member: other, ..handlers };
         let Some(streak) = self.streaks.get_mut(&other).filter(|it| it.first <= failure) else {
             return;
         };
@@ -132,10 +142,10 @@ impl MemberHealth {
         }
     }
 
-    /// Another process has taken the place of this member.
+    /// Forgets a member whose place another process has taken.
     pub(super) fn forget(&mut self, member: MemberIdx) {
-        self.streaks.retain(|&(_, of), _| of != member);
-        self.ejected.retain(|&(_, of), _| of != member);
+        self.streaks.retain(|handlers, _| handlers.member != member);
+        self.ejected.retain(|handlers, _| handlers.member != member);
     }
 
     pub(super) fn forget_errors(&mut self) {
@@ -148,14 +158,14 @@ impl MemberHealth {
             .is_some_and(|it| it.probe.is_none() && it.next_probe_ms <= now_ms)
     }
 
-    pub(super) fn start_probe(&mut self, handlers: Handlers, event: EventRef, now_ms: u64) {
+    pub(super) fn start_probe(&mut self, handlers: Handlers, event: TopicOffset, now_ms: u64) {
         if let Some(streak) = self.streaks.get_mut(&handlers) {
             streak.probe = Some((event, now_ms));
         }
     }
 
-    /// If the event is the probe, the next probe follows after a pause.
-    pub(super) fn end_probe(&mut self, handlers: Handlers, event: EventRef, now_ms: u64) {
+    /// Ends the probe, if it is this event. The next probe follows after a pause.
+    pub(super) fn end_probe(&mut self, handlers: Handlers, event: TopicOffset, now_ms: u64) {
         if let Some(streak) = self.streaks.get_mut(&handlers)
             && let Some((_, started_ms)) = streak.probe.take_if(|(probe, _)| *probe == event)
         {

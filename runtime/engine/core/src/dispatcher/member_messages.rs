@@ -32,16 +32,17 @@ impl Dispatcher {
     pub fn member_message(
         &mut self,
         now: Clocks,
-        (member, session): (NodeId, SessionId),
+        member: NodeId,
+        session: SessionId,
         message: ToLeader,
     ) -> Result<Option<Duration>, BadMessage> {
         self.step(now, |this| {
-            let result = this.route_message((member, session), message);
+            let result = this.route_message(member, session, message);
             result.inspect_err(|_| this.disconnect(member, session))
         })
     }
 
-    /// The link to a member is closed. No more messages of this session will come.
+    /// Ends the session of a member whose link is closed. No more messages of this session will come.
     pub(crate) fn member_disconnected(&mut self, now: Clocks, member: NodeId, session: SessionId) {
         self.step(now, |this| {
             if this.is_leading && this.member_sessions.entry(member).or_default().session == session
@@ -53,14 +54,15 @@ impl Dispatcher {
 
     fn route_message(
         &mut self,
-        (member, session): (NodeId, SessionId),
+        member: NodeId,
+        session: SessionId,
         message: ToLeader,
     ) -> Result<Option<Duration>, BadMessage> {
         if !self.is_leading || session < self.member_sessions.entry(member).or_default().session {
             return Ok(None);
         }
         match message {
-            ToLeader::Resume(part) => self.resume((member, session), part)?,
+            ToLeader::Resume(part) => self.resume(member, session, part)?,
             _ if self.sessions.get(&member).map(|open| open.id) != Some(session) => {
                 self.outbox.send(member, session, ToMember::RequestResume);
             }
@@ -89,7 +91,7 @@ impl Dispatcher {
         })
     }
 
-    /// Deliveries have arrived at a member, so its link can take more.
+    /// Notes that deliveries have arrived at a member, so that its link can take more.
     fn received(&mut self, member: NodeId, n_bytes: usize) {
         let Some(session) = self.sessions.get_mut(&member) else { return };
         let had_room = session.has_room();
@@ -102,7 +104,8 @@ impl Dispatcher {
         }
     }
 
-    /// The member tries to join again, and learns from the refusal that the group is deleted.
+    /// Tells a member that it is removed from a group that does not exist. The member tries to join again, and learns
+    /// from the refusal that the group is deleted.
     fn send_group_deleted(&mut self, member: NodeId, group: GroupId) {
         let Some(&Session { id: session, .. }) = self.sessions.get(&member) else { return };
         let message = ToMember::Removed { group, n_removals: 0 };
@@ -111,7 +114,8 @@ impl Dispatcher {
 
     fn resume(
         &mut self,
-        (member, session): (NodeId, SessionId),
+        member: NodeId,
+        session: SessionId,
         part: Resume,
     ) -> Result<(), BadMessage> {
         let member_session = self.member_sessions.entry(member).or_default();
@@ -129,7 +133,7 @@ impl Dispatcher {
             return Ok(());
         }
         member_session.n_items += 1 + part.services.len() + part.batches.len();
-        if (self.groups.len() + 1) * RESUME_BATCHES_MAX < member_session.n_items {
+        if member_session.n_items > (self.groups.len() + 1) * RESUME_BATCHES_MAX {
             return Err(BadMessage::ResumeTooLarge);
         }
         member_session.n_bytes += part.n_bytes();
@@ -138,6 +142,7 @@ impl Dispatcher {
         if !is_last {
             return self.limit_unfinished_resumes(member);
         }
+        assert_eq!(member_session.session, session, "only the newest session of a member opens");
         let parts = std::mem::take(&mut member_session.parts);
         let batch_base =
             self.batch_ids.base_after(member_session.batch_base, newest_batch(&parts)?);
@@ -255,7 +260,7 @@ fn apply_group_message(
             group.members.get_mut(member_idx).n_workers = n_workers as usize;
         }
         ToLeader::Report { worker, report, .. } => {
-            group.report((member_idx, worker), report, step)?
+            group.report(member_idx, worker, report, step)?
         }
         ToLeader::Resume(_) | ToLeader::Received { .. } | ToLeader::Ping { .. } => {}
     }

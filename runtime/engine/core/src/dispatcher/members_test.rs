@@ -12,7 +12,7 @@ use tidings_types::limits::{
     MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT, RESUME_BATCHES_MAX,
     RESUME_EVENTS_MAX,
 };
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::declaration::Declaration;
@@ -24,8 +24,23 @@ use crate::session::{
 };
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 
+/// A world in which one member has got the first event of a topic.
+struct EventAtMember {
+    world: World,
+    group: GroupId,
+    topic: TopicId,
+    holder: NodeId,
+}
+
+/// A world with a paused group, and a topic that the group reads.
+struct PausedGroup {
+    world: World,
+    group: GroupId,
+    topic: TopicId,
+}
+
 /// One of two members holds an event and has not started it.
-fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
+fn one_event_at_one_of_two() -> EventAtMember {
     let mut world = World::with_nodes(7, 1, 2);
     world.fail_percent = 0;
     world.lead();
@@ -35,7 +50,7 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
     world.publish(topic, 1, 1);
     world.transfer_all();
     let holder = world.holder(group, topic, Offset::ZERO).unwrap();
-    (world, group, topic, holder)
+    EventAtMember { world, group, topic, holder }
 }
 
 /// A member is suspended during an event, for longer than its lease. It must be removed, the event
@@ -43,7 +58,7 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
 /// continues and ends the event.
 #[test]
 fn suspended_member_past_its_lease_is_fenced() {
-    let (mut world, group, topic, sleeper) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder: sleeper } = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.work_at(sleeper, group, worker);
     assert!(world.is_running(sleeper, group, topic, Offset::ZERO));
@@ -75,7 +90,7 @@ fn suspended_member_past_its_lease_is_fenced() {
 /// return, the turn must stay with that retry.
 #[test]
 fn member_that_panics_does_not_take_the_turn_of_a_retry() {
-    let (mut world, group, topic, broken) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder: broken } = one_event_at_one_of_two();
     let healthy = NodeId::new(3 - broken.get());
     let worker = WorkerId::new(0);
     world.is_instant = true;
@@ -94,7 +109,7 @@ fn member_that_panics_does_not_take_the_turn_of_a_retry() {
 /// The other member has got the event and returned it. It may have run there, so the old success must not count.
 #[test]
 fn returning_member_loses_an_event_that_another_member_has_got() {
-    let (mut world, group, topic, away) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder: away } = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.work_at(away, group, worker);
     world.leave(group, away);
@@ -116,7 +131,7 @@ fn returning_member_loses_an_event_that_another_member_has_got() {
 /// have a lease as a member.
 #[test]
 fn late_join_does_not_undo_a_removal() {
-    let (mut world, group, topic, away) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder: away } = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     let incarnation = Incarnation::new(world.processes[&away].incarnation);
     world.break_link(away);
@@ -160,7 +175,7 @@ fn service_that_starts_after_its_removal_joins_again() {
         ToLeader::Resume(resume),
         ToLeader::ServiceUp { group, declaration: Declaration::default() },
     ] {
-        world.dispatcher.member_message(now, (NODE, session), message).unwrap();
+        world.dispatcher.member_message(now, NODE, session, message).unwrap();
     }
     let removed = ToMember::Removed { group, n_removals: 1 };
     let sent = &world.dispatcher.outbox().messages;
@@ -168,21 +183,21 @@ fn service_that_starts_after_its_removal_joins_again() {
 }
 
 /// Nothing is delivered to the group yet, and handlers will not fail.
-fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
+fn paused_world(n_workers: u32) -> PausedGroup {
     let mut world = World::new(7, n_workers);
     world.fail_percent = 0;
     world.lead();
     let group = world.groups[0];
     let topic = world.topics[0];
     world.command(Command::SetPaused { group, is_paused: true });
-    (world, group, topic)
+    PausedGroup { world, group, topic }
 }
 
 /// Events that were running when a process crashed must be delivered one at a time, and in a batch
 /// of their own. An event that has crashed three processes must not reach its handler again.
 #[test]
 fn poison_events_are_delivered_alone() {
-    let (mut world, group, topic) = paused_world(8);
+    let PausedGroup { mut world, group, topic } = paused_world(8);
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
     for (offset, n_crashes) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
         let poison_event = PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes };
@@ -206,7 +221,7 @@ fn poison_events_are_delivered_alone() {
 /// a read model with a possible poison event would never catch up.
 #[test]
 fn group_without_workers_takes_no_poison_turn() {
-    let (mut world, waiting, topic) = paused_world(1);
+    let PausedGroup { mut world, group: waiting, topic } = paused_world(1);
     let read_model = world.groups[1];
     world.command(Command::SetPaused { group: read_model, is_paused: true });
     world.lose_worker(NODE, waiting, WorkerId::new(0));
@@ -221,7 +236,7 @@ fn group_without_workers_takes_no_poison_turn() {
 }
 
 /// The member that handles a possible poison event crashes, and is not restarted yet.
-fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId, NodeId) {
+fn poison_event_at_a_crashed_member() -> EventAtMember {
     let mut world = World::with_nodes(7, 1, 3);
     world.fail_percent = 0;
     world.lead();
@@ -238,14 +253,14 @@ fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId, NodeId) {
     world.kill(crashed);
     world.leave(group, crashed);
     world.transfer_all();
-    (world, group, topic, crashed)
+    EventAtMember { world, group, topic, holder: crashed }
 }
 
 /// An event that has probably crashed one node must not crash a second node meanwhile, because the
 /// cluster would lose its majority. Other keys must go on.
 #[test]
 fn poison_event_waits_until_the_crashed_member_is_back() {
-    let (mut world, group, topic, _) = poison_event_at_a_crashed_member();
+    let EventAtMember { mut world, group, topic, .. } = poison_event_at_a_crashed_member();
     world.publish_keyed(topic, &["healthy"]);
     world.transfer_all();
     let is_delivered = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
@@ -259,7 +274,7 @@ fn poison_event_waits_until_the_crashed_member_is_back() {
 /// start on another node either.
 #[test]
 fn poison_event_loses_its_turn_when_a_member_crashes() {
-    let (mut world, group, topic, busy) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder: busy } = one_event_at_one_of_two();
     world.publish_keyed(topic, &["second", "poison"]);
     let poison_event = PoisonEvent { group, topic, offset: Offset::new(2), n_crashes: 0 };
     world.command(Command::ReportCrash { events: vec![poison_event] });
@@ -283,7 +298,8 @@ fn poison_event_loses_its_turn_when_a_member_crashes() {
 /// The wait must outlast a change of leader, and end when an operator removes the node from the cluster.
 #[test]
 fn poison_event_waits_under_a_new_leader_until_the_node_is_removed() {
-    let (mut world, group, topic, crashed) = poison_event_at_a_crashed_member();
+    let EventAtMember { mut world, group, topic, holder: crashed } =
+        poison_event_at_a_crashed_member();
     world.follow();
     world.lead();
     for node in (1..=3).map(NodeId::new).filter(|node| *node != crashed) {
@@ -324,7 +340,7 @@ fn resumed_events_at_the_reading_limit_do_not_stop_their_group() {
 /// A node that never comes back must not block the key of a possible poison event for ever.
 #[test]
 fn poison_event_does_not_wait_for_a_member_that_is_gone() {
-    let (mut world, group, topic, _) = poison_event_at_a_crashed_member();
+    let EventAtMember { mut world, group, topic, .. } = poison_event_at_a_crashed_member();
     world.pass(POISON_EVENT_RESTART_WAIT.as_millis() as u64 - 1);
     assert_eq!(world.holder(group, topic, Offset::ZERO), None);
     world.pass(1);
@@ -335,7 +351,7 @@ fn poison_event_does_not_wait_for_a_member_that_is_gone() {
 /// there is always something else to do.
 #[test]
 fn poison_events_are_delivered_although_all_workers_are_busy() {
-    let (mut world, group, topic) = paused_world(1);
+    let PausedGroup { mut world, group, topic } = paused_world(1);
     world.publish_keyed(topic, &["a", "b"]);
     let poison_event =
         |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
@@ -356,7 +372,7 @@ fn poison_events_are_delivered_although_all_workers_are_busy() {
 /// thing that a new leader learns about the event.
 #[test]
 fn given_up_event_stays_given_up_after_a_crash() {
-    let (mut world, group, topic) = paused_world(1);
+    let PausedGroup { mut world, group, topic } = paused_world(1);
     world.publish_keyed(topic, &["a", "a"]);
     world.follow();
     world.give_up_elsewhere(group, topic, 0, "a");
@@ -376,7 +392,7 @@ fn given_up_event_stays_given_up_after_a_crash() {
 /// must deliver no other possible poison event beside it.
 #[test]
 fn poison_events_stay_alone_after_a_change_of_leader() {
-    let (mut world, group, topic) = paused_world(8);
+    let PausedGroup { mut world, group, topic } = paused_world(8);
     world.publish_keyed(topic, &["a", "b"]);
     let poison_event =
         |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
@@ -583,7 +599,7 @@ fn seek_moves_the_group_position() {
 /// must be handled anew all the same: the operator has just repaired the cause of its failure.
 #[test]
 fn failures_before_a_seek_do_not_count_after_it() {
-    let (mut world, group, topic, holder) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, topic, holder } = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.dead_letter_percent = 100;
     world.work_at(holder, group, worker);
@@ -622,7 +638,7 @@ impl InvalidPeer {
         let session = SessionId { incarnation: Incarnation::new(1), number: self.n_sessions };
         let now = self.world.clocks();
         for message in messages {
-            let result = self.world.dispatcher.member_message(now, (NODE, session), message);
+            let result = self.world.dispatcher.member_message(now, NODE, session, message);
             *self.world.dispatcher.outbox() = Default::default();
             if let Err(refused) = result {
                 return Some(refused);
@@ -715,19 +731,19 @@ fn impossible_resumes_are_refused() {
 /// next resumes would be refused.
 #[test]
 fn forged_batch_id_harms_no_other_member() {
-    let (mut world, group, _, holder) = one_event_at_one_of_two();
+    let EventAtMember { mut world, group, holder, .. } = one_event_at_one_of_two();
     let hostile = NodeId::instance(1);
     let now = world.clocks();
     let mut send = |number, newest| {
         let resume =
             Resume { newest_batch: BatchId::new(newest), is_last: true, ..Resume::default() };
         let session = SessionId { incarnation: Incarnation::new(1), number };
-        world.dispatcher.member_message(now, (hostile, session), ToLeader::Resume(resume))
+        world.dispatcher.member_message(now, hostile, session, ToLeader::Resume(resume))
     };
     assert_eq!(send(1, BATCHES_MAX), Err(BadMessage::BatchIdTooLarge));
     assert_eq!(send(2, BATCHES_MAX - 1), Ok(None));
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
-    world.dispatcher.member_message(now, (holder, session), resume(group, 1, Vec::new())).unwrap();
+    world.dispatcher.member_message(now, holder, session, resume(group, 1, Vec::new())).unwrap();
     let messages = world.dispatcher.outbox().messages.iter();
     let batches: Vec<_> = messages
         .filter_map(|(.., message)| match message {
@@ -780,8 +796,8 @@ fn unfinished_resumes_of_all_instances_share_one_limit() {
     let mut send = |instance, part_idx| {
         let part = Resume { batches: vec![batch.clone()], part_idx, ..Resume::default() };
         let session = SessionId { incarnation: Incarnation::new(1), number: 1 };
-        let sender = (NodeId::instance(instance), session);
-        dispatcher.member_message(now, sender, ToLeader::Resume(part))?;
+        let sender = NodeId::instance(instance);
+        dispatcher.member_message(now, sender, session, ToLeader::Resume(part))?;
         Ok(dispatcher.member_sessions.values().map(|it| it.parts.len()).sum())
     };
     (0..6).for_each(|part_idx| drop(send(1, part_idx)));
@@ -803,7 +819,7 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
     };
     let results = [failure, DeliveryResult::Done];
     for n_in_resume in 0..=results.len() {
-        let (mut world, group, topic) = paused_world(1);
+        let PausedGroup { mut world, group, topic } = paused_world(1);
         world.publish_keyed(topic, &["k", "k"]);
         let mut batch = resume_batch(group, topic, 0, 1);
         let second = ResumeEvent { position: 1, offset: Offset::new(1), ..batch.events[0].clone() };
@@ -829,10 +845,12 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
         let dispatcher = &mut world.dispatcher;
         let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
         for message in [resume(group, 1, vec![batch])].into_iter().chain(reports) {
-            dispatcher.member_message(now, (NODE, session), message).unwrap();
+            dispatcher.member_message(now, NODE, session, message).unwrap();
         }
         let scheduler = &dispatcher.groups[&group].scheduler;
-        let stage = |at| scheduler.get(scheduler.find((topic, Offset::new(at))).unwrap()).stage();
+        let stage = |at| {
+            scheduler.get(scheduler.find(TopicOffset::new(topic, Offset::new(at))).unwrap()).stage()
+        };
         assert_eq!([stage(0), stage(1)], [Stage::Failing, Stage::Waiting], "{n_in_resume}");
     }
 }
@@ -850,7 +868,7 @@ fn positions_count_towards_the_size_of_a_resume() {
 /// A dead letter whose reaction does not fit into an entry would be proposed for ever.
 #[test]
 fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
-    let (mut world, group, topic) = paused_world(1);
+    let PausedGroup { mut world, group, topic } = paused_world(1);
     world.publish_keyed(topic, &["k"]);
     world.follow();
     world.give_up_elsewhere(group, topic, 0, "k");
@@ -863,7 +881,7 @@ fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
     batch.events[0].result = Some(DeliveryResult::Reacted(vec![vec![0; ENTRY_BYTES_MAX].into()]));
     let now = world.clocks();
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
-    world.dispatcher.member_message(now, (NODE, session), resume(group, 1, vec![batch])).unwrap();
+    world.dispatcher.member_message(now, NODE, session, resume(group, 1, vec![batch])).unwrap();
     let proposed = Command::parse(&world.dispatcher.outbox().proposals[0].body);
     assert!(matches!(proposed, Ok(Command::AddDeadLetter { .. })));
 }
@@ -883,7 +901,7 @@ fn resume_without_its_first_part_is_requested_again() {
     let mut receive = |part: Resume| {
         let now = peer.world.clocks();
         let message = ToLeader::Resume(part);
-        assert_eq!(peer.world.dispatcher.member_message(now, (NODE, session), message), Ok(None));
+        assert_eq!(peer.world.dispatcher.member_message(now, NODE, session, message), Ok(None));
         let sent = std::mem::take(peer.world.dispatcher.outbox()).messages;
         sent.iter().any(|(.., message)| *message == ToMember::RequestResume)
     };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::tracked_events::TrackedId;
@@ -17,36 +17,36 @@ use crate::dispatcher::tracked_events::TrackedId;
 pub(super) struct OffsetIndex {
     read: BTreeMap<TopicId, SortedOffsets>,
     /// Redriven events, and events that a member has reported before they were read.
-    others: BTreeMap<(TopicId, Offset), TrackedId>,
+    others: BTreeMap<TopicOffset, TrackedId>,
 }
 
 #[derive(Debug, Default)]
 struct SortedOffsets {
-    /// A removed event leaves `None`, until half of the list is empty.
+    /// The events in the order of their offsets. A removed event leaves `None`, until half of the list is empty.
     entries: VecDeque<(Offset, Option<TrackedId>)>,
     n_removed: usize,
 }
 
 impl OffsetIndex {
     /// Adds an event that was read after all other events of its topic.
-    pub(super) fn push(&mut self, (topic, offset): (TopicId, Offset), id: TrackedId) {
+    pub(super) fn push(&mut self, TopicOffset { topic, offset }: TopicOffset, id: TrackedId) {
         self.read.entry(topic).or_default().entries.push_back((offset, Some(id)));
     }
 
     /// Adds an event at any offset.
-    pub(super) fn insert(&mut self, event: (TopicId, Offset), id: TrackedId) {
+    pub(super) fn insert(&mut self, event: TopicOffset, id: TrackedId) {
         self.others.insert(event, id);
     }
 
     /// Finds an event that was [inserted](Self::insert).
-    pub(super) fn find_inserted(&self, event: (TopicId, Offset)) -> Option<TrackedId> {
+    pub(super) fn find_inserted(&self, event: TopicOffset) -> Option<TrackedId> {
         self.others.get(&event).copied()
     }
 
-    pub(super) fn find(&self, (topic, offset): (TopicId, Offset)) -> Option<TrackedId> {
-        self.find_inserted((topic, offset)).or_else(|| {
-            let entries = &self.read.get(&topic)?.entries;
-            entries.get(entries.binary_search_by_key(&offset, |entry| entry.0).ok()?)?.1
+    pub(super) fn find(&self, event: TopicOffset) -> Option<TrackedId> {
+        self.find_inserted(event).or_else(|| {
+            let entries = &self.read.get(&event.topic)?.entries;
+            entries.get(entries.binary_search_by_key(&event.offset, |entry| entry.0).ok()?)?.1
         })
     }
 
@@ -64,7 +64,7 @@ impl OffsetIndex {
                     .take_while(move |entry| entry.0 < end)
                     .filter_map(|entry| entry.1)
             });
-        read.chain(self.others.range((topic, start)..(topic, end)).map(|(_, &id)| id))
+        read.chain(self.others.range(TopicOffset::range(topic, start..end)).map(|(_, &id)| id))
     }
 
     /// Removes the events in a range, and appends their ids to `removed`.
@@ -74,7 +74,9 @@ impl OffsetIndex {
         Range { start, end }: Range<Offset>,
         removed: &mut Vec<TrackedId>,
     ) {
-        while let Some((&event, &id)) = self.others.range((topic, start)..(topic, end)).next() {
+        while let Some((&event, &id)) =
+            self.others.range(TopicOffset::range(topic, start..end)).next()
+        {
             self.others.remove(&event);
             removed.push(id);
         }
@@ -105,7 +107,7 @@ mod tests {
             fn index_behaves_like_a_map(ranges in prop::collection::vec((0_u64..99, 0_u64..30), 0..20)) {
                 let mut index = OffsetIndex::default();
     let mut model = BTreeMap::new();
-                let at = |offset| (TopicId::new(1), Offset::new(offset));
+                let at = |offset| TopicOffset::new(TopicId::new(1), Offset::new(offset));
                 for offset in (0..99).step_by(3) {
                     let id = TrackedId::of(offset as usize);
                     if offset % 5 == 0 { index.insert(at(offset), id) } else { index.push(at(offset), id) }
@@ -113,7 +115,7 @@ mod tests {
                 }
                 for (start, len) in ranges {
                     let mut removed = Vec::new();
-                    index.remove(at(0).0, at(start).1..at(start + len).1, &mut removed);
+                    index.remove(at(0).topic, at(start).offset..at(start + len).offset, &mut removed);
                     removed.sort_unstable();
                     let expected: Vec<_> = (start..start + len).filter_map(|n| model.remove(&n)).collect();
                     prop_assert_eq!(removed, expected);

@@ -29,7 +29,7 @@ use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::output::PauseReason;
 
-/// Failed attempts in one section. They fit even with the longest messages.
+/// The maximum number of failed attempts in one section. They fit even with the longest messages.
 const FAILURES_MAX: usize = 1_024;
 /// Maximum number of proposed transactions of one group.
 const TRANSACTIONS_IN_FLIGHT_MAX: usize = 1_024;
@@ -54,17 +54,16 @@ pub(super) struct OutcomeQueue {
     n_transactions_in_flight: usize,
     transaction_bytes_in_flight: usize,
     n_dead_letters_in_flight: usize,
-    /// Nothing is proposed before this time.
+    /// The time before which nothing is proposed.
     propose_after_ms: u64,
-    /// No dead letter is proposed before this time.
+    /// The time before which no dead letter is proposed.
     dead_letters_after_ms: u64,
-    /// The epoch changed while transactions were proposed. The log may refuse these transactions,
-    /// so new transactions wait for their results. Otherwise the new transactions could overtake
-    /// the earlier ones.
+    /// Whether the epoch changed while transactions were proposed. The log may refuse these transactions, so new
+    /// transactions wait for their results. Otherwise the new transactions could overtake the earlier ones.
     must_keep_order: bool,
-    /// The quota of dead letters is used up.
+    /// Whether the quota of dead letters is used up.
     is_quota_full: bool,
-    /// A dead letter was added or discarded since the last refusal.
+    /// Whether a dead letter was added or discarded since the last refusal.
     may_have_quota: bool,
 }
 
@@ -80,6 +79,21 @@ impl OutcomeQueue {
         self.epoch
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            self.n_transactions_in_flight <= TRANSACTIONS_IN_FLIGHT_MAX,
+            "the proposed transactions stay within their limit"
+        );
+        assert!(
+            self.n_dead_letters_in_flight <= DEAD_LETTERS_IN_FLIGHT_MAX,
+            "the proposed dead letters stay within their limit"
+        );
+        if self.n_transactions_in_flight == 0 {
+            assert_eq!(self.transaction_bytes_in_flight, 0, "only proposed transactions count");
+            assert!(!self.must_keep_order, "transactions wait only for proposed transactions");
+        }
+    }
+
     pub(super) fn succeed(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
@@ -90,8 +104,8 @@ impl OutcomeQueue {
         self.pending_acks(topic).done.push(offset);
     }
 
-    /// The event succeeded and its handler emitted events. They are published in one transaction
-    /// with the ack.
+    /// Queues the success of an event whose handler has emitted events. They are published in one transaction with the
+    /// ack.
     pub(super) fn succeed_emitting(
         &mut self,
         id: TrackedId,
@@ -118,12 +132,14 @@ impl OutcomeQueue {
         });
     }
 
-    /// An attempt failed. The event blocks its key.
+    /// Queues a failed attempt. The event blocks its key.
     pub(super) fn fail(
         &mut self,
         id: TrackedId,
-        (class, message): (FailureClass, &str),
-        (next, is_counted): (NextAttempt, bool),
+        class: FailureClass,
+        message: &str,
+        next: NextAttempt,
+        is_counted: bool,
         scheduler: &mut Scheduler,
     ) {
         let message = cut_message(message).to_owned();
@@ -139,14 +155,14 @@ impl OutcomeQueue {
         self.pending_acks(tracked.topic).failures.push(pending);
     }
 
-    /// The event becomes a dead letter, and `emitted` is published with it. Its key stays blocked
-    /// until that is committed.
+    /// Makes the event a dead letter, with which `emitted` is published. Its key stays blocked until that is committed.
     ///
     /// Without its payload, the event is given up instead, and delivered as such when it is read.
     pub(super) fn dead_letter(
         &mut self,
         id: TrackedId,
-        (reason, message): (DeadReason, &str),
+        reason: DeadReason,
+        message: &str,
         mut emitted: Vec<Bytes>,
         scheduler: &mut Scheduler,
         step: &StepContext<'_>,
@@ -158,7 +174,7 @@ impl OutcomeQueue {
         let records = match scheduler.payload(id) {
             Some(event) => single_event(topic, &event.as_new()).to_vec(),
             None if is_given_up => return scheduler.requeue(id),
-            None => return self.give_up(id, (reason, message), scheduler),
+            None => return self.give_up(id, reason, message, scheduler),
         };
         // Our workers keep this limit. A larger command would be proposed and refused for ever.
         if records.len() + emitted_bytes(&emitted) > SECTION_BYTES_MAX {
@@ -186,14 +202,19 @@ impl OutcomeQueue {
         scheduler.await_commit(id, Stage::DeadLettering);
     }
 
-    fn give_up(&mut self, id: TrackedId, why: (DeadReason, &str), scheduler: &mut Scheduler) {
-        self.fail(id, (FailureClass::Error, why.1), (NextAttempt::GivenUp(why.0), true), scheduler);
+    fn give_up(
+        &mut self,
+        id: TrackedId,
+        reason: DeadReason,
+        message: &str,
+        scheduler: &mut Scheduler,
+    ) {
+        self.fail(id, FailureClass::Error, message, NextAttempt::GivenUp(reason), true, scheduler);
     }
 
-    /// While the quota is used up, dead letters must not hold the memory that other keys need. The
-    /// first dead letter stays, to find out when there is quota again, and so do the few events
-    /// whose service has reacted. All other events are given up in the log, and wait for their
-    /// turn.
+    /// Gives up the events whose dead letters wait for quota. While the quota is used up, dead letters must not hold
+    /// the memory that other keys need. The first dead letter stays, to find out when there is quota again, and so do
+    /// the few events whose service has reacted. All other events are given up in the log, and wait for their turn.
     fn park_dead_letters(&mut self, scheduler: &mut Scheduler) {
         for pending in mem::take(&mut self.dead_letters) {
             if !scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
@@ -206,7 +227,7 @@ impl OutcomeQueue {
                 self.dead_letters.push_back(pending);
             } else {
                 let DeadLetter { reason, message, .. } = &pending.dead_letter;
-                self.give_up(pending.id, (*reason, message), scheduler);
+                self.give_up(pending.id, *reason, message, scheduler);
             }
         }
     }
@@ -246,7 +267,7 @@ impl OutcomeQueue {
         }
         let n_dead_letters_max = if self.is_quota_full { 1 } else { DEAD_LETTERS_IN_FLIGHT_MAX };
         while self.n_dead_letters_in_flight < n_dead_letters_max
-            && self.dead_letters_after_ms <= now_ms
+            && now_ms >= self.dead_letters_after_ms
         {
             let Some(mut pending) = self.dead_letters.pop_front() else { break };
             if scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
@@ -296,15 +317,15 @@ impl OutcomeQueue {
         step.propose_outcomes(PendingOutcomes::Acks { topic, done, failures }, acks.encode());
     }
 
-    /// The members have changed. Outcomes stay valid, but the log refuses outcomes that were
+    /// Sets the epoch, after the members have changed. Outcomes stay valid, but the log refuses outcomes that were
     /// proposed with an old epoch.
     pub(super) fn set_epoch(&mut self, epoch: GroupEpoch) {
         let has_changed = mem::replace(&mut self.epoch, epoch) != epoch;
         self.must_keep_order |= has_changed && self.n_transactions_in_flight > 0;
     }
 
-    /// A proposal was applied. Its effects came before. An outcome that still waits was refused: the
-    /// group has a new epoch, with which it is proposed again, or it is malformed.
+    /// Takes the reply that a proposal was applied. Its effects came before. An outcome that still waits was refused:
+    /// the group has a new epoch, with which it is proposed again, or it is malformed.
     pub(super) fn proposal_applied(
         &mut self,
         pending: PendingOutcomes,
@@ -334,8 +355,15 @@ impl OutcomeQueue {
                 if pending.transaction.epoch == self.epoch {
                     // The emitted events cannot be published, and another attempt would emit the
                     // same events.
-                    let reason = (DeadReason::Fatal, "the emitted events cannot be published");
-                    self.dead_letter(pending.id, reason, Vec::new(), scheduler, step);
+                    let message = "the emitted events cannot be published";
+                    self.dead_letter(
+                        pending.id,
+                        DeadReason::Fatal,
+                        message,
+                        Vec::new(),
+                        scheduler,
+                        step,
+                    );
                 } else {
                     self.put_back(pending);
                 }
@@ -353,8 +381,8 @@ impl OutcomeQueue {
         }
     }
 
-    /// A proposal was refused or may be lost, so its outcomes are proposed again. If it was applied
-    /// after all, the log refuses the repeat, which settles the event.
+    /// Queues the outcomes of a proposal again that was refused or may be lost. If it was applied after all, the log
+    /// refuses the repeat, which settles the event.
     pub(super) fn proposal_lost(&mut self, mut pending: PendingOutcomes, now_ms: u64) {
         self.propose_after_ms = now_ms + LOST_PAUSE_MS;
         if let PendingOutcomes::Acks { topic, done, failures } = &mut pending {
@@ -403,7 +431,7 @@ impl OutcomeQueue {
         self.is_quota_full
     }
 
-    /// The log refused a dead letter, because the quota is used up.
+    /// Notes that the log refused a dead letter, because the quota is used up.
     pub(super) fn dead_letter_refused(&mut self, step: &mut StepContext<'_>) {
         self.dead_letters_after_ms = step.now_ms + DEAD_LETTER_PAUSE_MS;
         self.may_have_quota = false;
@@ -412,7 +440,7 @@ impl OutcomeQueue {
         }
     }
 
-    /// There may be quota for another dead letter.
+    /// Notes that there may be quota for another dead letter.
     pub(super) const fn dead_letter_added(&mut self) {
         self.may_have_quota = true;
     }

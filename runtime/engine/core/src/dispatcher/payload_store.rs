@@ -14,10 +14,10 @@ use tidings_types::limits::READ_AHEAD_EVENTS;
 use crate::dispatcher::budget::ENTRIES_KEPT;
 
 const CHUNK_BYTES: usize = 4 << 10;
-/// A larger event gets an allocation of its own.
+/// The size of the largest event that is copied into a chunk. A larger event gets an allocation of its own.
 const SMALL_EVENT_BYTES: usize = CHUNK_BYTES / 4;
-/// Chunks are used only while the store has fewer events. So even if each of them is the last event
-/// of its chunk, they keep no more than 32 MiB.
+/// The number of events below which the store uses chunks. So even if each of them is the last event of its chunk, they
+/// keep no more than 32 MiB.
 const CHUNKED_EVENTS_MAX: usize = 2 * READ_AHEAD_EVENTS;
 
 /// Identifies an event in the [`PayloadStore`] until it is removed.

@@ -36,7 +36,7 @@ pub(super) enum PendingProposal {
     /// Key transactions, by the hashes of their keys.
     Keys {
         epoch: GroupEpoch,
-        keys: Vec<(u64, Proposed)>,
+        keys: Vec<ProposedKey>,
     },
     /// Timers that fire.
     Timers,
@@ -57,6 +57,13 @@ pub(super) enum PendingOutcomes {
     },
     Transaction(PendingTransaction),
     DeadLetter(PendingDeadLetter),
+}
+
+/// A key with a proposed transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ProposedKey {
+    pub(super) hash: u64,
+    pub(super) proposed: Proposed,
 }
 
 /// The content of a proposed key transaction.
@@ -99,7 +106,7 @@ pub(super) struct PendingTransaction {
 }
 
 impl Proposed {
-    /// The edit of an operator needs no room.
+    /// The bytes by which the row grows. The edit of an operator needs no room.
     pub(super) const fn growth_bytes(self) -> u64 {
         match self {
             Self::Run { growth_bytes, .. } => growth_bytes,

@@ -7,18 +7,18 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, ProcessId};
 
 /// The processes that can run only the possible poison events of one group at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CrashDomain {
     Nodes,
-    Instance(NodeId, Incarnation),
+    Instance(ProcessId),
 }
 
 impl CrashDomain {
-    pub(super) const fn of(process: NodeId, incarnation: Incarnation) -> Self {
-        if process.is_instance() { Self::Instance(process, incarnation) } else { Self::Nodes }
+    pub(super) const fn of(process: ProcessId) -> Self {
+        if process.node.is_instance() { Self::Instance(process) } else { Self::Nodes }
     }
 }
 
@@ -40,8 +40,8 @@ impl PoisonTurns {
             || domains.all(|domain| self.holders.get(&domain).is_none_or(|&holder| holder == group))
     }
 
-    /// A group runs possible poison events on members in these domains. It takes the turns that are free,
-    /// and returns the turns of the instances that have left. A node may be restarting.
+    /// Gives a group the turn in these domains, on whose members it runs possible poison events. It takes the turns
+    /// that are free, and returns the turns of the instances that have left. A node may be restarting.
     pub(super) fn hold(&mut self, group: GroupId, domains: &[CrashDomain]) {
         self.free(group, |domain| domain != CrashDomain::Nodes && !domains.contains(&domain));
         for &domain in domains {
@@ -49,7 +49,7 @@ impl PoisonTurns {
         }
     }
 
-    /// A group runs no possible poison events.
+    /// Frees the turns of a group that runs no possible poison events.
     pub(super) fn release(&mut self, group: GroupId) {
         self.free(group, |_| true);
     }
@@ -68,13 +68,15 @@ impl PoisonTurns {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::id::{Incarnation, NodeId};
+
     use super::*;
 
     const FIRST: GroupId = GroupId::new(1);
     const SECOND: GroupId = GroupId::new(2);
 
-    fn domain(process: NodeId) -> CrashDomain {
-        CrashDomain::of(process, Incarnation::new(1))
+    fn domain(node: NodeId) -> CrashDomain {
+        CrashDomain::of(ProcessId { node, incarnation: Incarnation::new(1) })
     }
 
     #[test]

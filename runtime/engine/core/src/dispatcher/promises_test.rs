@@ -6,7 +6,7 @@ use tidings_state_machine::SubscriptionView;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::Rng;
 
 use crate::dispatcher::driver_test::{NODE, World};
@@ -112,7 +112,8 @@ fn redrive(world: &mut World) {
 /// An operator retries events before their back-off has ended.
 fn retry_now(world: &mut World) {
     let group = world.groups[world.rng.below(2) as usize];
-    let events = world.state.failing(group).map(|failing| (failing.topic, failing.offset));
+    let events =
+        world.state.failing(group).map(|failing| TopicOffset::new(failing.topic, failing.offset));
     let events: Vec<_> = events.take(3).collect();
     world.command(Command::RetryNow { group, events });
 }
@@ -205,8 +206,16 @@ fn delivered_offsets(world: &World, group: GroupId, topic: TopicId) -> Vec<u64> 
     of_group.map(|seen| seen.2.get()).collect()
 }
 
+/// A world with one running group, a topic that the group reads, and its only worker.
+struct EmittingGroup {
+    world: World,
+    group: GroupId,
+    topic: TopicId,
+    worker: WorkerId,
+}
+
 /// One group, in which every success emits an event.
-fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
+fn one_emitting_group() -> EmittingGroup {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.always_emits = true;
@@ -215,7 +224,7 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
     let other = world.groups[1];
     let topic = world.topics[0];
     world.drain(other);
-    (world, group, topic, WorkerId::new(0))
+    EmittingGroup { world, group, topic, worker: WorkerId::new(0) }
 }
 
 /// A transaction that was proposed before the epoch changed must still count, without another
@@ -225,7 +234,7 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
 #[test]
 fn transactions_keep_their_order_when_the_epoch_changes() {
     for is_lost in [false, true] {
-        let (mut world, group, topic, worker) = one_emitting_group();
+        let EmittingGroup { mut world, group, topic, worker } = one_emitting_group();
         world.publish_keyed(topic, &["mover", "mover"]);
         assert_eq!(world.last_batch, [0], "a new worker gets one event");
         world.work_and_report(group, worker);
@@ -246,7 +255,7 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
 /// the key, and its effect would be the last effect. The ack of a third event is in flight.
 #[test]
 fn acks_of_two_topics_are_proposed_together() {
-    let (mut world, group, topic, worker) = one_emitting_group();
+    let EmittingGroup { mut world, group, topic, worker } = one_emitting_group();
     world.has_plain_acks = true;
     for (topic, key) in [(topic, "other"), (topic, "k"), (world.topics[1], "k")] {
         world.publish_keyed(topic, &[key]);
@@ -324,7 +333,7 @@ fn probe_that_did_not_start_is_replaced() {
 /// of attempt that panics would get all batches.
 #[test]
 fn retries_and_first_attempts_take_turns_when_each_attempt_panics() {
-    let (mut world, group, topic, worker) = one_emitting_group();
+    let EmittingGroup { mut world, group, topic, worker } = one_emitting_group();
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
     for _ in 0..6 {
         world.work_at(NODE, group, worker);

@@ -5,15 +5,15 @@ use std::mem;
 
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::ISOLATION_QUIET;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
-use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_types::MemberIdx;
 
 /// The isolation of one event.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Isolation {
-    pub(super) event: EventRef,
+    pub(super) event: TopicOffset,
     pub(super) member: MemberIdx,
     pub(super) has_started: bool,
     /// The cluster time at which it ends early.

@@ -22,10 +22,11 @@ use std::time::Duration;
 
 use tidings_types::id::GroupId;
 use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
+use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::SentBatch;
+use crate::dispatcher::in_flight::{MemberBatch, SentBatch};
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::step::StepContext;
@@ -80,7 +81,8 @@ impl GroupResume {
 }
 
 impl GroupDispatcher {
-    /// A member has resumed. The caller must have [checked](GroupResume::check) the resume.
+    /// Continues with the events of a member that has resumed. The caller must have [checked](GroupResume::check) the
+    /// resume.
     pub(super) fn resume(
         &mut self,
         member_idx: MemberIdx,
@@ -126,7 +128,8 @@ impl GroupDispatcher {
     ) -> bool {
         let mut events = batch.events.iter();
         if claims.contains(&batch.batch) {
-            let mut unsettled = events.filter_map(|it| self.scheduler.find((it.topic, it.offset)));
+            let mut unsettled =
+                events.filter_map(|it| self.scheduler.find(TopicOffset::new(it.topic, it.offset)));
             return unsettled.all(|id| self.scheduler.member_of(id) == member);
         }
         // An earlier leader has delivered it. Two epochs leave room only for the member's own removal and return.
@@ -208,11 +211,11 @@ impl GroupDispatcher {
             if is_before_seek && !outcome.result.is_success() {
                 outcome.result = DeliveryResult::NotStarted;
             }
-            self.take_outcome((id, (member, batch)), &mut outcome, step);
+            self.take_outcome(id, MemberBatch { member, batch }, &mut outcome, step);
             outcome
         };
         let outcomes = results.into_iter().map(apply).collect();
-        self.notify_outcomes((member, resumed.worker), outcomes, step);
+        self.notify_outcomes(member, resumed.worker, outcomes, step);
     }
 
     /// Compares an event of a resume with the leader's records. `earlier` are the events of its
@@ -223,7 +226,7 @@ impl GroupDispatcher {
         member: MemberIdx,
         earlier: &[Option<TrackedId>],
     ) -> ResumeAction {
-        let at = (event.topic, event.offset);
+        let at = TopicOffset::new(event.topic, event.offset);
         let Some(id) = self.scheduler.find(at).or_else(|| self.track_unread(event)) else {
             return ResumeAction::Stale;
         };
@@ -255,7 +258,7 @@ impl GroupDispatcher {
         if self.scheduler.n_unread() >= RESUME_EVENTS_MAX {
             return None;
         }
-        let at = (event.topic, event.offset);
+        let at = TopicOffset::new(event.topic, event.offset);
         // Redriven events are all tracked, and their subscription has settled them.
         let history = self.scan.history_ahead(at).filter(|history| {
             event.redrive.is_none() && event.counts_after(history.failures.attempts)

@@ -27,10 +27,11 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::offset::Offset;
+use tidings_types::limits::GIVEN_UP_EVENTS_MAX;
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::declaration::{Declaration, Limit, TenantLimit};
-use crate::dispatcher::breaker::{CircuitBreakers, EventRef};
+use crate::dispatcher::breaker::CircuitBreakers;
 use crate::dispatcher::breaker_names::BreakerNames;
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::event_history::EventHistory;
@@ -73,7 +74,7 @@ pub(super) struct Scheduler {
     /// Possible poison events that have their turn, each with the time until which other such
     /// events wait for it.
     poison_events: BTreeMap<TrackedId, u64>,
-    /// Possible poison events wait for a node to restart.
+    /// Whether possible poison events wait for a node to restart.
     holds_poison_events: bool,
     /// Events that members have reported as running and that are not read yet. Their tenants are
     /// not known.
@@ -81,7 +82,7 @@ pub(super) struct Scheduler {
     /// All events that members have reported and that are not read yet.
     n_unread: usize,
     cache: cache::Cache,
-    /// `None` unless the group is stateful.
+    /// The rows in memory; `None` unless the group is stateful.
     rows: Option<rows::Rows>,
     filling: batch::Filling,
     /// Keys that may still leave a closed gate in this step.
@@ -94,7 +95,7 @@ pub(super) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Must be called first in each step.
+    /// Sets the times and the budget of a step. Must be called first in each step.
     pub(super) const fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
         self.now_ms = now_ms;
         self.mono_ms = mono_ms;
@@ -105,6 +106,19 @@ impl Scheduler {
     /// The cluster time at which a monotonic time is about to come.
     const fn cluster_ms(&self, mono_ms: u64) -> u64 {
         self.now_ms.saturating_add(mono_ms.saturating_sub(self.mono_ms))
+    }
+
+    pub(super) fn check_invariants(&self) {
+        self.events().check_invariants();
+        assert!(self.n_unread <= self.events().len(), "each unread event is tracked");
+        assert!(
+            self.n_unread_in_flight <= self.n_unread,
+            "the unread events in flight are among the unread events"
+        );
+        assert!(
+            self.given_up.len() <= GIVEN_UP_EVENTS_MAX,
+            "the turns to become a dead letter stay within their limit"
+        );
     }
 
     /// The memory that the group uses.
@@ -122,12 +136,12 @@ impl Scheduler {
         self.events().get(id)
     }
 
-    /// `None` if the event is deferred.
+    /// The payload of an event; `None` if the event is deferred.
     pub(super) fn payload(&self, id: TrackedId) -> Option<&Event> {
         self.events().payload(id)
     }
 
-    pub(super) fn find(&self, event: EventRef) -> Option<TrackedId> {
+    pub(super) fn find(&self, event: TopicOffset) -> Option<TrackedId> {
         self.index.find(event)
     }
 
@@ -214,11 +228,12 @@ impl Scheduler {
         let &RedrivenEvent { topic, offset, number, failures, .. } = dead_letter;
         let records = Records::parse(dead_letter.records.clone());
         let event = records.ok().and_then(|records| records.events().next());
-        let (Some(Ok(event)), None) = (event, self.find((topic, offset))) else { return };
+        let at = TopicOffset { topic, offset };
+        let (Some(Ok(event)), None) = (event, self.find(at)) else { return };
         let history =
             EventHistory { redrive: Some(number), ..EventHistory::of_earlier_term(failures) };
-        let id = self.table.track((topic, offset), event.key_hash, Some(Box::new(history)));
-        self.index.insert((topic, offset), id);
+        let id = self.table.track(at, event.key_hash, Some(Box::new(history)));
+        self.index.insert(at, id);
         let key = self.get(id).key;
         let overtaken = self.table.key(key).first();
         self.table.insert_redriven(id, &event);
@@ -234,7 +249,7 @@ impl Scheduler {
     /// the queue of its key when it is read.
     pub(super) fn add_unread(
         &mut self,
-        at: EventRef,
+        at: TopicOffset,
         key_hash: u64,
         history: Option<Box<EventHistory>>,
     ) -> TrackedId {
@@ -262,7 +277,7 @@ impl Scheduler {
         ids.all(|id| queued.next() == Some(id))
     }
 
-    /// A resuming member holds the event, or its outcome.
+    /// Marks an event as in flight at a resuming member, which holds the event or its outcome.
     pub(super) fn resume_event(&mut self, id: TrackedId, member: MemberIdx) {
         let key = self.get(id).key;
         self.table.key_mut(key).member = member;
@@ -296,7 +311,7 @@ impl Scheduler {
         self.batches.failed_keys(position).keep_order(key_hash, result);
     }
 
-    /// All events at a member return without an attempt. Outcomes that it has reported stay valid.
+    /// Lets all events at a member return without an attempt. Outcomes that it has reported stay valid.
     pub(super) fn return_all_events(&mut self, member: MemberIdx) {
         for id in self.batches.remove_member(member, &mut self.table.events) {
             self.requeue(id);
@@ -308,14 +323,15 @@ impl Scheduler {
         self.batches.take_confirmations()
     }
 
-    /// The event has an outcome that goes to the log. Unless it is done, it blocks its key until the
+    /// Moves an event whose outcome goes to the log to this stage. Unless it is done, it blocks its key until the
     /// outcome is committed.
     pub(super) fn await_commit(&mut self, id: TrackedId, stage: Stage) {
+        assert!(!self.get(id).is_settled, "a settled event gets no further outcome");
         self.set_stage(id, stage);
         self.place(self.get(id).key);
     }
 
-    /// The event waits again, unless it was settled while it was in flight.
+    /// Lets the event wait again, unless it was settled while it was in flight.
     pub(super) fn requeue(&mut self, id: TrackedId) {
         if self.get(id).is_settled {
             return self.remove(id);
@@ -347,7 +363,8 @@ impl Scheduler {
         has_redriven
     }
 
-    /// The payloads of these keys are read again before they are delivered. Any error text may quote them.
+    /// Forgets the payloads of erased keys, which are read again before they are delivered. Any error text may quote
+    /// them.
     pub(super) fn forget_erased(&mut self, scope: &ErasureScope) {
         self.breakers.forget_errors();
         self.health.forget_errors();
@@ -359,7 +376,7 @@ impl Scheduler {
         }
     }
 
-    /// The log has recorded a failed attempt.
+    /// Takes the failed attempts that the log has recorded.
     pub(super) fn set_failures(&mut self, id: TrackedId, failures: FailureRecord) {
         self.history_mut(id).failures = failures;
         match self.get(id).stage() {
@@ -435,7 +452,7 @@ impl Scheduler {
         }
     }
 
-    /// The outcome of the event is committed or stale, so it can be confirmed.
+    /// Closes the position of an event whose outcome is committed or stale, so that it can be confirmed.
     fn close_position(&mut self, id: TrackedId) {
         if let Some(position) = self.table.events.get_mut(id).position.take() {
             self.batches.close(position);

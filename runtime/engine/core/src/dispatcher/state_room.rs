@@ -3,7 +3,7 @@
 //! Only the outcome of an event shows whether its row grows. Without room, such an outcome is dropped, which uses
 //! no attempt, and the event waits. The other keys go on, so deletions and expiries make room again.
 
-/// Keys that have waited get this time to use their room, before it is offered to further keys.
+/// The time that keys which have waited get to use their room, before it is offered to further keys.
 const OFFER_INTERVAL_MS: u64 = 250;
 
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct StateRoom {
     n_bytes: Option<u64>,
     /// The growth of the transactions that are proposed.
     proposed_bytes: u64,
-    /// In monotonic time.
+    /// The monotonic time before which no room is offered.
     offer_after_ms: u64,
 }
 
@@ -25,7 +25,8 @@ impl StateRoom {
         self.n_bytes.unwrap_or(u64::MAX).saturating_sub(self.proposed_bytes)
     }
 
-    /// The last row may exceed the room, so that a large row does not wait behind small rows for ever.
+    /// Whether a row may grow by these bytes. The last row may exceed the room, so that a large row does not wait
+    /// behind small rows for ever.
     pub(super) fn allows(&self, growth_bytes: u64) -> bool {
         growth_bytes == 0 || self.n_left() > 0
     }
@@ -34,14 +35,14 @@ impl StateRoom {
         self.proposed_bytes += growth_bytes;
     }
 
-    /// A proposed transaction was applied or lost.
+    /// Notes that a proposed transaction was applied or lost.
     pub(super) const fn ended(&mut self, growth_bytes: u64) {
         self.proposed_bytes -= growth_bytes;
     }
 
     /// The bytes for keys that wait, if an offer is due.
     pub(super) fn offer(&mut self, mono_ms: u64) -> Option<u64> {
-        let n_bytes = Some(self.n_left()).filter(|&it| it > 0 && self.offer_after_ms <= mono_ms)?;
+        let n_bytes = Some(self.n_left()).filter(|&it| it > 0 && mono_ms >= self.offer_after_ms)?;
         self.offer_after_ms = mono_ms + OFFER_INTERVAL_MS;
         Some(n_bytes)
     }

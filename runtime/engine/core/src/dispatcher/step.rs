@@ -73,8 +73,8 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     /// Bytes of delivered events whose arrival the member has not reported.
     pub(super) unreceived_bytes: usize,
-    /// Is added to the ids of the member's batches, so that they exceed the ids that it has got from other
-    /// leaders. Each member has its own base, so a forged id in a resume harms no other member.
+    /// The number that is added to the ids of the member's batches, so that they exceed the ids from other leaders.
+    /// Each member has its own base, so a forged id in a resume harms no other member.
     pub(super) batch_base: u64,
 }
 

@@ -14,16 +14,16 @@ use crate::task::{StoreQuery, StoreResult};
 pub(super) struct StoreReader {
     /// The id of the current read.
     current: Option<u64>,
-    /// No read starts before this time.
+    /// The time before which no read starts.
     read_after_ms: u64,
-    /// The last read failed, and the pause was reported.
+    /// Whether the last read failed, and the pause was reported.
     is_failing: bool,
 }
 
 impl StoreReader {
     /// Whether a read may start.
     pub(super) const fn is_free(&self, step: &StepContext<'_>) -> bool {
-        self.current.is_none() && self.read_after_ms <= step.now_ms
+        self.current.is_none() && step.now_ms >= self.read_after_ms
     }
 
     pub(super) fn read(&mut self, query: StoreQuery, step: &mut StepContext<'_>) {
@@ -57,7 +57,7 @@ impl StoreReader {
         Some(result.rows.unwrap_or_default())
     }
 
-    /// The result of the current read will be ignored. Returns whether there is such a read.
+    /// Abandons the current read, whose result will be ignored. Returns whether there is such a read.
     pub(super) const fn abandon(&mut self) -> bool {
         self.current.take().is_some()
     }

@@ -39,7 +39,8 @@ impl Rounds {
         Turn::new(round << ROUND_SHIFT | self.n_turns).unwrap_or(Turn::MIN)
     }
 
-    /// A key starts. It ends one round at most, because it may have overtaken keys that wait for a read.
+    /// Notes that the key with this turn starts. It ends one round at most, because it may have overtaken keys that
+    /// wait for a read.
     pub(super) fn start(&mut self, turn: Turn) {
         self.current += u64::from(self.current < turn.get() >> ROUND_SHIFT);
     }
@@ -110,7 +111,7 @@ impl Tenants {
         self.limit().concurrency.is_some_and(|max| max.get() < usage.n_running + usage.n_permits)
     }
 
-    /// A key has used its permit, or does not need it any more.
+    /// Takes back the permit of a key that has used it, or does not need it any more.
     pub(super) fn return_permit(&mut self, tenant: TenantId) {
         self.change(tenant).n_permits -= 1;
     }
@@ -154,8 +155,7 @@ impl Tenants {
         self.timers.pop_first().map(|(_, tenant)| tenant)
     }
 
-    /// A tenant can give no more permits now. It is due again with its next token or its next
-    /// change.
+    /// Lets a tenant rest that can give no more permits now. It is due again with its next token or its next change.
     pub(super) fn rest(&mut self, tenant: TenantId, has_waiting_keys: bool, now_ms: u64) {
         let Some(&Usage { n_running, n_permits, bucket }) = self.usage.get(&tenant) else { return };
         let is_unused = !has_waiting_keys && n_running == 0 && n_permits == 0;

@@ -26,7 +26,7 @@ use crate::dispatcher::store_reader::StoreReader;
 use crate::held_keys::HeldKeys;
 use crate::task::{StoreQuery, StoreResult};
 
-/// Wall time can jump, so it is looked at this often while a timer is set.
+/// The longest wait for a timer. Wall time can jump, so it is looked at this often while a timer is set.
 const WAIT_MAX_MS: u64 = 1_000;
 /// Pause after a read that has found only the timers of held keys.
 const HELD_PAUSE_MS: u64 = 20;
@@ -35,20 +35,20 @@ const HELD_PAUSE_MS: u64 = 20;
 #[derive(Debug)]
 pub(super) struct Timers {
     topic: TopicId,
-    /// No timer is due before this wall time, apart from the timers that are being read or fired. `None` if
-    /// there is no other timer.
+    /// The wall time before which no timer is due, apart from the timers that are being read or fired. `None` if there
+    /// is no other timer.
     next_ms: Option<u64>,
     reader: StoreReader,
     is_firing: bool,
 }
 
 impl Timers {
-    /// The first call of [`Timers::advance`] reads the index.
+    /// The timers of a group with this timer topic. The first call of [`Timers::advance`] reads the index.
     pub(super) fn new(topic: TopicId) -> Self {
         Self { topic, next_ms: Some(0), reader: StoreReader::default(), is_firing: false }
     }
 
-    /// The index has a timer with this time.
+    /// Notes that the index has a timer with this time.
     pub(super) fn note(&mut self, due_ms: u64) {
         self.next_ms = Some(self.next_ms.map_or(due_ms, |next_ms| next_ms.min(due_ms)));
     }
@@ -109,7 +109,7 @@ impl Timers {
         }
     }
 
-    /// A read from before an erasure could write an erased key to the timer topic.
+    /// Abandons the current read. A read from before an erasure could write an erased key to the timer topic.
     pub(super) fn abandon_read(&mut self) {
         if self.reader.abandon() {
             self.note(0);
@@ -120,7 +120,8 @@ impl Timers {
         self.is_firing = false;
     }
 
-    /// The timers are still in the index, so they are read again.
+    /// Takes the reply that the command to fire timers was refused, or may be lost. The timers are still in the index,
+    /// so they are read again.
     pub(super) fn proposal_lost(&mut self, now_ms: u64) {
         self.is_firing = false;
         self.reader.pause(LOST_PAUSE_MS, now_ms);

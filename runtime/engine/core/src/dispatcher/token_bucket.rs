@@ -6,8 +6,8 @@
 use std::num::NonZeroU32;
 
 const NS_PER_MS: u64 = 1_000_000;
-/// The bucket holds one token and the tokens of this time. So a late timer does not lower the rate,
-/// and a pause allows hardly any burst.
+/// The time whose tokens the bucket holds in addition to one token. So a late timer does not lower the rate, and a
+/// pause allows hardly any burst.
 const BURST_NS: u64 = 20 * NS_PER_MS;
 
 /// A bucket that starts full. Each call gets the rate, because a deploy can change it.
@@ -41,7 +41,7 @@ impl TokenBucket {
         (span_ns <= BURST_NS).then(|| self.next_ns.saturating_add(span_ns).div_ceil(NS_PER_MS))
     }
 
-    /// From this time on, the bucket is as good as a new bucket.
+    /// The time from which the bucket is as good as a new bucket.
     pub(super) const fn full_ms(self) -> u64 {
         self.next_ns.saturating_add(BURST_NS).div_ceil(NS_PER_MS)
     }

@@ -19,7 +19,7 @@ use slab::Slab;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::EventHistory;
@@ -90,7 +90,7 @@ pub(super) struct TrackedEvent {
     pub(super) topic: TopicId,
     pub(super) offset: Offset,
     pub(super) key: KeyId,
-    /// Ascends in the order of delivery. `None` if a resuming member has reported the event, and this
+    /// The place of the event in the order of delivery. `None` if a resuming member has reported the event, and this
     /// leader has not read it yet.
     pub(super) order: Option<Order>,
     /// The next event in the queue of the key.
@@ -103,7 +103,7 @@ pub(super) struct TrackedEvent {
     /// Position in the batch of the last delivery, until the outcome is committed or can no longer
     /// count.
     pub(super) position: Option<BatchPosition>,
-    /// The event was settled while it was in flight, and is removed when it returns.
+    /// Whether the event was settled while it was in flight. It is removed when it returns.
     pub(super) is_settled: bool,
     payload: Option<PayloadId>,
     /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
@@ -117,6 +117,10 @@ pub(super) type Order = NonZeroU64;
 const _: () = assert!(size_of::<TrackedEvent>() <= 56, "a group can have a million of them");
 
 impl TrackedEvent {
+    pub(super) const fn address(&self) -> TopicOffset {
+        TopicOffset::new(self.topic, self.offset)
+    }
+
     pub(super) const fn stage(&self) -> Stage {
         self.stage
     }
@@ -183,7 +187,7 @@ impl TrackedEvents {
     /// Adds a waiting event without a payload.
     pub(super) fn add(
         &mut self,
-        (topic, offset): (TopicId, Offset),
+        TopicOffset { topic, offset }: TopicOffset,
         key: KeyId,
         history: Option<Box<EventHistory>>,
     ) -> TrackedId {
@@ -213,7 +217,7 @@ impl TrackedEvents {
         }
     }
 
-    /// `None` if the event was removed, unless another event has its id now.
+    /// The event with this id; `None` if it was removed, unless another event has its id now.
     pub(super) fn find_mut(&mut self, id: TrackedId) -> Option<&mut TrackedEvent> {
         self.events.get_mut(id.idx())
     }
@@ -248,7 +252,7 @@ impl TrackedEvents {
         self.payloads_mut(stage).add(n_bytes);
     }
 
-    /// `None` if the event is deferred.
+    /// The payload of an event; `None` if the event is deferred.
     pub(super) fn payload(&self, id: TrackedId) -> Option<&Event> {
         self.get(id).payload.as_ref().map(|payload| self.store.get(payload))
     }
@@ -297,6 +301,18 @@ impl TrackedEvents {
     /// The size of the payloads of events that do not wait.
     pub(super) const fn delivered_bytes(&self) -> usize {
         self.delivered.n_bytes
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(self.counts.iter().sum::<usize>(), self.len(), "each event is in one stage");
+        assert!(
+            self.cached.n_events <= self.count(Stage::Waiting),
+            "only the payloads of waiting events are cached"
+        );
+        assert!(
+            self.delivered.n_events <= self.n_delivered(),
+            "only the payloads of delivered events count as delivered"
+        );
     }
 
     fn count_mut(&mut self, stage: Stage) -> &mut usize {

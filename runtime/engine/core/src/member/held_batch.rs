@@ -11,7 +11,7 @@ use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Stat
 /// One batch with its unconfirmed outcomes.
 #[derive(Debug)]
 pub(super) struct HeldBatch {
-    /// `None` while the batch is in the queue.
+    /// The worker that has got the batch; `None` while the batch is in the queue.
     pub(super) worker: Option<WorkerId>,
     /// When its unstarted events return to the leader. `None` if it has no unstarted events.
     pub(super) return_at: Option<Duration>,
@@ -21,9 +21,9 @@ pub(super) struct HeldBatch {
     /// Results of the reported events, by position. `None` if a result need not be kept.
     results: Vec<Option<HeldResult>>,
     n_unconfirmed: usize,
-    /// See [`ResumeBatch::is_in_doubt`].
+    /// Whether the member was removed while it held the batch. See [`ResumeBatch::is_in_doubt`].
     pub(super) is_in_doubt: bool,
-    /// The events are delivered again, so the leader gets no outcomes of this batch.
+    /// Whether the events are delivered again, so that the leader gets no outcomes of this batch.
     pub(super) is_void: bool,
 }
 
@@ -73,12 +73,25 @@ impl HeldBatch {
         self.return_at = None;
     }
 
-    /// The leader has confirmed these positions.
+    /// Forgets the outcomes at the positions that the leader has confirmed.
     pub(super) fn confirm(&mut self, positions: &Positions) {
         for (position, result) in self.results.iter_mut().enumerate() {
             if positions.contains(position) && result.take().is_some() {
                 self.n_unconfirmed -= 1;
             }
+        }
+        self.check_invariants();
+    }
+
+    fn check_invariants(&self) {
+        debug_assert_eq!(
+            self.n_unconfirmed,
+            self.results.iter().flatten().count(),
+            "each result that is kept waits for its confirmation"
+        );
+        if self.is_void {
+            assert_eq!(self.n_unconfirmed, 0, "a void batch keeps no outcomes");
+            assert!(!self.is_in_doubt, "a void batch is no longer in doubt");
         }
     }
 
@@ -105,13 +118,14 @@ impl HeldBatch {
 
     /// The batch as part of a [`Resume`](crate::session::Resume).
     pub(super) fn to_resume(&self, group: GroupId, batch: BatchId) -> ResumeBatch {
+        self.check_invariants();
         let count = |n: usize| u32::try_from(n).expect("a batch is short");
         let n_reported = self.results.len();
         let results = self.results.iter().map(Option::as_ref);
         let results = results.chain(std::iter::repeat(None));
         let events = (0..).zip(&self.events).zip(results);
         let events =
-            events.filter(|((position, _), result)| n_reported <= *position || result.is_some());
+            events.filter(|((position, _), result)| *position >= n_reported || result.is_some());
         let redrive = |position: u32| {
             let redriven = self.redriven.iter().find(|(of, _)| *of == position);
             redriven.map(|&(_, number)| number)

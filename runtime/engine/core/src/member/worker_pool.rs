@@ -13,9 +13,17 @@ use crate::worker_batches::{BatchId, Delivery};
 pub(super) struct WorkerPool {
     /// Each worker, and the batch that it runs.
     workers: BTreeMap<WorkerId, Option<BatchId>>,
-    /// The worker that has been idle longest comes first.
+    /// The idle workers; the one that has been idle longest comes first.
     idle: VecDeque<WorkerId>,
     queue: VecDeque<(BatchId, Vec<Delivery>)>,
+}
+
+/// A batch that has left the queue, and the worker that runs it.
+#[derive(Debug)]
+pub(super) struct Assignment {
+    pub(super) worker: WorkerId,
+    pub(super) batch: BatchId,
+    pub(super) deliveries: Vec<Delivery>,
 }
 
 impl WorkerPool {
@@ -25,7 +33,8 @@ impl WorkerPool {
 
     /// Adds a worker that is not in the pool.
     pub(super) fn add_worker(&mut self, worker: WorkerId) {
-        self.workers.insert(worker, None);
+        let before = self.workers.insert(worker, None);
+        assert!(before.is_none(), "a worker is in the pool only once");
         self.idle.push_back(worker);
     }
 
@@ -38,7 +47,7 @@ impl WorkerPool {
         batch
     }
 
-    /// A worker has finished its batch.
+    /// Makes a worker idle that has finished its batch.
     pub(super) fn release(&mut self, worker: WorkerId) {
         if self.workers.get_mut(&worker).and_then(Option::take).is_some() {
             self.idle.push_back(worker);
@@ -57,11 +66,12 @@ impl WorkerPool {
     }
 
     /// Gives the oldest batch to an idle worker, if there are both.
-    pub(super) fn assign(&mut self) -> Option<(WorkerId, BatchId, Vec<Delivery>)> {
+    pub(super) fn assign(&mut self) -> Option<Assignment> {
         self.idle.front()?;
         let (batch, deliveries) = self.queue.pop_front()?;
         let worker = self.idle.pop_front()?;
-        self.workers.insert(worker, Some(batch));
-        Some((worker, batch, deliveries))
+        let before = self.workers.insert(worker, Some(batch));
+        assert_eq!(before, Some(None), "an idle worker is in the pool, and has no batch");
+        Some(Assignment { worker, batch, deliveries })
     }
 }

@@ -4,7 +4,7 @@ use std::mem;
 
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
 use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::id::{GroupId, Token};
+use tidings_types::id::{GroupId, ProcessId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 
@@ -14,7 +14,7 @@ use crate::message::{CommandFailure, CommandResult, Message};
 use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
-use crate::process::requests::Requester;
+use crate::process::requests::{Requester, WaitingCommand};
 use crate::process::{Drain, Process, Work};
 use crate::task::scheduled::ScheduledId;
 
@@ -43,7 +43,7 @@ impl<R> Process<R> {
     ) -> Token {
         let token = self.requests.issue_for(requester);
         match self.leader() {
-            Leader::This => self.take_command(now, (token, command), out),
+            Leader::This => self.take_command(now, token, command, out),
             // An older leader could not decode the message, and would close the link.
             Leader::Peer(to)
                 if self.search.version_of(to).is_some_and(|it| it < command.since()) =>
@@ -59,11 +59,12 @@ impl<R> Process<R> {
         token
     }
 
-    /// This process leads, and takes the command of a request.
+    /// Takes the command of a request, while this process leads.
     pub(super) fn take_command(
         &mut self,
         now: StepTime,
-        (token, command): (Token, Command),
+        token: Token,
+        command: Command,
         out: &mut Vec<Output<R>>,
     ) {
         let needed = command.since();
@@ -78,11 +79,11 @@ impl<R> Process<R> {
             }
             Command::CancelScheduled { topic, id, key, credential } => {
                 let id = ScheduledId::new(topic, id, key);
-                self.cancel_scheduled(now, (token, id), credential, out)
+                self.cancel_scheduled(now, token, id, credential, out)
             }
-            Command::RequestCron(request) => self.request_cron(now, (token, *request), out),
+            Command::RequestCron(request) => self.request_cron(now, token, *request, out),
             Command::CountPublished { credential, n_events } => {
-                let result = match self.count_published(now, &credential, (n_events, None), out) {
+                let result = match self.count_published(now, &credential, n_events, None, out) {
                     Ok(()) => Ok(CommandReply::Done),
                     Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
                 };
@@ -95,7 +96,7 @@ impl<R> Process<R> {
     /// There is a leader: sends the commands that have waited for a leader.
     pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.refuse_expired(now, out);
-        for (_, command, reply) in self.requests.take_waiting() {
+        for WaitingCommand { command, reply, .. } in self.requests.take_waiting() {
             self.send_command(now, command, Requester::Caller(reply), out);
         }
     }
@@ -125,7 +126,8 @@ impl<R> Process<R> {
     pub(super) fn edit_state(
         &mut self,
         now: StepTime,
-        (group, edit): (GroupId, StateEdit),
+        group: GroupId,
+        edit: StateEdit,
         reply: R,
         out: &mut Vec<Output<R>>,
     ) {
@@ -179,7 +181,7 @@ impl<R> Process<R> {
     ) {
         match requester {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }),
-            Requester::Join(group) => self.join_replied(now, (group, token), result, out),
+            Requester::Join(group) => self.join_replied(now, group, token, result, out),
             Requester::Leave(group) => match result {
                 Ok(_) | Err(CommandFailure::Refused(_)) => self.memberships.forget(group),
                 Err(CommandFailure::NotProposed | CommandFailure::Unknown) => {
@@ -202,7 +204,8 @@ impl<R> Process<R> {
         &mut self,
         now: StepTime,
         group: GroupId,
-        (declaration, reply): (Declaration, R),
+        declaration: Declaration,
+        reply: R,
         out: &mut Vec<Output<R>>,
     ) {
         if let Some((reply, result)) = self.memberships.add(group, declaration, reply) {
@@ -237,11 +240,13 @@ impl<R> Process<R> {
         self.leave_former_at = None;
         let node = self.node;
         let current = self.incarnation;
-        let former = replica.state().memberships().filter(|&(_, member, incarnation)| {
-            replica.state().instance(member).is_some_and(|it| it.host.is_none())
-                || (member == node && incarnation < current)
-        });
-        for (group, node, incarnation) in former.collect::<Vec<_>>() {
+        let former = replica.state().memberships().filter(
+            |&(_, ProcessId { node: member, incarnation })| {
+                replica.state().instance(member).is_some_and(|it| it.host.is_none())
+                    || (member == node && incarnation < current)
+            },
+        );
+        for (group, ProcessId { node, incarnation }) in former.collect::<Vec<_>>() {
             self.propose_command(Command::LeaveGroup { group, node, incarnation });
         }
     }
@@ -249,7 +254,7 @@ impl<R> Process<R> {
     /// Reports the events that the last process of this node was handling when it crashed, if the
     /// report is due.
     fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let is_due = !self.poison_events.is_empty() && self.report_crash_at <= now.mono;
+        let is_due = !self.poison_events.is_empty() && now.mono >= self.report_crash_at;
         if !is_due || self.leader() == Leader::Unknown {
             return;
         }
@@ -280,7 +285,8 @@ impl<R> Process<R> {
     fn join_replied(
         &mut self,
         now: StepTime,
-        (group, token): (GroupId, Token),
+        group: GroupId,
+        token: Token,
         result: CommandResult,
         out: &mut Vec<Output<R>>,
     ) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidings_log::TailRead;
 use tidings_replica::StepTime;
 use tidings_types::effect::Effect;
-use tidings_types::id::{GroupId, NodeId};
+use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -46,10 +46,10 @@ impl<R> Process<R> {
             }
             Work::OfferStateRoom => self.offer_state_room(now),
             Work::EditState(token, group, edit) => {
-                self.dispatch(now, |it, now| it.edit_state(now, token, (group, edit)));
+                self.dispatch(now, |it, now| it.edit_state(now, token, group, edit));
             }
             Work::FromMember(member, session, message) => {
-                self.pass_to_dispatcher(now, (member, session), message, out);
+                self.pass_to_dispatcher(now, member, session, message, out);
             }
             Work::MemberDisconnected(member, session) => {
                 self.dispatch(now, |it, now| it.member_disconnected(now, member, session));
@@ -69,7 +69,7 @@ impl<R> Process<R> {
                 self.member.service_up(now.mono, group, declaration, out);
             }
             Work::JoinRefused { group, n_removals } => {
-                self.member.removed(now.mono, (group, n_removals), out);
+                self.member.removed(now.mono, group, n_removals, out);
                 self.join_again(group, n_removals, out);
             }
             Work::Wake => {
@@ -167,7 +167,7 @@ impl<R> Process<R> {
             } else if let Some((to, session, message)) =
                 self.dispatcher.outbox().messages.pop_front()
             {
-                self.send_to_member(now, (to, session), message, out);
+                self.send_to_member(now, to, session, message, out);
             } else {
                 break;
             }
@@ -191,7 +191,7 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match self.leader() {
-            Leader::This => self.pass_to_dispatcher(now, (self.node, session), message, out),
+            Leader::This => self.pass_to_dispatcher(now, self.node, session, message, out),
             Leader::Peer(to) => {
                 out.push(Output::Send { to, message: Message::ToLeader { session, message } });
             }
@@ -202,7 +202,8 @@ impl<R> Process<R> {
     fn send_to_member(
         &mut self,
         now: StepTime,
-        (to, session): (NodeId, SessionId),
+        to: NodeId,
+        session: SessionId,
         message: ToMember,
         out: &mut Vec<Output<R>>,
     ) {
@@ -216,13 +217,14 @@ impl<R> Process<R> {
     fn pass_to_dispatcher(
         &mut self,
         now: StepTime,
-        (member, session): (NodeId, SessionId),
+        member: NodeId,
+        session: SessionId,
         message: ToLeader,
         out: &mut Vec<Output<R>>,
     ) {
-        match self.dispatch(now, |it, now| it.member_message(now, (member, session), message)) {
+        match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
             Ok(None) => {}
-            Ok(Some(sent)) => self.reply_to_ping(now, (member, session), sent),
+            Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),
             Err(reason) => out.push(Output::CloseLink { peer: member, reason }),
         }
     }
@@ -241,14 +243,15 @@ impl<R> Process<R> {
         }
     }
 
-    /// This process was removed from a group. It joins again if its service still runs.
+    /// Notes that this process was removed from a group. It joins again if its service still runs.
     fn join_again(&mut self, group: GroupId, n_removals: u32, out: &mut Vec<Output<R>>) {
         if self.memberships.removed(group, n_removals) {
             out.push(Output::Note(Note::RemovedFromGroup(group)));
         }
     }
 
-    /// The newest events are in memory. The driver reads older events, and the store.
+    /// Starts the reads that the dispatcher has requested. The newest events are in memory. The driver reads older
+    /// events, and the store.
     fn start_reads(&mut self, out: &mut Vec<Output<R>>) {
         let Some(reader) = &self.reader else { return };
         let store_reads = self.dispatcher.outbox().store_reads.drain(..);
@@ -287,29 +290,27 @@ impl<R> Process<R> {
         self.work.push_back(result);
     }
 
-    /// The reply renews the member's lease. It follows all earlier messages to the member.
-    fn reply_to_ping(
-        &mut self,
-        now: StepTime,
-        (member, session): (NodeId, SessionId),
-        sent: Duration,
-    ) {
-        self.retract_crash_of((member, session.incarnation));
+    /// Replies to the ping of a member, if the failure detector allows it. The reply renews the member's lease. It
+    /// follows all earlier messages to the member.
+    fn reply_to_ping(&mut self, now: StepTime, member: NodeId, session: SessionId, sent: Duration) {
+        let process = ProcessId { node: member, incarnation: session.incarnation };
+        self.retract_crash_of(process);
         let has_leader_lease = self.replica().is_some_and(|replica| replica.has_leader_lease(now));
         if let Some(detector) = &mut self.detector
-            && detector.pinged(now.mono, (member, session.incarnation), has_leader_lease)
+            && detector.pinged(now.mono, process, has_leader_lease)
         {
             self.dispatcher.outbox().send(member, session, ToMember::Pong { sent });
         }
     }
 
-    /// The detector repeats a command until its member is removed, so the replies are not needed.
+    /// Proposes to remove the members that the failure detector has found silent. The detector repeats a command until
+    /// its member is removed, so the replies are not needed.
     fn remove_silent_members(&mut self, now: StepTime) {
         let Some(detector) = &mut self.detector else { return };
         let Some(next_check) = detector.next_check(now.mono) else { return };
         for command in detector.check_members(now.mono) {
             if let Command::LeaveGroup { group, node, incarnation } = command {
-                self.report_crash_of((node, incarnation), group);
+                self.report_crash_of(ProcessId { node, incarnation }, group);
             }
             self.propose_command(command);
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_state_machine::StateMachine;
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 
@@ -12,7 +12,8 @@ use crate::authorization::Principal;
 
 /// How often the leader looks for silent instances and for withdrawn permissions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The client of a hosted instance gets a new instance at another node, so nobody waits for the old instance.
+/// The silence after which a hosted instance without groups is closed. The client of a hosted instance gets a new
+/// instance at another node, so nobody waits for the old instance.
 const HOSTED_SILENT_MAX: Duration = Duration::from_secs(3);
 
 /// The events of each group that were blamed for the crash of an instance.
@@ -24,11 +25,11 @@ pub(super) struct InstanceMonitor {
     linked: BTreeSet<NodeId>,
     /// The instances whose last link has ended without a goodbye, as after a crash.
     broken: BTreeSet<NodeId>,
-    /// Kept until the instance returns or is closed.
-    crash_reports: BTreeMap<(NodeId, Incarnation), CrashReports>,
+    /// The reported crashes, each kept until its instance returns or is closed.
+    crash_reports: BTreeMap<ProcessId, CrashReports>,
     /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
     /// instead of time, so that a leader which was suspended closes no instance.
-    n_silent_checks: BTreeMap<(NodeId, Incarnation), u32>,
+    n_silent_checks: BTreeMap<ProcessId, u32>,
     /// The instances that are members of a group which their credential no longer allows.
     barred: BTreeSet<NodeId>,
     check_at: Duration,
@@ -50,14 +51,14 @@ impl InstanceMonitor {
 
     pub(super) fn note_crash_report(
         &mut self,
-        process: (NodeId, Incarnation),
+        process: ProcessId,
         group: GroupId,
         events: Vec<PoisonEvent>,
     ) {
         self.crash_reports.entry(process).or_default().insert(group, events);
     }
 
-    pub(super) fn take_crash_reports(&mut self, process: (NodeId, Incarnation)) -> CrashReports {
+    pub(super) fn take_crash_reports(&mut self, process: ProcessId) -> CrashReports {
         self.crash_reports.remove(&process).unwrap_or_default()
     }
 
@@ -68,7 +69,7 @@ impl InstanceMonitor {
         self.barred.contains(&instance)
     }
 
-    /// Silence under an earlier leadership of this node does not count.
+    /// Starts a term in which this node leads. Silence under an earlier leadership of this node does not count.
     pub(super) fn start_leading(&mut self) {
         self.n_silent_checks.clear();
         self.barred.clear();
@@ -86,46 +87,46 @@ impl InstanceMonitor {
     pub(super) fn check(
         &mut self,
         now: Duration,
-        leader: (NodeId, Incarnation),
+        leader: ProcessId,
         state: &StateMachine,
     ) -> Vec<Command> {
         if now < self.check_at {
             return Vec::new();
         }
         self.check_at = now + CHECK_INTERVAL;
-        let count = |process: (NodeId, Incarnation)| {
+        let count = |process: ProcessId| {
             let before = self.n_silent_checks.get(&process).copied().unwrap_or_default();
-            (process, if self.linked.contains(&process.0) { 0 } else { before + 1 })
+            (process, if self.linked.contains(&process.node) { 0 } else { before + 1 })
         };
-        let open = state.instances().map(|(id, instance)| (id, instance.incarnation));
+        let open =
+            state.instances().map(|(node, it)| ProcessId { node, incarnation: it.incarnation });
         self.n_silent_checks = open.map(count).collect();
         self.crash_reports.retain(|&process, _| state.is_open(process));
         let silent = self.n_silent_checks.iter();
-        let silent = silent.filter(|&(&(id, _), &n_checks)| {
-            is_gone((id, n_checks * CHECK_INTERVAL), leader, state)
+        let silent = silent.filter(|&(process, &n_checks)| {
+            is_gone(process.node, n_checks * CHECK_INTERVAL, leader, state)
         });
-        let closes = silent
-            .map(|(&(instance, incarnation), _)| Command::CloseInstance { instance, incarnation });
-        let is_forbidden = |&(group, node, _): &(GroupId, NodeId, Incarnation)| {
+        let closes = silent.map(|(&ProcessId { node, incarnation }, _)| Command::CloseInstance {
+            instance: node,
+            incarnation,
+        });
+        let is_forbidden = |&(group, ProcessId { node, .. }): &(GroupId, ProcessId)| {
             Principal::of(state, node).is_some_and(|it| it.check_membership(group).is_err())
         };
-        self.barred = state.memberships().filter(is_forbidden).map(|(_, node, _)| node).collect();
+        self.barred =
+            state.memberships().filter(is_forbidden).map(|(_, member)| member.node).collect();
         closes.collect()
     }
 }
 
 /// Whether an instance that has had no link for this time is closed.
-fn is_gone(
-    (id, silent): (NodeId, Duration),
-    (leader, incarnation): (NodeId, Incarnation),
-    state: &StateMachine,
-) -> bool {
+fn is_gone(id: NodeId, silent: Duration, leader: ProcessId, state: &StateMachine) -> bool {
     match state.instance(id).and_then(|instance| instance.host) {
         _ if silent > INSTANCE_SILENT_MAX => true,
-        Some(host) if host.node == leader && host.incarnation < incarnation => true,
+        Some(host) if host.node == leader.node && host.incarnation < leader.incarnation => true,
         // The failure detector knows when its member lease has expired.
         Some(_) => {
-            silent > HOSTED_SILENT_MAX && state.memberships().all(|(_, member, _)| member != id)
+            silent > HOSTED_SILENT_MAX && state.memberships().all(|(_, member)| member.node != id)
         }
         None => false,
     }

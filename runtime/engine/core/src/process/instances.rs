@@ -9,7 +9,7 @@
 //! - It never restarts under its id. After a minute without a link, the leader closes it.
 
 use tidings_replica::StepTime;
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 
 use crate::authorization::{Principal, Verdict};
@@ -26,8 +26,8 @@ impl<R> Process<R> {
         self.invite(instance, out);
     }
 
-    /// This process has become the leader. Instances have no replica that would tell them, and a search
-    /// could take longer than their member leases last.
+    /// Tells all linked instances that this process has become the leader. Instances have no replica that would tell
+    /// them, and a search could take longer than their member leases last.
     pub(super) fn invite_instances(&mut self, out: &mut Vec<Output<R>>) {
         self.instances.start_leading();
         for instance in self.instances.linked() {
@@ -42,7 +42,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// The only way for a message of an instance into this process.
+    /// Authorizes and handles a message of an instance, which has no other way into this process.
     pub(super) fn instance_message(
         &mut self,
         now: StepTime,
@@ -97,16 +97,18 @@ impl<R> Process<R> {
         }
     }
 
-    /// Only a node can open an instance without a credential, and that node runs it.
+    /// Whether an instance has no credential, and so acts for an operator. Only a node can open an instance without a
+    /// credential, and that node runs it.
     fn acts_for_operator(&self, id: NodeId) -> bool {
         let instance = self.replica().and_then(|replica| replica.state().instance(id));
         instance.is_some_and(|instance| instance.credential.is_none())
     }
 
-    /// A silent member is about to be removed from a group. If it has crashed, one of the events that it has
-    /// not reported may be the cause. Its last report may be lost, so all of these events count.
-    pub(super) fn report_crash_of(&mut self, process: (NodeId, Incarnation), group: GroupId) {
-        let (member, _) = process;
+    /// Reports the crash of a silent member that is about to be removed from a group, if its link has broken. If it has
+    /// crashed, one of the events that it has not reported may be the cause. Its last report may be lost, so all of
+    /// these events count.
+    pub(super) fn report_crash_of(&mut self, process: ProcessId, group: GroupId) {
+        let member = process.node;
         if self.instances.is_broken(member) {
             let events = self.dispatcher.crash_suspects(group, member);
             if !events.is_empty() {
@@ -116,8 +118,8 @@ impl<R> Process<R> {
         }
     }
 
-    /// A process has sent a ping, so it has not crashed.
-    pub(super) fn retract_crash_of(&mut self, process: (NodeId, Incarnation)) {
+    /// Retracts the crash reports about a process that has sent a ping, and so has not crashed.
+    pub(super) fn retract_crash_of(&mut self, process: ProcessId) {
         for events in self.instances.take_crash_reports(process).into_values() {
             self.propose_command(Command::RetractCrash { events });
         }
@@ -128,9 +130,8 @@ impl<R> Process<R> {
         else {
             return;
         };
-        for command in
-            self.instances.check(now.mono, (self.node, self.incarnation), replica.state())
-        {
+        let leader = ProcessId { node: self.node, incarnation: self.incarnation };
+        for command in self.instances.check(now.mono, leader, replica.state()) {
             self.propose_command(command);
         }
     }

@@ -89,7 +89,7 @@ impl LeaderSearch {
             .map(|peer| self.ask(now, peer))
     }
 
-    /// The process that was asked has named another process, which is asked next.
+    /// Returns the process to ask next, after the process that was asked has named another process.
     pub(crate) fn redirected(
         &mut self,
         now: Duration,

@@ -23,7 +23,7 @@ use crate::message::{CommandFailure, CommandResult};
 
 /// Time between two attempts to join.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A reply that takes longer is lost.
+/// The time after which a reply counts as lost.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ struct Membership<R> {
     state: State,
     /// Number of removals that the process knows of.
     n_removals: u32,
-    /// Waits until the process has joined for the first time.
+    /// The caller that waits until the process has joined for the first time.
     reply: Option<R>,
     /// Whether the member has to be told that the service takes events, once the process has joined.
     is_down: bool,
@@ -117,7 +117,7 @@ impl<R> GroupMemberships<R> {
         }
     }
 
-    /// The handlers are blocked. Returns whether the process starts to leave the group.
+    /// Notes that the handlers of a group are blocked. Returns whether the process starts to leave the group.
     pub(crate) fn block(&mut self, group: GroupId) -> bool {
         let Some(membership) = self.0.get_mut(&group) else { return false };
         if matches!(membership.state, State::Leaving(_) | State::Blocked(_)) {
@@ -128,7 +128,8 @@ impl<R> GroupMemberships<R> {
         true
     }
 
-    /// The handlers run again. A command to leave that is still in flight is a removal like any other.
+    /// Notes that the handlers of a group run again. A command to leave that is still in flight is a removal like any
+    /// other.
     pub(crate) fn unblock(&mut self, group: GroupId) {
         if let Some(state @ State::Blocked(_)) = self.0.get_mut(&group).map(|it| &mut it.state) {
             *state = State::Outside(Duration::ZERO);
@@ -144,7 +145,7 @@ impl<R> GroupMemberships<R> {
         groups.into_iter().for_each(|group| self.leave(group));
     }
 
-    /// The process has left the group, or need not leave it.
+    /// Forgets a group that the process has left, or need not leave.
     pub(crate) fn forget(&mut self, group: GroupId) {
         if let Some(State::Blocked(at)) = self.0.get_mut(&group).map(|it| &mut it.state) {
             *at = None;
@@ -164,7 +165,7 @@ impl<R> GroupMemberships<R> {
         self.0.iter().filter(move |(_, it)| is_leaving(it)).map(|(&group, _)| group)
     }
 
-    /// The last attempt to leave the group has failed.
+    /// Schedules another attempt to leave the group, after the last one has failed.
     pub(crate) fn retry_to_leave(&mut self, group: GroupId, now: Duration) {
         if let Some(State::Leaving(at) | State::Blocked(Some(at))) =
             self.0.get_mut(&group).map(|it| &mut it.state)
@@ -210,7 +211,7 @@ impl<R> GroupMemberships<R> {
         }
     }
 
-    /// The process was removed from a group. Returns whether it joins again.
+    /// Notes that the process was removed from a group. Returns whether it joins again.
     pub(crate) fn removed(&mut self, group: GroupId, n_removals: u32) -> bool {
         self.forget(group);
         let Some(membership) = self.0.get_mut(&group) else { return false };
@@ -222,7 +223,7 @@ impl<R> GroupMemberships<R> {
         true
     }
 
-    /// The reply to the command with this token.
+    /// Takes the reply to the command with this token.
     pub(crate) fn replied(
         &mut self,
         group: GroupId,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tidings_replica::StepTime;
-use tidings_types::id::{GroupId, TopicId};
-use tidings_types::offset::Offset;
+use tidings_types::id::GroupId;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
 use crate::dispatcher::Clocks;
@@ -14,9 +14,9 @@ use crate::process::leader::Leader;
 /// The next work of a process, unless a request brings other work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextWork {
-    /// Zero if the work is due or under way.
+    /// The time until the work; zero if it is due or under way.
     pub after: Duration,
-    /// `None` for work of the log, such as a write or a scheduled event.
+    /// The group that has the work; `None` for work of the log, such as a write or a scheduled event.
     pub group: Option<GroupId>,
 }
 
@@ -32,8 +32,7 @@ impl<R> Process<R> {
             || self.producer.wake_at().or(self.sender.send_at()).is_some()
             || !self.releaser.is_idle();
         let scheduled_ms = self.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
-        let of_ticker =
-            self.ticker.idle_time((now.mono, now.wall_ms), replica.state(), &self.dispatcher);
+        let of_ticker = self.ticker.idle_time(now, replica.state(), &self.dispatcher);
         let of_log = if is_busy {
             Some(0)
         } else {
@@ -48,7 +47,7 @@ impl<R> Process<R> {
     }
 
     /// The events of a group that its running members have got and not reported, if this process leads.
-    pub fn running_events(&self, group: GroupId) -> Vec<(TopicId, Offset)> {
+    pub fn running_events(&self, group: GroupId) -> Vec<TopicOffset> {
         self.dispatcher.running_events(group)
     }
 }

@@ -96,7 +96,7 @@ impl<R> Process<R> {
         self.disconnected(now, peer, out);
     }
 
-    /// The connection to another process has ended, whichever of the two was the leader.
+    /// Ends the connection to another process, whichever of the two was the leader.
     pub(super) fn disconnected(&mut self, now: StepTime, peer: NodeId, out: &mut Vec<Output<R>>) {
         if self.leader() == Leader::Peer(peer) {
             return self.leader_lost(now, out);
@@ -145,7 +145,7 @@ impl<R> Process<R> {
             }
             Message::Command { id, command } => {
                 let token = self.requests.issue_for(Requester::PeerCommand(from, id));
-                self.take_command(now, (token, command), out);
+                self.take_command(now, token, command, out);
             }
             Message::ToLeader { session, message } => {
                 self.connected_peers.set_session(from, session);

@@ -25,7 +25,7 @@ pub(super) struct PublishRates {
 
 #[derive(Debug, Default)]
 struct Bucket {
-    /// In billionths of an event, so that a whole number leaks in each nanosecond.
+    /// The content in billionths of an event, so that a whole number leaks in each nanosecond.
     level: u128,
     leaked_at: Duration,
     throttled: BTreeSet<GroupId>,
@@ -41,8 +41,10 @@ impl PublishRates {
     pub(super) fn count(
         &mut self,
         now: Duration,
-        (credential, rate): (&CredentialName, NonZeroU32),
-        (n_events, emitter): (u32, Option<GroupId>),
+        credential: &CredentialName,
+        rate: NonZeroU32,
+        n_events: u32,
+        emitter: Option<GroupId>,
     ) -> Result<(), ShareExceeded> {
         let exceeded = ShareExceeded { share: Share::PublishRate, limit: rate.get().into() };
         let bucket = self.buckets.entry(credential.clone()).or_default();
@@ -91,7 +93,7 @@ impl Bucket {
     }
 
     fn is_full(&self, rate: NonZeroU32) -> bool {
-        u128::from(rate.get()) * ONE_EVENT < self.level + ONE_EVENT
+        self.level + ONE_EVENT > u128::from(rate.get()) * ONE_EVENT
     }
 }
 
@@ -108,7 +110,7 @@ mod tests {
             let mut rates = PublishRates::default();
             let times = (0..60_000).map(Duration::from_millis);
             let admitted =
-                times.filter(|&now| rates.count(now, (&name, RATE), (n_events, None)).is_ok());
+                times.filter(|&now| rates.count(now, &name, RATE, n_events, None).is_ok());
             admitted.count() as u32 * n_events
         });
         assert_eq!(admitted, [609, 650]);
@@ -120,7 +122,7 @@ mod tests {
         let group = GroupId::new(1);
         for (seconds, rate) in [(3, Some(RATE)), (2, None)] {
             let mut rates = PublishRates::default();
-            assert!(rates.count(Duration::ZERO, (&name, RATE), (30, Some(group))).is_err());
+            assert!(rates.count(Duration::ZERO, &name, RATE, 30, Some(group)).is_err());
             rates.advance(Duration::from_secs(2), |_| Some(RATE));
             assert_eq!(rates.take_changes(), [(group, true)]);
             rates.advance(Duration::from_secs(seconds), |_| rate);

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
 
+use tidings_replica::StepTime;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
@@ -28,7 +29,7 @@ use crate::task::scheduled::{Earliest, Found, ScheduleRead, ScheduledId};
 
 /// Pause after the store could not be read.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Cancellations that wait for their turn. Further cancellations are refused at once.
+/// The maximum number of cancellations that wait for their turn. Further cancellations are refused at once.
 const CANCELLATIONS_MAX: usize = 4_096;
 
 /// The replies to requests for a cancellation.
@@ -37,15 +38,15 @@ pub(crate) type Replies = Vec<(Token, CommandResult)>;
 #[derive(Debug, Default)]
 pub(crate) struct Releaser {
     phase: Phase,
-    /// Without the topics that are being read.
+    /// The earliest possible event of each topic, without the topics that are being read.
     earliest: Earliest,
     /// The earliest time in `earliest`.
     next_ms: Option<u64>,
     /// The topic whose due events are read first next time.
     turn: TopicId,
-    /// Oldest first, including the cancellations that are under way.
+    /// The requests to cancel events, oldest first, including those that are under way.
     cancellations: VecDeque<Cancellation>,
-    /// Nothing is read before this time.
+    /// The time before which nothing is read.
     paused_until: Duration,
 }
 
@@ -57,7 +58,7 @@ enum Phase {
     Reading(LogIndex),
     /// The read was started in an earlier term, so its result is not needed.
     Abandoned,
-    /// The fields are as in [`Found`].
+    /// The command is proposed. The fields are as in [`Found`].
     Proposed { n_cancelled: Vec<u32>, resume_at: Option<ScheduleKey> },
 }
 
@@ -95,7 +96,8 @@ impl Releaser {
     /// Queues a request to cancel the events with this id, or returns its reply at once.
     pub(crate) fn cancel(
         &mut self,
-        (token, id): (Token, ScheduledId),
+        token: Token,
+        id: ScheduledId,
         commit: LogIndex,
     ) -> Option<CommandResult> {
         if id.id.len() > ID_BYTES_MAX {
@@ -122,13 +124,14 @@ impl Releaser {
     /// only if an event can be due. It limits the due events, and is 0 if they have to wait.
     pub(crate) fn start(
         &mut self,
-        (now, wall_ms): (Duration, u64),
+        now: StepTime,
         state: &StateMachine,
         release_bytes: impl FnOnce() -> usize,
     ) -> Option<ScheduleRead> {
-        if !matches!(self.phase, Phase::Idle) || now < self.paused_until {
+        if !matches!(self.phase, Phase::Idle) || now.mono < self.paused_until {
             return None;
         }
+        let wall_ms = now.wall_ms;
         let is_due = self.next_ms.is_some_and(|next_ms| next_ms <= wall_ms);
         let bytes_max = if is_due { release_bytes() } else { 0 };
         let n_ready = self.cancellations.partition_point(|it| it.commit <= state.applied());
@@ -182,7 +185,7 @@ impl Releaser {
         Some(Command::RemoveScheduled { read_at, events, released })
     }
 
-    /// The store could not be read.
+    /// Pauses after the store could not be read, and fails the cancellations.
     pub(crate) fn read_failed(&mut self, now: Duration, state: &StateMachine) -> Replies {
         let Phase::Reading(_) = mem::take(&mut self.phase) else { return Replies::new() };
         self.paused_until = now + READ_AGAIN_AFTER;
@@ -190,7 +193,7 @@ impl Releaser {
         self.fail_cancellations(&CommandFailure::NotProposed)
     }
 
-    /// The command has its result.
+    /// Takes the result of the command, and returns the replies to the cancellations that have ended.
     pub(crate) fn replied(
         &mut self,
         now: Duration,
@@ -231,12 +234,12 @@ impl Releaser {
         self.cancellations.drain(..).map(fail).collect()
     }
 
-    /// Any topic with scheduled events can have a due event, until the next read has looked.
+    /// Expects a due event in each topic with scheduled events, until the next read has looked.
     fn suspect_all(&mut self, state: &StateMachine) {
         state.scheduled().keys().for_each(|&topic| self.expect(topic, ScheduleKey::MIN));
     }
 
-    /// The topic can have an event with this key.
+    /// Notes that the topic can have an event with this key.
     fn expect(&mut self, topic: TopicId, key: ScheduleKey) {
         let earliest = self.earliest.entry(topic).or_insert(key);
         *earliest = key.min(*earliest);

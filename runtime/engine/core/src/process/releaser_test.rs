@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_log::{Identity, LogOptions, MemoryDisk};
+use tidings_replica::StepTime;
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::{CommandReply, Effect};
@@ -16,7 +17,7 @@ use tidings_types::limits::{
     CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_BYTES, SCHEDULED_STEP_EVENTS,
 };
 use tidings_types::name::TopicName;
-use tidings_types::offset::Term;
+use tidings_types::offset::{EntryId, Term};
 use tidings_types::store::{KeyRange, Table};
 
 use crate::message::{CommandFailure, CommandResult};
@@ -62,7 +63,7 @@ impl Leader {
             Effect::Write(write) => Some(write),
             _ => None,
         });
-        self.store.apply((index, Term::new(1)), writes);
+        self.store.apply(EntryId { index, term: Term::new(1) }, writes);
         self.releaser.apply_effects(&effects);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
@@ -88,8 +89,7 @@ impl Leader {
     }
 
     fn cancel(&mut self, token: u64, id: &str) {
-        let request = (Token::new(token), of_a(id));
-        assert_eq!(self.releaser.cancel(request, self.state.applied()), None);
+        assert_eq!(self.releaser.cancel(Token::new(token), of_a(id), self.state.applied()), None);
     }
 
     fn now(&self) -> Duration {
@@ -98,7 +98,7 @@ impl Leader {
 
     /// `None` if the releaser wants no read.
     fn read(&mut self) -> Option<Found> {
-        let now = (self.now(), self.wall_ms);
+        let now = StepTime { mono: self.now(), wall_ms: self.wall_ms };
         let read = self.releaser.start(now, &self.state, || SCHEDULED_STEP_BYTES)?;
         Some(read.run(&self.store).unwrap())
     }
@@ -270,7 +270,7 @@ fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
 fn cancellation_waits_for_the_entries_that_were_committed_before() {
     let mut leader = Leader::new();
     let commit = leader.state.applied().next();
-    assert_eq!(leader.releaser.cancel((Token::new(7), of_a("e")), commit), None);
+    assert_eq!(leader.releaser.cancel(Token::new(7), of_a("e"), commit), None);
     assert_eq!(leader.run_at(0), []);
     leader.schedule(A, "e", 9);
     assert_eq!(leader.run_at(0), [cancelled(7, 1)]);

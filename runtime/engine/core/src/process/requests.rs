@@ -31,13 +31,21 @@ pub(crate) enum Requester<R> {
     PeerBatch(NodeId, Token),
 }
 
+/// A command that waits for a leader, and its caller.
+#[derive(Debug)]
+pub(crate) struct WaitingCommand<R> {
+    deadline: Duration,
+    pub(crate) command: Command,
+    pub(crate) reply: R,
+}
+
 /// Requests by the token of their proposal. A token is never used twice.
 #[derive(Debug)]
 pub(crate) struct Requests<R> {
     n_issued: u64,
     in_flight: BTreeMap<Token, Requester<R>>,
-    /// Oldest first, each with its deadline.
-    waiting: VecDeque<(Duration, Command, R)>,
+    /// The commands that wait for a leader, oldest first.
+    waiting: VecDeque<WaitingCommand<R>>,
 }
 
 impl<R> Requests<R> {
@@ -86,17 +94,17 @@ impl<R> Requests<R> {
         if self.waiting.len() >= WAITING_MAX {
             return Some(reply);
         }
-        self.waiting.push_back((now + CALL_TIMEOUT, command, reply));
+        self.waiting.push_back(WaitingCommand { deadline: now + CALL_TIMEOUT, command, reply });
         None
     }
 
     /// Takes a caller that has waited too long for a leader.
     pub(crate) fn take_expired(&mut self, now: Duration) -> Option<R> {
-        let is_expired = self.waiting.front().is_some_and(|(until, ..)| *until <= now);
-        if is_expired { self.waiting.pop_front().map(|(.., reply)| reply) } else { None }
+        let is_expired = self.waiting.front().is_some_and(|it| now >= it.deadline);
+        if is_expired { self.waiting.pop_front().map(|it| it.reply) } else { None }
     }
 
-    pub(crate) fn take_waiting(&mut self) -> VecDeque<(Duration, Command, R)> {
+    pub(crate) fn take_waiting(&mut self) -> VecDeque<WaitingCommand<R>> {
         std::mem::take(&mut self.waiting)
     }
 }

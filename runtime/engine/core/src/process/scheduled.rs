@@ -29,7 +29,7 @@ impl<R> Process<R> {
             DiskSpace::Available => SCHEDULED_STEP_BYTES.min(replica.uncommitted_bytes_max() / 8),
             DiskSpace::PublishPaused | DiskSpace::DeliveryPaused => 0,
         };
-        let read = self.releaser.start((now.mono, now.wall_ms), replica.state(), release_bytes);
+        let read = self.releaser.start(now, replica.state(), release_bytes);
         out.extend(read.map(|read| Output::Run(Task::ReadScheduled(read))));
         let after_ms = self.releaser.next_ms().and_then(|at_ms| at_ms.checked_sub(now.wall_ms));
         // The next tick looks again: also for events that wait for disk space.
@@ -44,7 +44,8 @@ impl<R> Process<R> {
     pub(super) fn cancel_scheduled(
         &mut self,
         now: StepTime,
-        (token, mut id): (Token, ScheduledId),
+        token: Token,
+        mut id: ScheduledId,
         credential: Option<CredentialName>,
         out: &mut Vec<Output<R>>,
     ) {
@@ -56,7 +57,7 @@ impl<R> Process<R> {
             }
         }
         let commit = self.replica().map(|replica| replica.status().commit).unwrap_or_default();
-        if let Some(result) = self.releaser.cancel((token, id), commit) {
+        if let Some(result) = self.releaser.cancel(token, id, commit) {
             self.reply(now, token, result, out);
         }
     }
@@ -80,7 +81,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// The releaser's command was applied, refused or lost.
+    /// Takes the result of the releaser's command, which was applied, refused or lost.
     pub(super) fn scheduled_removed(
         &mut self,
         now: StepTime,
@@ -100,8 +101,7 @@ impl<R> Process<R> {
         if self.is_stopping || replica.reader().space() != DiskSpace::Available {
             return;
         }
-        for command in self.ticker.start((now.mono, now.wall_ms), replica.state(), &self.dispatcher)
-        {
+        for command in self.ticker.start(now, replica.state(), &self.dispatcher) {
             self.send_command(now, command, Requester::Ticker, out);
         }
     }
@@ -110,12 +110,13 @@ impl<R> Process<R> {
     pub(super) fn request_cron(
         &mut self,
         now: StepTime,
-        (token, request): (Token, ScheduleRequest),
+        token: Token,
+        request: ScheduleRequest,
         out: &mut Vec<Output<R>>,
     ) {
         let state = self.replica().expect("a leader has a replica").state();
         match ticker::plan(request, now.wall_ms, state) {
-            Ok(Some(change)) => self.take_command(now, (token, change.into()), out),
+            Ok(Some(change)) => self.take_command(now, token, change.into(), out),
             Ok(None) => self.reply(now, token, Ok(CommandReply::Done), out),
             Err(refused) => self.reply(now, token, Err(CommandFailure::Refused(refused)), out),
         }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::PRODUCER_BYTES_IN_FLIGHT;
 
-/// Beyond these limits, the oldest batches are dropped. That only costs a second decompression.
+/// The limits beyond which the oldest batches are dropped. That only costs a second decompression.
 const BYTES_MAX: usize = 2 * PRODUCER_BYTES_IN_FLIGHT;
 const BATCHES_MAX: usize = 256;
 

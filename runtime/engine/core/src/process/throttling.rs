@@ -23,14 +23,15 @@ impl<R> Process<R> {
         &mut self,
         now: StepTime,
         credential: &CredentialName,
-        (n_events, emitter): (u32, Option<GroupId>),
+        n_events: u32,
+        emitter: Option<GroupId>,
         out: &mut Vec<Output<R>>,
     ) -> Result<(), ShareExceeded> {
         let Some(state) = self.replica().map(|it| it.state()) else { return Ok(()) };
         // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
         let counts = n_events > 0 && emitter.is_none_or(|it| state.group_topics(it).is_some());
         let Some(rate) = state.publish_rate(credential).filter(|_| counts) else { return Ok(()) };
-        let counted = self.publish_rates.count(now.mono, (credential, rate), (n_events, emitter));
+        let counted = self.publish_rates.count(now.mono, credential, rate, n_events, emitter);
         self.throttle_groups();
         out.extend(
             counted.err().map(|it| Output::Note(Note::ShareExceeded(credential.clone(), it))),
@@ -50,7 +51,7 @@ impl<R> Process<R> {
         let credential = state.instance(from)?.credential.as_ref()?;
         let credential = state.publish_rate(credential).map(|_| credential.clone())?;
         let mut count = |n_events, emitter| {
-            self.count_published(now, &credential, (n_events, emitter), out).err()
+            self.count_published(now, &credential, n_events, emitter, out).err()
         };
         match message {
             Message::Propose { id, section, .. } => {

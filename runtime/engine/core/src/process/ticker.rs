@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tidings_replica::StepTime;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{
     Advance, DeclaredSchedules, Definition, MISSED_SINCE, ScheduleChange, ScheduleRefused,
@@ -25,14 +26,14 @@ use tracing::{error, info};
 use crate::cron::{Cron, parse_named, timestamp};
 use crate::dispatcher::Dispatcher;
 
-/// The ticks of one round, so that a midnight does not hold up the heartbeats.
+/// The maximum number of ticks in one round, so that a midnight does not hold up the heartbeats.
 const ROUND_TICKS_MAX: usize = 64;
 /// How often the schedules are compared with the declarations.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// A schedule is removed once its service has run without it for this time. During a deploy, the only process that
-/// declares it may be restarting.
+/// The time for which its service must have run without a schedule before that is removed. During a deploy, the only
+/// process that declares it may be restarting.
 const UNDECLARED_MAX: Duration = Duration::from_secs(60);
-/// The clock of an earlier leader may have been this far ahead without being wrong.
+/// How far the clock of an earlier leader may have been ahead without being wrong.
 const CLOCK_SKEW_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
@@ -55,24 +56,24 @@ impl Ticker {
     /// The commands of the next round. Each needs a call of [`Self::replied`].
     pub(crate) fn start(
         &mut self,
-        (now, wall_ms): (Duration, u64),
+        now: StepTime,
         state: &StateMachine,
         dispatcher: &Dispatcher,
     ) -> Vec<Command> {
         if self.n_pending > 0 {
             return Vec::new();
         }
-        let mut commands = self.due_ticks(wall_ms, state);
-        if self.review_at <= now {
-            self.review_at = now + REVIEW_INTERVAL;
+        let mut commands = self.due_ticks(now.wall_ms, state);
+        if now.mono >= self.review_at {
+            self.review_at = now.mono + REVIEW_INTERVAL;
             commands.extend(changed(state, dispatcher).map(Command::from));
-            commands.extend(self.removals(now, state, dispatcher));
+            commands.extend(self.removals(now.mono, state, dispatcher));
         }
         self.n_pending = commands.len();
         commands
     }
 
-    /// A command has its result. If it has failed, the state is unchanged, and a later round repeats it.
+    /// Notes that a command has its result. If it has failed, the state is unchanged, and a later round repeats it.
     pub(crate) const fn replied(&mut self) {
         self.n_pending -= 1;
     }
@@ -80,15 +81,15 @@ impl Ticker {
     /// The time until a round has something to do.
     pub(crate) fn idle_time(
         &self,
-        (now, wall_ms): (Duration, u64),
+        now: StepTime,
         state: &StateMachine,
         dispatcher: &Dispatcher,
     ) -> Option<Duration> {
         let able = state.cron_schedules().values().filter(|it| self.can_tick(it, state));
-        let ticks = able.map(|it| Duration::from_millis(it.next_ms.saturating_sub(wall_ms)));
+        let ticks = able.map(|it| Duration::from_millis(it.next_ms.saturating_sub(now.wall_ms)));
         let differs = changed(state, dispatcher).next().is_some()
             || undeclared(state, dispatcher).next().is_some();
-        let review = differs.then(|| self.review_at.saturating_sub(now));
+        let review = differs.then(|| self.review_at.saturating_sub(now.mono));
         ticks.chain(review).chain((self.n_pending > 0).then_some(Duration::ZERO)).min()
     }
 
@@ -159,7 +160,7 @@ fn changed<'a>(
         let versions = dispatcher.declared_schedules(group).unwrap_or_default();
         let declared: BTreeMap<_, _> = versions.iter().copied().flatten().collect();
         declared.into_iter().filter_map(move |(short, timing)| {
-            let (name, definition) = of_service(state, group, (short, timing)).ok()?;
+            let (name, definition) = of_service(state, group, short, timing).ok()?;
             let stored = state.cron_schedules().get(&name).map(|it| &it.definition.timing);
             let is_current = stored.is_some() && versions.iter().any(|it| it.get(short) == stored);
             (!is_current).then_some(ScheduleRequest::Set { name, definition })
@@ -205,7 +206,7 @@ fn missing(
 ) -> Result<Vec<(ScheduleName, Definition)>, Refused> {
     let mut missing = Vec::new();
     for (short, timing) in schedules {
-        let (name, definition) = of_service(state, group, (short, timing))?;
+        let (name, definition) = of_service(state, group, short, timing)?;
         match state.cron_schedules().get(&name) {
             Some(stored) if stored.definition.timing == *timing => {}
             Some(_) => drop(parse_named(&name, timing)?),
@@ -218,7 +219,8 @@ fn missing(
 fn of_service(
     state: &StateMachine,
     group: GroupId,
-    (short, timing): (&ScheduleName, &Timing),
+    short: &ScheduleName,
+    timing: &Timing,
 ) -> Result<(ScheduleName, Definition), Refused> {
     let (group_name, _) = state.group_topics(group).ok_or(Refused::NoSuchGroup { group })?;
     let name = ScheduleName::of(Some(group_name), short.as_str())?;
@@ -236,7 +238,7 @@ fn due_tick(
     let cron = parse_named(name, &schedule.definition.timing)?;
     let due_ms = cron.last_until(wall_ms).unwrap_or_default().max(schedule.next_ms);
     let next_ms = cron.next_after(wall_ms).ok_or_else(|| never_due(name))?;
-    tick((name, schedule, &cron), due_ms, Some(Advance { revision: schedule.revision, next_ms }))
+    tick(name, schedule, &cron, due_ms, Some(Advance { revision: schedule.revision, next_ms }))
 }
 
 /// An operator's tick. It also brings back a schedule that a wrong clock has moved into the future.
@@ -248,12 +250,14 @@ fn extra_tick(
     let cron = parse_named(name, &schedule.definition.timing)?;
     let earlier_ms = cron.next_after(wall_ms + CLOCK_SKEW_MS).filter(|&it| it < schedule.next_ms);
     let advance = earlier_ms.map(|next_ms| Advance { revision: schedule.revision, next_ms });
-    tick((name, schedule, &cron), wall_ms, advance)
+    tick(name, schedule, &cron, wall_ms, advance)
 }
 
 /// The tick with this due time. Without `advance`, the next due time stays.
 fn tick(
-    (name, schedule, cron): (&ScheduleName, &CronSchedule, &Cron),
+    name: &ScheduleName,
+    schedule: &CronSchedule,
+    cron: &Cron,
     due_ms: u64,
     advance: Option<Advance>,
 ) -> Result<ScheduleChange, ScheduleRefused> {

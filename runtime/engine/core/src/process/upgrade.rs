@@ -10,13 +10,13 @@ use tidings_types::version::ClusterVersion;
 use crate::process::Process;
 use crate::process::leader::Leader;
 
-/// The proposal is repeated until it is applied.
+/// How often the proposal is repeated until it is applied.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<R> Process<R> {
     pub(super) fn raise_version(&mut self, now: StepTime) {
         if self.leader() == Leader::This
-            && self.raise_version_at <= now.mono
+            && now.mono >= self.raise_version_at
             && let Some(version) = self.next_version()
         {
             self.raise_version_at = now.mono + REPEAT_INTERVAL;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tidings_types::backoff::Backoff;
 use tidings_types::limits::{RESTART_DELAY_MAX, RESTART_DELAY_MIN};
 
-/// A task works if it has outlived its previous incarnation by this time.
+/// The time by which a task must outlive its previous incarnation to count as working.
 const PROBATION_MIN: Duration = Duration::from_secs(10);
-/// A task that has run this long works in any case. Linux gives up a TCP handshake after about two minutes.
+/// The uptime from which a task counts as working in any case. Linux gives up a TCP handshake after about two minutes.
 const PROBATION_MAX: Duration = Duration::from_secs(180);
 
 /// The crashes of one child since it last worked.
@@ -64,7 +64,7 @@ mod tests {
         let timeout = Duration::from_secs(30);
         for n_crashes in 1..20 {
             assert_eq!(history.on_crash(timeout, timeout * n_crashes), RESTART_DELAY_MIN);
-            assert!(timeout < history.probation());
+            assert!(history.probation() > timeout);
         }
     }
 }

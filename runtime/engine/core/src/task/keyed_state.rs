@@ -10,7 +10,7 @@ use tidings_types::store::{KeyRange, Table};
 #[derive(Clone, Debug)]
 pub struct StoreRead {
     pub group: GroupId,
-    /// Never used twice.
+    /// The id of the read, which is never used twice.
     pub id: u64,
     pub query: StoreQuery,
 }
@@ -45,7 +45,7 @@ impl StoreRead {
     }
 }
 
-/// The size of rows is not known before, so the keys are read in pieces.
+/// Reads the rows of the first of these keys. The size of rows is not known before, so the keys are read in pieces.
 fn read_rows(
     store: &Store,
     group: GroupId,

@@ -48,7 +48,7 @@ pub struct EventOwner {
 }
 
 impl EventOwner {
-    /// `None` if the credential does not exist.
+    /// The owner for the credential with this name; `None` if the credential does not exist.
     pub fn find(state: &StateMachine, name: &CredentialName) -> Option<Self> {
         let credential = Arc::clone(state.shared_credentials().get(name)?);
         Some(Self { name: name.clone(), credential })
@@ -104,7 +104,7 @@ impl ScheduledId {
             store.scan(Table::ScheduledIds(self.topic), &keys, n_rows_max, usize::MAX)?.value;
         for (key, value) in read.rows {
             let is_selected = self.owner.as_ref().is_none_or(|owner| owner.owns(&value));
-            let event = ScheduledRef::parse_id_row(self.topic, (key, value))?;
+            let event = ScheduledRef::parse_id_row(self.topic, &key, &value)?;
             if read.has_more {
                 page.resume_at = Some(event.key.next());
             }
@@ -121,20 +121,20 @@ impl ScheduledId {
 pub struct ScheduleRead {
     /// The topics that can have due events.
     pub(crate) due: Earliest,
-    /// Events up to this wall time are due.
+    /// The wall time up to which events are due.
     pub(crate) wall_ms: u64,
     /// Limit of the due events.
     pub(crate) bytes_max: usize,
     /// The ids to cancel.
     pub(crate) ids: Vec<ScheduledId>,
-    /// The first due topic from this topic on has the first turn.
+    /// The topic from which the due topics take their turns.
     pub(crate) turn: TopicId,
 }
 
 /// The result of a [`ScheduleRead`].
 #[derive(Debug, Default)]
 pub(crate) struct Found {
-    /// In the order of their keys, and without the cancelled events.
+    /// The due events in the order of their keys, without the cancelled events.
     pub(crate) due: Vec<(ScheduledRef, Event)>,
     /// The topics of the request, after these events.
     pub(crate) earliest: Earliest,
@@ -185,9 +185,10 @@ impl Found {
             if n_left == 0 || n_bytes >= bytes_max {
                 break;
             }
-            let part = (n_left.div_ceil(turns.len()), (bytes_max - n_bytes).div_ceil(turns.len()));
+            let n_part = n_left.div_ceil(turns.len());
+            let part_bytes = (bytes_max - n_bytes).div_ceil(turns.len());
             let mut head = Earliest::from([(topic, key)]);
-            let events = read_earliest(store, &mut head, wall_ms, part)?;
+            let events = read_earliest(store, &mut head, wall_ms, n_part, part_bytes)?;
             n_bytes += events.iter().map(|(it, _)| it.n_bytes() as usize).sum::<usize>();
             if n_bytes > bytes_max && !self.due.is_empty() {
                 break;
@@ -213,7 +214,8 @@ pub fn read_earliest(
     store: &Store,
     earliest: &mut Earliest,
     until_ms: u64,
-    (n_events_max, bytes_max): (usize, usize),
+    n_events_max: usize,
+    bytes_max: usize,
 ) -> Result<Vec<(ScheduledRef, Event)>, ScheduleReadError> {
     let until = ScheduleKey::after(until_ms);
     let mut heads: BTreeSet<_> = earliest.iter().map(|(&topic, &key)| (key, topic)).collect();
@@ -230,10 +232,10 @@ pub fn read_earliest(
         let end = heads.first().map_or(until, |&(key, _)| key.min(until));
         let keys = KeyRange { start: next.encode(), end: Some(end.encode()) };
         let page = store.scan(table, &keys, n_events_max - events.len(), bytes_max)?;
-        for row in page.value.rows {
-            let (scheduled, event) = ScheduledRef::parse_row(topic, row)?;
+        for (key, value) in page.value.rows {
+            let (scheduled, event) = ScheduledRef::parse_row(topic, &key, value)?;
             n_bytes += scheduled.n_bytes();
-            is_full = !events.is_empty() && (bytes_max as u64) < n_bytes;
+            is_full = !events.is_empty() && n_bytes > bytes_max as u64;
             if is_full {
                 break;
             }

@@ -30,7 +30,7 @@ pub struct Delivery {
     /// The number of processes that crashed while they handled the event. If there are any, the
     /// event is delivered alone.
     pub n_crashes: u32,
-    /// The event is given up. It is not to be handled again, but the service can react. The result
+    /// The final error, if the event is given up. It is not to be handled again, but the service can react. The result
     /// must be [`DeliveryResult::Reacted`], or [`FailureClass::Unavailable`] to repeat the reaction at once.
     pub given_up: Option<Arc<FinalError>>,
     pub event: Event,
@@ -155,7 +155,8 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// An error text is cut here, at its source: a report must fit into a message between nodes.
+    /// The outcome of a delivery with this result. An error text is cut here, at its source: a report must fit into a
+    /// message between nodes.
     pub(super) fn new(delivery: &Delivery, mut result: DeliveryResult, duration: Duration) -> Self {
         let text = match &mut result {
             DeliveryResult::Skipped { reason: text }

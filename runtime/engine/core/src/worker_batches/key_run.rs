@@ -18,7 +18,7 @@ pub(super) struct KeyRun {
     row: Option<Arc<Bytes>>,
     /// The row that the running handler wants to leave.
     new_row: Option<Bytes>,
-    /// The next success may continue the run of the last outcome.
+    /// Whether the next success may continue the run of the last outcome.
     is_open: bool,
     /// Bytes of the events that the run has emitted.
     emitted_bytes: usize,
@@ -45,7 +45,8 @@ impl KeyRun {
     pub(super) fn finish(
         &mut self,
         delivery: &Delivery,
-        (previous, outcome): (Option<&mut Outcome>, &mut Outcome),
+        previous: Option<&mut Outcome>,
+        outcome: &mut Outcome,
     ) {
         let new_row = self.new_row.take();
         let Some(seen) = delivery.row.as_deref().filter(|_| outcome.result.is_success()) else {

@@ -45,7 +45,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 /// An encrypted connection whose other side may not be authenticated yet.
 pub struct Connection {
     stream: Box<dyn Stream>,
-    /// Is equal at both ends, and differs from the binding of every other connection.
+    /// A key that is equal at both ends, and differs from the binding of every other connection.
     pub(super) binding: Key,
     /// The address of the other side.
     pub address: String,
@@ -120,7 +120,8 @@ impl Sender {
 }
 
 impl Connection {
-    /// `binding` must be the key that TLS exports for the stream. A stream in memory can have any.
+    /// Wraps an encrypted stream. `binding` must be the key that TLS exports for the stream. A stream in memory can
+    /// have any.
     pub fn new(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         binding: [u8; 32],
@@ -250,7 +251,8 @@ async fn read_frames<F: Future<Output = ()>>(
     }
 }
 
-/// Returns the kind and the body. Each body has an allocation of its own, because its events share that memory.
+/// Reads one frame, and returns its kind and its body. Each body has an allocation of its own, because its events share
+/// that memory.
 async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     silent_max: Duration,

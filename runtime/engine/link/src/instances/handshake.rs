@@ -50,7 +50,7 @@ pub struct Admission {
 /// Why a node does not accept an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// A stranger is not told whether the name exists.
+    /// The credential is not accepted. A stranger is not told whether the name exists.
     #[error(
         "the cluster does not accept the credential {name}: it is revoked or expired, its secret was rotated, \
          or it belongs to another cluster; `tidings credential ls` shows the credentials"
@@ -65,7 +65,7 @@ pub enum Refusal {
     NoLeader,
     #[error(transparent)]
     Refused(Refused),
-    /// The instance concludes this itself, from the greetings of the nodes.
+    /// The nodes belong to another cluster. The instance concludes this itself, from the greetings of the nodes.
     #[error(
         "the nodes now belong to another cluster, as after a restore, so this instance may remember events \
          that no longer exist; start it again"

@@ -30,7 +30,7 @@ pub struct Secret {
 pub struct BadSecret;
 
 impl Secret {
-    /// The text of every secret begins with it, so that the HTTP API and secret scanners recognise a secret.
+    /// The prefix of the text of every secret, by which the HTTP API and secret scanners recognise a secret.
     pub const PREFIX: &str = "tidings:";
 
     /// Makes a new secret.
@@ -93,7 +93,7 @@ pub(super) fn server_proof(verifier: &Verifier, binding: &Key) -> Key {
 impl FromStr for Secret {
     type Err = BadSecret;
 
-    /// White space around the text is ignored, because files end in a line break.
+    /// Parses the text of a secret. White space around the text is ignored, because files end in a line break.
     fn from_str(text: &str) -> Result<Self, BadSecret> {
         let parts = text.trim().strip_prefix(Self::PREFIX).and_then(|rest| rest.split_once(':'));
         let (name, digits) = parts.ok_or(BadSecret)?;
@@ -106,7 +106,7 @@ impl FromStr for Secret {
     }
 }
 
-/// It takes the same time for all secrets of one name.
+/// The comparison takes the same time for all secrets of one name.
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name && is_equal(&self.bytes, &other.bytes)

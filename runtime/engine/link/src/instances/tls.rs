@@ -51,6 +51,8 @@ impl Acceptor {
         Self(Arc::new(config).into())
     }
 
+    /// Runs the server's side of the TLS handshake.
+    ///
     /// # Errors
     /// If the client does not complete a handshake of TLS 1.3. The caller must set a timeout.
     pub async fn accept(&self, stream: TcpStream, address: SocketAddr) -> io::Result<Connection> {

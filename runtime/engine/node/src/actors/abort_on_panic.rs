@@ -7,7 +7,7 @@ use std::thread;
 
 use tracing::error;
 
-/// Held while such an actor handles a message.
+/// A guard that aborts the process after a panic. It is held while such an actor handles a message.
 pub(crate) struct AbortOnPanic {
     pub(crate) actor: &'static str,
 }

@@ -57,13 +57,27 @@ pub(crate) struct PubSubActor {
     pub(crate) clock: Arc<AgreedClock>,
 }
 
+/// The parts that the actor takes over when it starts.
+pub(crate) struct PubSubStart {
+    pub(crate) parts: Parts,
+    /// The writer of the log; `None` in an instance.
+    pub(crate) writer: Option<LogWriter>,
+}
+
+/// A write job that the log writer has taken, and has not synced yet.
+struct PendingWrite {
+    job: u64,
+    n_bytes: i64,
+    submitted_at: Duration,
+}
+
 pub(crate) struct State {
     process: Process<Reply>,
     outputs: Vec<Output<Reply>>,
-    /// `None` in an instance.
+    /// The writer of the log; `None` in an instance.
     writer: Option<LogWriter>,
-    /// Write jobs that are not synced yet, oldest first: id, bytes, start time.
-    submitted: VecDeque<(u64, i64, Duration)>,
+    /// Write jobs that are not synced yet, oldest first.
+    submitted: VecDeque<PendingWrite>,
     inboxes: BTreeMap<(GroupId, WorkerId), Arc<WorkerInbox>>,
     /// Inboxes of started workers for which [`Process`] has not handled `WorkerUp` yet, in start
     /// order. Batches for an earlier worker with the same id must not reach them.
@@ -79,7 +93,7 @@ pub(crate) struct State {
     timer: Timer,
     /// Whether a [`ToPubSub::Deliver`] is in the mailbox.
     is_deliver_queued: bool,
-    /// What the group member was told last.
+    /// Whether read models are behind, as the group member was told last.
     are_read_models_behind: bool,
     /// The epoch of the last batch of each group that has workers here.
     epochs: BTreeMap<GroupId, GroupEpoch>,
@@ -105,12 +119,12 @@ const HALT_NOTICE_DELAY: Duration = Duration::from_millis(500);
 impl Actor for PubSubActor {
     type Msg = ToPubSub;
     type State = State;
-    type Arguments = (Parts, Option<LogWriter>);
+    type Arguments = PubSubStart;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ToPubSub>,
-        (parts, writer): (Parts, Option<LogWriter>),
+        PubSubStart { parts, writer }: PubSubStart,
     ) -> Result<State, ActorProcessingErr> {
         let mut outputs = Vec::new();
         let peers = Peers::new(parts.incarnation);
@@ -176,12 +190,12 @@ impl PubSubActor {
                 event.into_iter().for_each(|event| self.link_event(myself, event, state));
             }
             ToPubSub::Link(event) => self.link_event(myself, event, state),
-            ToPubSub::Instance(link, event) => self.instance_event(myself, (link, event), state),
+            ToPubSub::Instance(link, event) => self.instance_event(myself, link, event, state),
             ToPubSub::FromHosted(link, event) => {
-                self.relayed_event(myself, (self.shared.identity.node, link, event), state);
+                self.relayed_event(myself, self.shared.identity.node, link, event, state);
             }
             ToPubSub::AskLeader(request, port) => self.ask_leader(request, port, state),
-            ToPubSub::AskPeer(peer, request, port) => self.ask_peer((peer, request), port, state),
+            ToPubSub::AskPeer(peer, request, port) => self.ask_peer(peer, request, port, state),
             ToPubSub::WaitUntilApplied(index, port) => state.peers.wait_until_applied(index, port),
             ToPubSub::WaitForGroup(wait, port) => state.add_waiter(wait, port),
             ToPubSub::WaitForPeers(port) => state.peers.wait_until_drained(port),
@@ -266,7 +280,7 @@ impl PubSubActor {
         while state.process.deliver(now, &mut state.outputs) {
             self.execute_outputs(myself, state);
             now = self.now();
-            if until <= now.mono {
+            if now.mono >= until {
                 if !std::mem::replace(&mut state.is_deliver_queued, true) {
                     // This fails only if the actor is stopping, and then nothing more is delivered.
                     let _ = myself.cast(ToPubSub::Deliver);
@@ -302,7 +316,7 @@ impl PubSubActor {
             self.shared.member_lease.set_end(end);
             // Reads the clock after the change: a worker that has found the member lease expired did so
             // before.
-            if earlier <= self.shared.clock.now() {
+            if self.shared.clock.now() >= earlier {
                 state.inboxes.values().for_each(|inbox| inbox.notify());
             }
         }
@@ -346,7 +360,7 @@ impl PubSubActor {
                     if let Some(inbox) = state.inboxes.get(&(group, worker)) {
                         let reports = ReportSender::new(group, myself.clone());
                         let send = |report| reports.send(worker, report);
-                        inbox.recall((batch, when), self.shared.clock.now(), send);
+                        inbox.recall(batch, when, self.shared.clock.now(), send);
                     }
                 }
                 Output::Damaged(damage) => self.halt(&damage, state),
@@ -390,7 +404,8 @@ impl PubSubActor {
             .metrics
             .log_bytes
             .set(i64::try_from(self.shared.storage().reader.log_bytes()).unwrap_or(i64::MAX));
-        state.submitted.push_back((job.id, n_bytes, self.shared.clock.now()));
+        let submitted_at = self.shared.clock.now();
+        state.submitted.push_back(PendingWrite { job: job.id, n_bytes, submitted_at });
         state.writer.as_mut().expect("only a replica writes").submit(job, myself);
     }
 
@@ -398,10 +413,10 @@ impl PubSubActor {
         Metrics::observe(&self.shared.metrics.fsync_seconds, written.duration);
         self.shared.observer.synced(written.duration);
         let now = self.shared.clock.now();
-        while let Some(&(job, n_bytes, at)) = state.submitted.front()
+        while let Some(&PendingWrite { job, n_bytes, submitted_at }) = state.submitted.front()
             && job <= written.job
         {
-            Metrics::observe(&self.shared.metrics.commit_seconds, now.saturating_sub(at));
+            Metrics::observe(&self.shared.metrics.commit_seconds, now.saturating_sub(submitted_at));
             self.shared.metrics.write_bytes.dec_by(n_bytes);
             state.submitted.pop_front();
         }
@@ -442,7 +457,8 @@ impl PubSubActor {
         }
     }
 
-    /// The thread of a node limits the rate of the whole cluster, so only an instance runs the job itself.
+    /// Runs a job of compression. The thread of a node limits the rate of the whole cluster, so only an instance runs
+    /// the job itself.
     fn compress(&self, job: CompressionJob, myself: &ActorRef<ToPubSub>) {
         let myself = myself.clone();
         // The cast fails only if the node has stopped, and then the batch has failed.

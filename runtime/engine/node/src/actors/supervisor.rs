@@ -71,11 +71,11 @@ pub(crate) struct SupervisorActor {
 
 pub(crate) struct State {
     name: GroupName,
-    /// `None` until the group is joined.
+    /// The service as a member of its group; `None` until the group is joined.
     joined: Option<JoinedService>,
     /// Held during a join, so that two joins never overlap.
     join_lock: Arc<Mutex<()>>,
-    /// An operator's restart waits for its join.
+    /// Whether an operator's restart waits for its join.
     must_restart: bool,
     /// Callers of `ShutDown`. Not empty while shutting down.
     shut_down_ports: Vec<RpcReplyPort<()>>,
@@ -91,7 +91,7 @@ struct JoinedService {
     idx_by_actor: HashMap<ActorId, usize>,
     /// The last health that was shown.
     health: Health,
-    /// The group was deleted and created again. New children start once these children have stopped.
+    /// Whether the group was deleted and created again. New children start once these children have stopped.
     is_outdated: bool,
 }
 
@@ -172,7 +172,7 @@ impl Actor for SupervisorActor {
         let Some(joined) = &mut state.joined else { return Ok(()) };
         if let Some(idx) = joined.idx_by_actor.remove(&id) {
             let mut actions = Vec::new();
-            self.child_ended(state, (idx, has_crashed, &reason), &mut actions);
+            self.child_ended(state, idx, has_crashed, &reason, &mut actions);
             self.run_actions(&myself, state, actions).await;
         }
         Ok(())
@@ -266,7 +266,7 @@ impl SupervisorActor {
         }
     }
 
-    /// The service has joined while it had children.
+    /// Handles a join that has ended while the service had children.
     async fn rejoined(&self, myself: &ActorRef<Msg>, state: &mut State, group: Option<GroupId>) {
         let Some(joined) = &mut state.joined else { return };
         let mut actions = Vec::new();
@@ -296,7 +296,7 @@ impl SupervisorActor {
                 SupervisorAction::Stop(idx) => self.request_stop(state, idx),
                 SupervisorAction::Start { idx, after, ticket } if after.is_zero() => {
                     let mut more = Vec::new();
-                    self.start(myself, state, (idx, ticket), &mut more).await;
+                    self.start(myself, state, idx, ticket, &mut more).await;
                     actions.extend(more);
                 }
                 SupervisorAction::Start { idx, after, ticket } => {
@@ -342,7 +342,8 @@ impl SupervisorActor {
         &self,
         myself: &ActorRef<Msg>,
         state: &mut State,
-        (idx, ticket): (usize, u64),
+        idx: usize,
+        ticket: u64,
         actions: &mut Vec<SupervisorAction>,
     ) {
         let Some(JoinedService { supervision, children, idx_by_actor, .. }) = &mut state.joined
@@ -381,14 +382,16 @@ impl SupervisorActor {
                     }
                 });
             }
-            Err(error) => self.child_ended(state, (idx, true, &error.to_string()), actions),
+            Err(error) => self.child_ended(state, idx, true, &error.to_string(), actions),
         }
     }
 
     fn child_ended(
         &self,
         state: &mut State,
-        (idx, has_crashed, reason): (usize, bool, &str),
+        idx: usize,
+        has_crashed: bool,
+        reason: &str,
         actions: &mut Vec<SupervisorAction>,
     ) {
         let now = self.context.shared.clock.now();

@@ -35,7 +35,7 @@ pub(crate) struct WorkerActor {
 }
 
 pub(crate) struct State {
-    /// `None` until it is constructed. The worker gets no events before that.
+    /// The handler; `None` until it is constructed. The worker gets no events before that.
     handler: Option<Box<dyn Handler>>,
     events: WorkerEvents,
 }
@@ -139,7 +139,7 @@ async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
             });
             (running, batches.has_unstarted())
         });
-        if let Some((_, allowed)) = running.filter(|(late_at, _)| *late_at <= now) {
+        if let Some((_, allowed)) = running.filter(|(late_at, _)| now >= *late_at) {
             return HandlerTimeout { allowed };
         }
         let late_at = running.map_or(now + RETURN_AFTER, |(late_at, _)| late_at);

@@ -51,7 +51,7 @@ impl NodeHandle {
                     return serde_json::from_slice(&part).map_err(|_| CommandError::Unknown);
                 }
                 Err(error @ CommandError::Call(_)) => return Err(error),
-                _ if deadline <= Instant::now() => return Err(CommandError::NotProposed),
+                _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }

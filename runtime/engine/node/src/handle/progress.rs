@@ -8,14 +8,14 @@ use tidings_types::offset::Offset;
 pub struct Progress {
     /// The next offset of the topic.
     pub end: Offset,
-    /// In ascending order.
+    /// The ranges of unsettled events, in ascending order.
     pub unsettled: Vec<AckRange>,
 }
 
 impl Progress {
     /// Whether all events below this offset are settled.
     pub fn has_reached(&self, end: Offset) -> bool {
-        self.unsettled.first().is_none_or(|first| end <= first.start)
+        self.unsettled.first().is_none_or(|first| first.start >= end)
     }
 
     pub fn is_settled(&self, offset: Offset) -> bool {

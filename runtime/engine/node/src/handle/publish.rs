@@ -357,7 +357,8 @@ impl RawPublisher {
         self.inner.gate.n_held()
     }
 
-    /// An event that is copied from a broker was published before, and gets no further span.
+    /// Starts the `publish` spans of events. An event that is copied from a broker was published before, and gets no
+    /// further span.
     fn start_spans(&self, topic: TopicId, events: &[NewEvent<'_>]) -> PublishSpans {
         if !spans::is_enabled() || self.inner.shared.topics.is_copy(topic) {
             return PublishSpans::default();

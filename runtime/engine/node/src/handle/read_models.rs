@@ -14,8 +14,8 @@ impl NodeHandle {
         Some(self.shared.clock.now().saturating_sub(since))
     }
 
-    /// The read model with this group may have missed events. The other services of the process take no events until
-    /// it has caught up again.
+    /// Lets the read model with this group catch up again, because it may have missed events. The other services of the
+    /// process take no events until it has caught up again.
     pub fn restart_catch_up(&self, group: &GroupName) {
         self.shared.read_models.restart_round(group, self.shared.clock.now());
         // The PubSub actor looks at the read models with its next message.

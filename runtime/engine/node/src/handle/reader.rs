@@ -32,7 +32,7 @@ pub const FORGET_SEARCH_BYTES: usize = 64 << 20;
 /// The unsettled events of one type in one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UnsettledOfType {
-    /// An upper bound: unsettled events that were not read count too.
+    /// An upper bound for their number: unsettled events that were not read count too.
     pub n_events: u64,
     /// The different keys of the events that were found.
     pub n_keys: u64,
@@ -125,7 +125,8 @@ impl EventReader {
     pub async fn unsettled_of_type(
         &self,
         group: GroupId,
-        (forgotten, kept): (&EventFilters, &EventFilters),
+        forgotten: &EventFilters,
+        kept: &EventFilters,
         bytes_max: usize,
     ) -> Result<UnsettledOfType, CallError> {
         let query = move |core: &Replica| {
@@ -295,11 +296,12 @@ impl EventReader {
     pub async fn scheduled(
         &self,
         topics: impl Iterator<Item = TopicId>,
-        limits: (usize, usize),
+        n_events_max: usize,
+        bytes_max: usize,
     ) -> Result<Vec<(ScheduledRef, Event)>, ReadError> {
         let store = self.shared.storage().store.clone();
         let mut earliest = topics.map(|topic| (topic, ScheduleKey::MIN)).collect();
-        let read = move || read_earliest(&store, &mut earliest, u64::MAX, limits);
+        let read = move || read_earliest(&store, &mut earliest, u64::MAX, n_events_max, bytes_max);
         self.shared.run_blocking(read).await?.map_err(unreadable)
     }
 
@@ -339,8 +341,9 @@ fn unreadable(error: impl ToString) -> ReadError {
     ReadError::Log { reason: error.to_string() }
 }
 
-/// An event can be trimmed between the look at the state and the read. A retained event that this node lacks
-/// must not look deleted, because the reader would skip it although other nodes have it.
+/// Turns an error of the log into the error for a reader. An event can be trimmed between the look at the state and the
+/// read. A retained event that this node lacks must not look deleted, because the reader would skip it although other
+/// nodes have it.
 fn read_error(
     name: String,
     retained_start: Option<Offset>,
@@ -348,7 +351,7 @@ fn read_error(
 ) -> ReadError {
     match error {
         tidings_log::ReadError::Purged { offset, start } => match retained_start.unwrap_or(start) {
-            start if start <= offset => {
+            start if offset >= start => {
                 ReadError::Log { reason: format!("this node lacks the event {name}@{offset}") }
             }
             start => ReadError::BelowStart { name, from: offset.get(), start: start.get() },
@@ -366,7 +369,7 @@ fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEve
     blocks.iter().flat_map(move |block| {
         let topic = block.offset_range.topic;
         let stored_ms = block.stored_ms;
-        let events = block.events().filter(move |(offset, _)| from <= *offset);
+        let events = block.events().filter(move |(offset, _)| *offset >= from);
         events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, event })
     })
 }

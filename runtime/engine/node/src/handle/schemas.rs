@@ -40,12 +40,12 @@ impl NodeHandle {
         credential: Option<&CredentialName>,
     ) -> Result<CheckedEvents, PublishError> {
         let rules = self.rules(topic).await?;
-        let mut checked = self.check_in_turns(&rules, (events, n_refused_max), credential).await;
+        let mut checked = self.check_in_turns(&rules, events, n_refused_max, credential).await;
         if !checked.refused.is_empty() {
             self.catch_up().await.map_err(|_| PublishError::Unavailable)?;
             let newest = self.rules(topic).await?;
             if !Arc::ptr_eq(&rules, &newest) {
-                checked = self.check_in_turns(&newest, (events, n_refused_max), credential).await;
+                checked = self.check_in_turns(&newest, events, n_refused_max, credential).await;
             }
         }
         for mistake in checked.unhandled.iter().filter(|it| it.is_likely_mistake) {
@@ -65,15 +65,17 @@ impl NodeHandle {
         events: &[NewEvent<'_>],
     ) -> Result<Vec<(usize, String)>, PublishError> {
         let rules = self.rules(topic).await?;
-        Ok(self.check_in_turns(&rules, (events, usize::MAX), None).await.keys)
+        Ok(self.check_in_turns(&rules, events, usize::MAX, None).await.keys)
     }
 
     /// Registers the schema of a type that `publisher` publishes, once in this process. It does not wait, so that
     /// no event waits for its schema.
     pub fn offer_schema(
         &self,
-        (topic, name): (TopicId, TopicName),
-        (event_type, schema): (&'static str, fn() -> Option<String>),
+        topic: TopicId,
+        name: TopicName,
+        event_type: &'static str,
+        schema: fn() -> Option<String>,
         publisher: &str,
     ) {
         let owner = SchemaOwner::Publisher(publisher.to_owned());
@@ -90,8 +92,9 @@ impl NodeHandle {
         });
     }
 
-    /// A refusal is only reported: a service that does not run is worse than an event that is not checked. A schema
-    /// that accepts everything then takes its place, because earlier versions may refuse the events of the new code.
+    /// Registers a schema for a topic. A refusal is only reported: a service that does not run is worse than an event
+    /// that is not checked. A schema that accepts everything then takes its place, because earlier versions may refuse
+    /// the events of the new code.
     pub(crate) async fn register_schema(
         &self,
         topic: TopicName,
@@ -118,13 +121,15 @@ impl NodeHandle {
     async fn check_in_turns(
         &self,
         rules: &TopicRules,
-        request: (&[NewEvent<'_>], usize),
+        events: &[NewEvent<'_>],
+        n_refused_max: usize,
         credential: Option<&CredentialName>,
     ) -> CheckedEvents {
         let mut checked = CheckedEvents::default();
-        let mut is_done = rules.check(request, &mut checked, Budget::Brief);
+        let mut is_done = rules.check(events, n_refused_max, &mut checked, Budget::Brief);
         while !is_done {
-            let slice = || rules.check(request, &mut checked, Budget::Slice(thread_cpu_time));
+            let slice =
+                || rules.check(events, n_refused_max, &mut checked, Budget::Slice(thread_cpu_time));
             is_done = self.turns().run(credential, slice).await;
         }
         checked

@@ -29,7 +29,7 @@ const SECTION_OVERHEAD_BYTES: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
     pub topic: TopicId,
-    /// The event enters the topic at its [time](NewEvent::time_ms).
+    /// Whether the event enters the topic only at its [time](NewEvent::time_ms).
     pub is_scheduled: bool,
 }
 
@@ -70,7 +70,8 @@ impl SourceBatch {
         &mut self,
         position: u64,
         destination: Destination,
-        (event, check): (&NewEvent<'_>, DuplicateCheck),
+        event: &NewEvent<'_>,
+        check: DuplicateCheck,
     ) -> bool {
         let n_event_bytes = self.n_event_bytes + event.encoded_bytes();
         if n_event_bytes + self.sections.len() * SECTION_OVERHEAD_BYTES > EVENT_BYTES_MAX {
@@ -78,7 +79,7 @@ impl SourceBatch {
         }
         let last_of_key = self.last_sections.entry(key_hash(event.key, event.id)).or_default();
         let mut later = self.sections.iter_mut().enumerate().skip(*last_of_key);
-        if let Some((idx, (_, records))) = later.rfind(|(_, section)| section.0 == destination) {
+        if let Some((idx, (_, records))) = later.rfind(|(_, (to, _))| *to == destination) {
             records.push_with(event, check);
             *last_of_key = idx;
         } else {
@@ -185,18 +186,19 @@ impl NodeHandle {
 mod tests {
     use super::*;
 
-    fn push(batch: &mut SourceBatch, (topic, key): (u32, &str), payload: &[u8]) -> bool {
+    fn push(batch: &mut SourceBatch, topic: u32, key: &str, payload: &[u8]) -> bool {
         let destination = Destination { topic: TopicId::new(topic), is_scheduled: false };
         let event =
             NewEvent { id: "1", kind: "a", key: key.as_bytes(), time_ms: 0, headers: b"", payload };
-        batch.push(batch.through() + 1, destination, (&event, DuplicateCheck::Off))
+        batch.push(batch.through() + 1, destination, &event, DuplicateCheck::Off)
     }
 
     #[test]
     fn an_event_does_not_overtake_its_key_in_another_topic() {
         let mut batch = SourceBatch::after(0);
-        for event in [(1, "ann"), (2, "bob"), (1, "cy"), (2, "ann"), (1, "bob"), (1, "dee")] {
-            assert!(push(&mut batch, event, b""));
+        for (topic, key) in [(1, "ann"), (2, "bob"), (1, "cy"), (2, "ann"), (1, "bob"), (1, "dee")]
+        {
+            assert!(push(&mut batch, topic, key, b""));
         }
         let sections =
             batch.sections.iter().map(|(to, records)| (to.topic.get(), records.n_events()));
@@ -207,8 +209,8 @@ mod tests {
     fn a_full_batch_keeps_its_position() {
         let mut batch = SourceBatch::after(7);
         let largest = vec![0; EVENT_BYTES_MAX - 30];
-        assert!(push(&mut batch, (1, ""), &largest));
-        assert!(!push(&mut batch, (1, ""), b""));
+        assert!(push(&mut batch, 1, "", &largest));
+        assert!(!push(&mut batch, 1, "", b""));
         assert_eq!(batch.through(), 8);
     }
 }

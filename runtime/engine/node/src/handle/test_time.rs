@@ -10,6 +10,7 @@ use thiserror::Error;
 use tidings_core::{Input, NextWork, Process};
 use tidings_replica::StepTime;
 use tidings_types::id::GroupId;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::Clock;
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +20,7 @@ use crate::time::clock::SkippingClock;
 pub use crate::time::clock::{SourceCheck, TestSource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A hundred years, which keeps all times in the range that the API can show.
+/// The most time that can be skipped: a hundred years, which keeps all times in the range that the API can show.
 const SKIPPED_MAX: Duration = Duration::from_secs(36_525 * 24 * 3_600);
 /// The running events that an error names.
 const NAMED_EVENTS_MAX: usize = 5;
@@ -70,7 +71,7 @@ impl NodeHandle {
             }
             left = left.saturating_sub(next.after);
             last_group = next.group.or(last_group);
-            if timeout <= began.elapsed() {
+            if began.elapsed() >= timeout {
                 let work = obstacle.unwrap_or(self.describe_work(last_group).await?);
                 return Err(AdvanceError::Busy { waited: timeout, advanced: by - left, work });
             }
@@ -112,7 +113,9 @@ impl NodeHandle {
         let n_events = backlog.n_events + backlog.n_unread;
         let named = running.iter().take(NAMED_EVENTS_MAX);
         let named: Vec<_> = named
-            .map(|&(topic, offset)| format!("{}@{offset}", self.shared.topic_text(topic)))
+            .map(|&TopicOffset { topic, offset }| {
+                format!("{}@{offset}", self.shared.topic_text(topic))
+            })
             .collect();
         let cause = if let Some(breaker) = backlog.breakers.first() {
             format!("retries {} without end: {}", breaker.event_type, breaker.last_error)

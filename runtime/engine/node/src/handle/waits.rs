@@ -88,7 +88,8 @@ impl NodeHandle {
     pub async fn wait_until_settled(
         &self,
         service: &GroupName,
-        (topic, offset): (TopicName, Offset),
+        topic: TopicName,
+        offset: Offset,
         wait_max: Duration,
     ) -> Result<(), NotSettled> {
         let mut error = NotSettled::Timeout;
@@ -132,7 +133,8 @@ impl NodeHandle {
         }
     }
 
-    /// A broadcast service that replays its topics still has the acks of its previous start.
+    /// Whether this is the group of a broadcast service that is still starting. A broadcast service that replays its
+    /// topics still has the acks of its previous start.
     fn is_starting_broadcast(&self, group: &GroupName) -> bool {
         group.owner().is_some()
             && self.shared.registry.read(|services| {
@@ -140,7 +142,8 @@ impl NodeHandle {
             })
     }
 
-    /// It outlasts changes of the leader, so its caller must set a deadline.
+    /// Waits until a group has reached a goal. The wait outlasts changes of the leader, so its caller must set a
+    /// deadline.
     async fn wait(&self, wait: Wait) -> Result<WaitEnd, CallError> {
         if self.shared.is_instance() {
             let question = Question::Wait(wait);

@@ -28,13 +28,14 @@ use crate::service::row_edits::row_of;
 use crate::service::worker_events::WorkerParts;
 use crate::shared::running_file::RunningFile;
 use crate::shared::service_registry::{ChildState, ChildStatus};
-use crate::telemetry::spans::{self, ProcessSpans};
+use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
 pub(super) struct ClientWorker {
     parts: WorkerParts,
     consumer: Arc<Consumer>,
     status: ChildStatus,
-    /// The batch has left the inbox, because the node cannot know which of its events have started.
+    /// The batch that the client handles. It has left the inbox, because the node cannot know which of its events have
+    /// started.
     run: Option<Run<Outcome>>,
     lent_at: Duration,
     /// The spans of the leased events by position, if the node traces.
@@ -50,12 +51,15 @@ pub(super) struct Offer {
 
 /// Tells the task which worker has work: once for each batch, and for each renewed member lease.
 #[derive(Debug)]
-struct Doorbell(WorkerId, UnboundedSender<WorkerId>);
+struct Doorbell {
+    worker: WorkerId,
+    task: UnboundedSender<WorkerId>,
+}
 
 impl InboxOwner for Doorbell {
     fn notify(&self) {
         // This fails only if the task has ended, and then the worker has stopped.
-        let _ = self.1.send(self.0);
+        let _ = self.task.send(self.worker);
     }
 }
 
@@ -63,14 +67,16 @@ impl ClientWorker {
     /// Starts a worker of a hosted instance. Its id is sent to `doorbell` whenever it may have a batch.
     pub(super) fn start(
         instance: &NodeHandle,
-        (consumer, group, worker): (Arc<Consumer>, GroupId, WorkerId),
+        consumer: Arc<Consumer>,
+        group: GroupId,
+        worker: WorkerId,
         doorbell: UnboundedSender<WorkerId>,
         seed: u64,
     ) -> Self {
         let shared = &instance.shared;
         let pubsub = &instance.commands.pubsub;
         let inbox = Arc::new(WorkerInbox::new());
-        inbox.worker_started(Doorbell(worker, doorbell));
+        inbox.worker_started(Doorbell { worker, task: doorbell });
         let parts = WorkerParts {
             worker,
             inbox: Arc::clone(&inbox),
@@ -103,7 +109,8 @@ impl ClientWorker {
         self.status.clone()
     }
 
-    /// `None` if its batch was recalled, or if the leader has not confirmed the instance as a member.
+    /// The batch that the worker could lend; `None` if its batch was recalled, or if the leader has not confirmed the
+    /// instance as a member.
     pub(super) fn offer(&self, now: Duration) -> Option<Offer> {
         self.parts.inbox.with_batches(|batches| {
             let first = batches.peek().filter(|_| self.parts.member_lease.is_valid(now))?;
@@ -156,7 +163,10 @@ impl ClientWorker {
         self.lent_at = now;
         for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
             let span = self.spans.entry(event.position).or_insert_with(ProcessSpans::new);
-            let names = || (self.consumer.group.to_string(), event.topic.to_string());
+            let names = || AttemptNames {
+                group: self.consumer.group.to_string(),
+                topic: event.topic.to_string(),
+            };
             span.start(names, &mut event.delivery);
         }
         self.advance(now);
@@ -167,7 +177,8 @@ impl ClientWorker {
     pub(super) fn set_outcome(
         &mut self,
         event: &LeasedEvent,
-        (outcome, duration): (Outcome, Option<Duration>),
+        outcome: Outcome,
+        duration: Option<Duration>,
         now: Duration,
     ) {
         let lent_for = now.saturating_sub(self.lent_at);

@@ -34,7 +34,7 @@ pub(super) struct Demand<R> {
     busy: BTreeSet<WorkerId>,
     /// The busy workers whose handler goes on after its timeout. Other workers take their places.
     overdue: BTreeSet<WorkerId>,
-    /// Oldest first.
+    /// The requests that wait for events, oldest first.
     waiting: VecDeque<Waiting<R>>,
     /// The offers at the last grant. About as many keys will have an event again.
     n_expected: usize,
@@ -93,7 +93,7 @@ impl<R> Demand<R> {
         ended.into_iter().map(|request| request.reply).collect()
     }
 
-    /// A worker has a batch.
+    /// Notes that a worker has a batch.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
         if self.idle.remove(&worker) {
             self.offers.push_back((worker, now));
@@ -116,7 +116,7 @@ impl<R> Demand<R> {
         self.waiting.pop_front()
     }
 
-    /// The workers had no event for a request after all, so it continues to wait.
+    /// Lets a request continue to wait, because the workers had no event for it after all.
     pub(super) fn put_back(&mut self, request: Waiting<R>) {
         self.waiting.push_front(request);
     }
@@ -125,7 +125,7 @@ impl<R> Demand<R> {
         self.offers.front().map(|&(worker, _)| worker)
     }
 
-    /// The worker of the oldest offer is busy until it is [freed](Self::free).
+    /// Takes the oldest offer. Its worker is busy until it is [freed](Self::free).
     pub(super) fn take_offer(&mut self) {
         self.busy.extend(self.offers.pop_front().map(|(worker, _)| worker));
     }
@@ -135,7 +135,7 @@ impl<R> Demand<R> {
         self.idle.extend(self.busy.take(&worker));
     }
 
-    /// The handler of a busy worker goes on after its timeout.
+    /// Notes that the handler of a busy worker goes on after its timeout.
     pub(super) fn set_overdue(&mut self, worker: WorkerId) {
         if self.overdue.len() < OVERDUE_MAX {
             self.overdue.insert(worker);
@@ -164,7 +164,7 @@ impl<R> Demand<R> {
         }
         if n_workers <= n_needed {
             self.surplus_since = None;
-        } else if *self.surplus_since.get_or_insert(now) + SURPLUS_WAIT <= now {
+        } else if now >= *self.surplus_since.get_or_insert(now) + SURPLUS_WAIT {
             let next = || self.idle.pop_last().or_else(|| Some(self.offers.pop_back()?.0));
             resize.removed = std::iter::from_fn(next).take(n_workers - n_needed).collect();
             self.surplus_since = None;

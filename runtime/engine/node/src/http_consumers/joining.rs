@@ -91,7 +91,8 @@ pub(super) async fn join(
     Ok(group)
 }
 
-/// The leader checks the expressions too, but only once the group exists.
+/// Checks the schedules of a consumer before its group is created. The leader checks the expressions too, but only once
+/// the group exists.
 fn check_schedules(node: &NodeHandle, consumer: &Consumer) -> Result<(), ScheduleRefused> {
     let schedules = &consumer.plan.schedules;
     if node.topic_store().is_some() && !schedules.is_empty() {
@@ -100,7 +101,8 @@ fn check_schedules(node: &NodeHandle, consumer: &Consumer) -> Result<(), Schedul
     schedules.iter().try_for_each(|(name, timing)| cron::parse_named(name, timing).map(drop))
 }
 
-/// The log has only the emitted events of a topic that a broker stores.
+/// Checks the known topics that the patterns of a consumer match, if a broker stores topics. The log has only the
+/// emitted events of a topic that a broker stores.
 fn check_patterns(node: &NodeHandle, consumer: &Consumer) -> Result<(), LeaseError> {
     if node.topic_store().is_none() {
         return Ok(());
@@ -127,7 +129,8 @@ fn check_topic(node: &NodeHandle, consumer: &Consumer, topic: TopicName) -> Resu
     if exists { Ok(()) } else { Err(LeaseError::NoSuchTopic { topic }) }
 }
 
-/// Without a failure detector, an instance does not leave by itself. Its last outcomes must be committed by now.
+/// Takes an idle instance out of its group. Without a failure detector, an instance does not leave by itself. Its last
+/// outcomes must be committed by now.
 pub(super) async fn leave_idle(node: &NodeHandle, instance: &NodeHandle, group: GroupId) {
     let incarnation = instance.shared.identity.incarnation;
     let leave = Command::LeaveGroup { group, node: instance.id(), incarnation };
@@ -153,7 +156,7 @@ pub(super) async fn remove_own_group(node: NodeHandle, name: GroupName, has_stop
         let Some(group) = found.await else { continue };
         let is_unused = group
             .idle_since_ms
-            .is_some_and(|since| millis(unused_for) <= node.cluster_ms().saturating_sub(since));
+            .is_some_and(|since| node.cluster_ms().saturating_sub(since) >= millis(unused_for));
         if is_unused && node.commands.run(Command::RemoveGroup { group: group.id }).await.is_ok() {
             return;
         }

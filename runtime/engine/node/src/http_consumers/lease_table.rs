@@ -23,9 +23,10 @@ use crate::http_consumers::request::{
 };
 use crate::lifecycle::hosted_instance::HostedInstance;
 
-/// A lease with this many bytes of events and states takes no further batch.
+/// The bytes of events and states at which a lease takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;
-/// A client with workers sends a heartbeat each second. If its connection has ended, its leases last only this long.
+/// How long the leases of a client with workers last after its connection has ended. Such a client sends a heartbeat
+/// each second.
 const DISCONNECTED_LEASE: Duration = Duration::from_secs(3);
 
 /// A consumer as a member of its group.
@@ -42,11 +43,17 @@ pub(super) struct Membership<'a> {
 
 pub(super) struct LeaseTable<'a> {
     member: &'a Membership<'a>,
-    demand: Demand<(Reply<Grant>, Holder)>,
+    demand: Demand<Requester>,
     workers: BTreeMap<WorkerId, ClientWorker>,
     leases: BTreeMap<u64, OpenLease>,
     doorbell: UnboundedSender<WorkerId>,
     rng: SplitMix,
+}
+
+/// A client that waits for a lease.
+pub(super) struct Requester {
+    pub(super) reply: Reply<Grant>,
+    pub(super) holder: Holder,
 }
 
 struct OpenLease {
@@ -82,19 +89,14 @@ impl<'a> LeaseTable<'a> {
         self.demand.wake_at()
     }
 
-    pub(super) fn wait(
-        &mut self,
-        request: (Reply<Grant>, Holder),
-        terms: LeaseTerms,
-        now: Duration,
-    ) {
-        if let Err((reply, _)) = self.demand.wait(request, terms, now) {
+    pub(super) fn wait(&mut self, requester: Requester, terms: LeaseTerms, now: Duration) {
+        if let Err(Requester { reply, .. }) = self.demand.wait(requester, terms, now) {
             let group = self.member.consumer.group.clone();
             let _ = reply.send(Err(LeaseError::TooManyRequests { group }));
         }
     }
 
-    /// The doorbell of a worker has rung.
+    /// Offers the batch of a worker whose doorbell has rung.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
         if self.workers.get(&worker).is_some_and(|it| it.offer(now).is_some()) {
             self.demand.offer(worker, now);
@@ -103,7 +105,7 @@ impl<'a> LeaseTable<'a> {
 
     /// Answers the requests that are due, and adapts the number of workers.
     pub(super) fn advance(&mut self, now: Duration) {
-        for (reply, _) in self.demand.end_waits(now, |(reply, _)| reply.is_closed()) {
+        for Requester { reply, .. } in self.demand.end_waits(now, |it| it.reply.is_closed()) {
             if reply.send(Ok(self.answer(None))).is_err() {
                 self.disconnected(now);
             }
@@ -116,7 +118,7 @@ impl<'a> LeaseTable<'a> {
 
     /// Answers all waiting requests with an error, or without events.
     pub(super) fn end_waits(&mut self, error: Option<&LeaseError>, now: Duration) {
-        for (reply, _) in self.demand.end_waits(now, |_| true) {
+        for Requester { reply, .. } in self.demand.end_waits(now, |_| true) {
             let _ = reply.send(error.cloned().map_or_else(|| Ok(self.answer(None)), Err));
         }
     }
@@ -128,7 +130,8 @@ impl<'a> LeaseTable<'a> {
     /// Takes outcomes, and extends their lease, which follows its client to a new secret.
     pub(super) fn report(
         &mut self,
-        (number, holder): (u64, Holder),
+        number: u64,
+        holder: Holder,
         outcomes: Vec<EventOutcome>,
         now: Duration,
     ) -> Result<LeaseState, LeaseError> {
@@ -224,7 +227,8 @@ impl<'a> LeaseTable<'a> {
         Grant { instance: instance.id(), is_catching_up, lease }
     }
 
-    /// The client has probably crashed, and the keys of its leases should not wait for long.
+    /// Shortens the leases of a client whose connection has ended. It has probably crashed, and their keys should not
+    /// wait for long.
     fn disconnected(&mut self, now: Duration) {
         self.member.hosted.lock_stall().note_disconnection();
         if self.member.consumer.plan.workers.is_some() {
@@ -245,7 +249,7 @@ impl<'a> LeaseTable<'a> {
             let open = (0..events.len()).collect();
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
-            let (reply, holder) = request.reply;
+            let Requester { reply, holder } = request.reply;
             let duration = request.terms.duration;
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
@@ -318,7 +322,8 @@ impl<'a> LeaseTable<'a> {
         }
     }
 
-    /// The first outcome of an event counts, so a client may repeat a report whose response was lost.
+    /// Applies outcomes to the open events of a lease. The first outcome of an event counts, so a client may repeat a
+    /// report whose response was lost.
     fn finish(&mut self, lease: &mut OpenLease, outcomes: Vec<EventOutcome>, now: Duration) {
         let mut changed = BTreeSet::new();
         for EventOutcome { idx, outcome, duration } in outcomes {
@@ -329,7 +334,7 @@ impl<'a> LeaseTable<'a> {
                 continue;
             }
             lease.open.remove(&idx);
-            self.worker(event.worker).set_outcome(event, (outcome, duration), now);
+            self.worker(event.worker).set_outcome(event, outcome, duration, now);
             changed.insert(event.worker);
         }
         for id in changed {
@@ -361,9 +366,15 @@ impl<'a> LeaseTable<'a> {
         }
         let &Membership { instance, consumer, group, .. } = self.member;
         for id in added {
-            let place = (Arc::clone(consumer), group, id);
             let seed = self.rng.next_u64();
-            let worker = ClientWorker::start(instance, place, self.doorbell.clone(), seed);
+            let worker = ClientWorker::start(
+                instance,
+                Arc::clone(consumer),
+                group,
+                id,
+                self.doorbell.clone(),
+                seed,
+            );
             self.workers.insert(id, worker);
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));

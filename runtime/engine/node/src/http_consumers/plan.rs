@@ -21,7 +21,7 @@ pub struct Plan {
     pub handlers: Vec<PlannedHandler>,
     /// The most open runs. `None` if the client takes one event of each key.
     pub workers: Option<usize>,
-    /// Otherwise a missing topic is an error, because it is probably misspelled.
+    /// Whether missing topics are created. Otherwise a missing topic is an error, because it is probably misspelled.
     pub creates_topics: bool,
     pub ignored: BTreeSet<String>,
     pub start: GroupStart,
@@ -31,9 +31,9 @@ pub struct Plan {
     pub limit: Limit,
     pub tenant_limit: Option<TenantLimit>,
     pub batching: Batching,
-    /// `None` unless the service is stateful.
+    /// The version of the state's type; `None` unless the service is stateful.
     pub state_version: Option<u32>,
-    /// Each has a handler with the pattern [`TopicPattern::ticks`].
+    /// The schedules of the service, each of which has a handler with the pattern [`TopicPattern::ticks`].
     pub schedules: DeclaredSchedules,
 }
 
@@ -41,7 +41,8 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedHandler {
     pub topics: BTreeSet<TopicPattern>,
-    /// Without types, it takes the events that no other handler takes. Timers need their type, but no topic.
+    /// The event types that it takes. Without types, it takes the events that no other handler takes. Timers need their
+    /// type, but no topic.
     pub types: BTreeSet<String>,
     pub policy: HandlerPolicy,
     pub is_batched: bool,

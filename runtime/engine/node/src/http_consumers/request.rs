@@ -27,7 +27,7 @@ pub const WAITING_REQUESTS_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Consumer {
     pub client: ClientIdentity,
-    /// For a broadcast service, it is the client's own group.
+    /// The group of the service. For a broadcast service, it is the client's own group.
     pub group: GroupName,
     pub plan: Plan,
 }
@@ -43,7 +43,7 @@ pub enum Hosting {
 /// The terms on which a client asks for events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTerms {
-    /// At least 1.
+    /// The most events of the lease; at least 1.
     pub n_events_max: usize,
     /// How long the request waits for an event.
     pub wait: Duration,
@@ -66,9 +66,10 @@ pub struct LeaseId {
 #[derive(Debug)]
 pub struct Grant {
     pub instance: NodeId,
-    /// A broadcast service has not settled the events from before its start, or from an absence of its client.
+    /// Whether a broadcast service has yet to settle the events from before its start, or from an absence of its
+    /// client.
     pub is_catching_up: bool,
-    /// `None` if no event came in time.
+    /// The granted lease; `None` if no event came in time.
     pub lease: Option<Arc<Lease>>,
 }
 
@@ -77,7 +78,7 @@ pub struct Grant {
 pub struct Lease {
     pub id: LeaseId,
     pub consumer: Arc<Consumer>,
-    /// At least one event. The events of one worker are adjacent, and only they can have the same key.
+    /// The leased events; at least one. The events of one worker are adjacent, and only they can have the same key.
     pub events: Vec<LeasedEvent>,
 }
 
@@ -86,7 +87,7 @@ pub struct Lease {
 pub struct LeasedEvent {
     pub topic: String,
     pub delivery: Delivery,
-    /// In a stateful group, the first event of each key has it.
+    /// The row of the event's key. In a stateful group, the first event of each key has it.
     pub row: Option<Row>,
     pub worker: WorkerId,
     /// Its position in the batch of that worker.
@@ -132,7 +133,7 @@ pub enum Outcome {
 /// The effects of a success, which are stored in one transaction with its ack.
 #[derive(Debug, Default)]
 pub struct Ack {
-    /// Records sections.
+    /// The emitted events, as records sections.
     pub emitted: Vec<Bytes>,
     /// The new state as JSON; `None` if it is unchanged or deleted.
     pub state: Option<Bytes>,
@@ -194,7 +195,7 @@ impl fmt::Display for LeaseId {
 impl FromStr for LeaseId {
     type Err = LeaseError;
 
-    /// A text that no node has issued counts as a lease that has ended.
+    /// Parses the id of a lease. A text that no node has issued counts as a lease that has ended.
     fn from_str(text: &str) -> Result<Self, LeaseError> {
         let parse = || {
             let mut parts = text.splitn(3, '.');

@@ -66,7 +66,7 @@ impl Rules<'_> {
             let error = "the event has no key, and a stateful service needs one".to_owned();
             return Err(self.policy_of(delivery).fatal(delivery, error));
         }
-        let Some(Row { version, .. }) = row.filter(|row| known < row.version) else {
+        let Some(Row { version, .. }) = row.filter(|row| row.version > known) else {
             return Ok(());
         };
         let error =

@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{BatchReport, Delivery, DeliveryResult, WorkerBatches};
-use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
+use tidings_types::offset::TopicOffset;
 
 /// A batch and the outcomes that wait for their turn. `O` is the outcome of a client.
 #[derive(Debug)]
 pub(super) struct Run<O> {
     batches: WorkerBatches,
     /// One step for each event of the batch.
-    steps: Vec<((TopicId, Offset), Step<O>)>,
+    steps: Vec<(TopicOffset, Step<O>)>,
     n_replayed: usize,
     /// The sum of the durations of the replayed events.
     clock: Duration,
@@ -43,13 +42,17 @@ impl<O> Run<O> {
         batches: WorkerBatches,
         mut first_step: impl FnMut(&Delivery) -> Step<O>,
     ) -> Self {
-        let steps = batches.unstarted().map(|it| ((it.topic, it.offset), first_step(it))).collect();
+        let steps = batches
+            .unstarted()
+            .map(|it| (TopicOffset::new(it.topic, it.offset), first_step(it)))
+            .collect();
         Self { batches, steps, n_replayed: 0, clock: Duration::ZERO }
     }
 
     /// Takes the outcome of a leased event.
     pub(super) fn set(&mut self, position: usize, step: Step<O>) {
-        self.steps.get_mut(position).expect("a leased event stays in its run").1 = step;
+        let (_, current) = self.steps.get_mut(position).expect("a leased event stays in its run");
+        *current = step;
     }
 
     /// Replays the events up to the first one that is still leased. `end` gets the position of each reported event,
@@ -65,7 +68,11 @@ impl<O> Run<O> {
             let step = std::mem::replace(step, Step::Released);
             self.n_replayed += 1;
             // Otherwise an earlier event of its key has failed.
-            if self.batches.peek().is_some_and(|next| (next.topic, next.offset) == *event) {
+            if self
+                .batches
+                .peek()
+                .is_some_and(|next| TopicOffset::new(next.topic, next.offset) == *event)
+            {
                 let delivery = self.batches.next(self.clock, true).expect("it can start");
                 let (result, row) = match step {
                     Step::Reported(outcome, duration) => {
@@ -89,7 +96,8 @@ impl<O> Run<O> {
         (!report.outcomes.is_empty() || n_returned > 0).then_some(report)
     }
 
-    /// Released events must not wait behind a slow handler. Only the end of a batch can return early.
+    /// The number of events that return to the leader now. Released events must not wait behind a slow handler. Only
+    /// the end of a batch can return early.
     fn n_returned(&self) -> usize {
         let from_end = self.steps.iter().skip(self.n_replayed).rev().map(|(_, step)| step);
         let unstarted =

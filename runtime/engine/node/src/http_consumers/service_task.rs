@@ -22,7 +22,7 @@ use tracing::warn;
 use crate::actors::abort_on_panic::AbortOnPanic;
 use crate::handle::NodeHandle;
 use crate::http_consumers::joining;
-use crate::http_consumers::lease_table::{LeaseTable, Membership};
+use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
 use crate::lifecycle::hosted_instance::HostedInstance;
 use crate::messages::instance_question::GroupPosition;
@@ -37,13 +37,16 @@ const LEAVE_AFTER: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a read model waits for the position of its group.
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A client with workers always has a request waiting. After this time without one, its read model may be outdated.
+/// The time without a request after which the read model of a client may be outdated. A client with workers always has
+/// a request waiting.
 const ABSENT_AFTER: Duration = Duration::from_secs(2);
 
 /// Serves a consumer until it has stopped or gone. A request that it drops looks for a new task.
 pub(super) async fn run(
-    (node, hosted): (&NodeHandle, &HostedInstance),
-    (task, consumer): (u64, &Arc<Consumer>),
+    node: &NodeHandle,
+    hosted: &HostedInstance,
+    task: u64,
+    consumer: &Arc<Consumer>,
     requests: &mut Receiver<Request>,
 ) {
     let instance = &hosted.handle;
@@ -63,11 +66,11 @@ pub(super) async fn run(
         .shared
         .registry
         .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
-    if let Some((group, first)) = join((node, hosted), consumer, requests).await {
+    if let Some((group, first)) = join(node, hosted, consumer, requests).await {
         instance.shared.registry.change(name, |status| status.group = Some(group));
         instance.shared.read_models.end_join(name);
         let member = Membership { node, instance, hosted, consumer, group, task };
-        serve(&member, is_restarted, (first, requests)).await;
+        serve(&member, is_restarted, first, requests).await;
     }
     instance.shared.registry.remove(name);
     instance.shared.read_models.remove(name);
@@ -75,7 +78,8 @@ pub(super) async fn run(
 
 /// Tries to join the group for each request. While the client keeps asking, operators see why that fails.
 async fn join(
-    (node, hosted): (&NodeHandle, &HostedInstance),
+    node: &NodeHandle,
+    hosted: &HostedInstance,
     consumer: &Consumer,
     requests: &mut Receiver<Request>,
 ) -> Option<(GroupId, Request)> {
@@ -109,7 +113,8 @@ async fn join(
 async fn serve(
     member: &Membership<'_>,
     is_restarted: Arc<AtomicBool>,
-    (first, requests): (Request, &mut Receiver<Request>),
+    first: Request,
+    requests: &mut Receiver<Request>,
 ) {
     let &Membership { node, instance, hosted, consumer, group, .. } = member;
     let (doorbell, mut rung) = unbounded_channel();
@@ -136,9 +141,9 @@ async fn serve(
         let is_drained = node.shared.is_draining() && service.table.is_empty();
         if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
             break false;
-        } else if used_at + LEAVE_AFTER <= now {
+        } else if now >= used_at + LEAVE_AFTER {
             break true;
-        } else if check_at <= now {
+        } else if now >= check_at {
             // While this node was suspended, it could read no heartbeat.
             service.table.extend_leases(now.saturating_sub(check_at + CHECK_INTERVAL));
             check_at = now + CHECK_INTERVAL;
@@ -172,7 +177,7 @@ struct Service<'a> {
     table: LeaseTable<'a>,
     /// The removals of the instance from the group, as of the last step.
     n_removals: u64,
-    /// An operator has restarted the service since the last step, which ends all leases.
+    /// Whether an operator has restarted the service since the last step, which ends all leases.
     is_restarted: Arc<AtomicBool>,
     /// The last step of the client's graceful stop.
     stop: Option<ClientState>,
@@ -213,7 +218,7 @@ impl Service<'_> {
         self.table.advance(now);
     }
 
-    /// A reply fails only if its client has disconnected.
+    /// Handles one request. A reply fails only if its client has disconnected.
     fn take(&mut self, request: Request, now: Duration) {
         let Membership { instance, hosted, consumer, .. } = self.member;
         hosted.lock_stall().note_request(now);
@@ -229,13 +234,13 @@ impl Service<'_> {
                 if crash.is_some_and(|crash| crash.is_down) {
                     let _ = reply.send(Ok(self.table.answer(None)));
                 } else {
-                    self.table.wait((reply, holder), terms, now);
+                    self.table.wait(Requester { reply, holder }, terms, now);
                 }
             }
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
             Request::Report { number, outcomes, holder, reply } => {
                 hosted.reported_at.send_replace(now);
-                drop(reply.send(self.table.report((number, holder), outcomes, now)));
+                drop(reply.send(self.table.report(number, holder, outcomes, now)));
             }
             Request::Stop(state) => {
                 self.drain();
@@ -245,7 +250,8 @@ impl Service<'_> {
         }
     }
 
-    /// The client supervises its own resources and tasks, and operators see them like the children of a supervisor.
+    /// Shows the health that the client has reported. The client supervises its own resources and tasks, and operators
+    /// see them like the children of a supervisor.
     fn show_health(&self, crash: Option<&CrashRequest>, now: Duration) {
         let Membership { instance, consumer, .. } = self.member;
         let state = match crash {
@@ -259,7 +265,8 @@ impl Service<'_> {
         });
     }
 
-    /// The leader delivers nothing more, and the instance leaves the group once its outcomes are committed.
+    /// Begins to drain the service. The leader delivers nothing more, and the instance leaves the group once its
+    /// outcomes are committed.
     fn drain(&self) {
         let &Membership { instance, consumer, group, .. } = self.member;
         if self.stop.is_none() {
@@ -289,8 +296,9 @@ impl Service<'_> {
         self.was_behind = is_behind;
     }
 
-    /// If a client with workers lets a lease expire, it has crashed, and any open event may be the cause. The log must
-    /// know that before these events return, so that they are delivered alone.
+    /// Reports the crash of a client to the log. If a client with workers lets a lease expire, it has crashed, and any
+    /// open event may be the cause. The log must know that before these events return, so that they are delivered
+    /// alone.
     async fn report_crash(&self, now: Duration) {
         let Membership { node, instance, consumer, .. } = self.member;
         let events = self.table.crash_suspects(*self.member.hosted.reported_at.borrow(), now);

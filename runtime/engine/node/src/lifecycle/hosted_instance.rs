@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidings_log::Identity;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
-use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
+use tidings_types::id::{InstanceNonce, ProcessId};
 use tidings_types::layout::command::{Command, InstanceHost};
 use tidings_types::limits::{INSTANCE_SILENT_MAX, WIPE_WITHIN};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
@@ -37,27 +37,30 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The client for which a node hosts an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
-    /// `None` for an operator.
+    /// The credential of the client; `None` for an operator.
     pub credential: Option<CredentialName>,
     /// A hash of the id that the process has chosen. Clients without an id are told apart only by their program.
     pub id: Option<u64>,
     pub program: Program,
-    /// The instance is ready once it runs these services.
+    /// The services that the instance must run before it is ready.
     pub services: Vec<GroupName>,
 }
 
-/// Dropping it commits the last outcomes of the instance, and then closes the instance.
+/// An instance that a node runs for a client over HTTP. Dropping it commits the last outcomes of the instance, and then
+/// closes the instance.
 #[derive(Debug)]
 pub(crate) struct HostedInstance {
     pub(crate) handle: NodeHandle,
     /// When its client has last sent a report, for any of its services.
     pub(crate) reported_at: watch::Sender<Duration>,
     stall: Mutex<ClientStall>,
-    /// Its receiver is dropped if the instance ends first.
+    /// Keeps the instance running until it is dropped. Its receiver is dropped if the instance ends first.
     is_needed: oneshot::Sender<()>,
 }
 
 impl HostedInstance {
+    /// Opens an instance for a client, and starts it in this node.
+    ///
     /// # Errors
     /// If there is no leader, or the credential has too many instances.
     pub(crate) async fn open(
@@ -75,12 +78,13 @@ impl HostedInstance {
         let CommandReply::Instance { instance, incarnation } = node.run(open).await? else {
             return Err(CommandError::Unknown);
         };
-        let actors = wire(parts(node, (instance, incarnation)), None).await;
+        let process = ProcessId { node: instance, incarnation };
+        let actors = wire(parts(node, process), None).await;
         let own = actors.pubsub.clone();
         let of_node = node.commands.pubsub.clone();
         // A cast fails only if its actor has stopped.
         node.shared.relay.attach(
-            (instance, incarnation),
+            process,
             move |event| drop(own.cast(ToPubSub::Link(event))),
             move |link, event| drop(of_node.cast(ToPubSub::FromHosted(link, event))),
         );
@@ -107,8 +111,8 @@ impl HostedInstance {
     }
 }
 
-fn parts(node: &NodeHandle, process: (NodeId, Incarnation)) -> NodeParts {
-    let (instance, incarnation) = process;
+fn parts(node: &NodeHandle, process: ProcessId) -> NodeParts {
+    let ProcessId { node: instance, incarnation } = process;
     NodeParts {
         identity: Identity { node: instance, incarnation, ..node.shared.identity },
         name: instance.to_string(),
@@ -143,28 +147,29 @@ async fn run(
     dropped: oneshot::Receiver<()>,
 ) {
     let Identity { node: instance, incarnation, .. } = actors.handle.shared.identity;
+    let process = ProcessId { node: instance, incarnation };
     let drained = async {
         let _ = dropped.await;
         actors.drain(INSTANCE_SILENT_MAX).await
     };
     tokio::select! {
         _ = drained => {}
-        () = refused(&node, (instance, incarnation)) => {}
+        () = refused(&node, process) => {}
         () = send_reports(&actors.handle, &client) => {}
     }
     // Otherwise the leader closes it, because it has no link.
     if let Err(error) = node.commands.run(Command::CloseInstance { instance, incarnation }).await {
         debug!(%instance, %error, "closing the hosted instance failed");
     }
-    node.shared.relay.detach((instance, incarnation));
+    node.shared.relay.detach(process);
     actors.stop().await;
     info!(%instance, "the hosted instance has ended");
 }
 
 /// Waits until the instance is closed, its credential is revoked, or the node has stopped.
-async fn refused(node: &NodeHandle, process: (NodeId, Incarnation)) {
+async fn refused(node: &NodeHandle, process: ProcessId) {
     let is_valid = move |state: &StateMachine| {
-        let credential = state.instance(process.0).and_then(|it| it.credential.as_ref());
+        let credential = state.instance(process.node).and_then(|it| it.credential.as_ref());
         state.is_open(process) && credential.is_none_or(|name| state.credential(name).is_some())
     };
     while !matches!(node.read_state(is_valid).await, Ok(false) | Err(CallError::Stopped)) {

@@ -49,7 +49,7 @@ pub struct InstanceOptions {
     pub connect: Vec<String>,
     pub secret: SecretSource,
     pub data: DataDir,
-    /// Is shown to operators.
+    /// The program of the instance, as it is shown to operators.
     pub program: Program,
     pub services: Vec<ServiceSpec>,
     /// How long shutdown waits for running handlers.

@@ -12,20 +12,21 @@ use thiserror::Error;
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::name::GroupOwner;
 
-/// One line: the id of the directory, a space, and the id of the cluster.
+/// The name of the file with the id of the directory. It has one line: the id of the directory, a space, and the id
+/// of the cluster.
 const ID_FILE: &str = "INSTANCE";
 const LOCK_FILE: &str = "LOCK";
-/// Only the directory of a node has this file.
+/// The name of a file that only the directory of a node has.
 const NODE_FILE: &str = "IDENTITY";
 const TEMPORARY_PREFIX: &str = "tidings-instance-";
 
 /// Where the services of an instance keep data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDir {
-    /// It starts empty, and is deleted when the instance stops, or after a crash by the next instance on the
-    /// machine. An instance also runs if it cannot be created.
+    /// A directory that starts empty, and is deleted when the instance stops, or after a crash by the next instance on
+    /// the machine. An instance also runs if it cannot be created.
     Temporary(PathBuf),
-    /// It outlives the instance, and one instance uses it at a time.
+    /// A directory that outlives the instance, and that one instance uses at a time.
     Durable(PathBuf),
 }
 
@@ -116,8 +117,8 @@ impl Drop for OpenDataDir {
     }
 }
 
-/// Returns the lock of the directory. The lock file gets its name only when it is locked, so that no other
-/// instance takes the directory for abandoned.
+/// Creates a temporary directory, and returns its lock. The lock file gets its name only when it is locked, so that no
+/// other instance takes the directory for abandoned.
 fn create_temporary(dir: &Path) -> io::Result<File> {
     DirBuilder::new().mode(0o700).create(dir)?;
     let unfinished = dir.join(LOCK_FILE).with_extension("tmp");
@@ -156,7 +157,7 @@ fn read_id(dir: &Path) -> io::Result<Option<(GroupOwner, String)>> {
     }
 }
 
-/// The id is durable before its groups acknowledge an event.
+/// Writes the id of a directory, which is durable before its groups acknowledge an event.
 fn write_id(dir: &Path, cluster: ClusterId) -> io::Result<(GroupOwner, String)> {
     let owner = GroupOwner::Directory(random());
     let unfinished = dir.join(ID_FILE).with_extension("tmp");

@@ -18,6 +18,7 @@ use tidings_replica::Replica;
 use tidings_types::codec::decode_shared;
 use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
+use tidings_types::id::ProcessId;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{
     CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
@@ -39,10 +40,10 @@ const APPLICANTS_MAX: usize = 256;
 const BACKLOG: u32 = 1_024;
 /// The pause after the system has refused to accept a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Each message counts as at least this many bytes, so at most 256 messages of one instance wait for the actor.
+/// The fewest bytes that a message counts as, so that at most 256 messages of one instance wait for the actor.
 const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
 
-/// Must be called on the runtime that runs [`accept`].
+/// Opens the port for instances. It must be called on the runtime that runs [`accept`].
 pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     bind_socket(address)?.listen(BACKLOG)
 }
@@ -107,8 +108,8 @@ pub(crate) async fn admit(
     Ok(())
 }
 
-/// An instance that this node knows is admitted without a leader, so that it can link to all nodes during an
-/// election. A final refusal needs the leader, because this node may be behind.
+/// Decides whether an applicant is admitted. An instance that this node knows is admitted without a leader, so that it
+/// can link to all nodes during an election. A final refusal needs the leader, because this node may be behind.
 async fn decide(
     node: &NodeHandle,
     applicant: &Applicant,
@@ -133,7 +134,8 @@ async fn decide(
     }
 }
 
-/// [`Refusal::Closed`] if the credential is valid and the instance is not open.
+/// Looks for the open instance of an applicant; [`Refusal::Closed`] if the credential is valid and the instance is not
+/// open.
 async fn look_up(
     node: &NodeHandle,
     applicant: &Applicant,
@@ -155,7 +157,7 @@ async fn look_up(
     let verifier = verifiers.into_iter().find(|verifier| applicant.knows(verifier));
     let verifier =
         verifier.ok_or_else(|| Refusal::Credential { name: applicant.credential.clone() })?;
-    let (instance, incarnation) = open.ok_or(Refusal::Closed)?;
+    let ProcessId { node: instance, incarnation } = open.ok_or(Refusal::Closed)?;
     let timeout_factor =
         node.shared.timeout_factor.expect("a node that admits instances has member leases");
     Ok((Admission { instance, incarnation, timeout_factor, nodes }, verifier))

@@ -72,7 +72,7 @@ use crate::time::clock::{SkippingClock, SystemClock};
 pub struct NodeOptions {
     /// Data directory; created if it does not exist.
     pub data: PathBuf,
-    /// A directory of another node is refused.
+    /// The id of this node. A directory of another node is refused.
     pub node: NodeId,
     /// How this node finds other nodes; `None` for a lone node, which other nodes cannot join.
     pub cluster: Option<ClusterOptions>,
@@ -241,7 +241,7 @@ pub struct RunningNode {
     pub(crate) actors: NodeActors,
     pub(crate) role: Role,
     pub(crate) drain_timeout: Duration,
-    /// Must be dropped after its actors.
+    /// The threads of the process, which must be dropped after its actors.
     pub(crate) threads: NodeThreads,
 }
 
@@ -279,8 +279,11 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     descriptors::fill_reserves();
     let threads = NodeThreads::of_node(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
-    let opening = (options.clone(), Arc::clone(&clock));
-    let opened = threads.core().spawn_blocking(move || open(&opening.0, &*opening.1));
+    let opened = threads.core().spawn_blocking({
+        let options = options.clone();
+        let clock = Arc::clone(&clock);
+        move || open(&options, &*clock)
+    });
     let opened = opened.await.map_err(|error| system("opening the log", &error))??;
     let OpenedNode { identity, disk, replica, outputs, writer, seed, running, poison_events } =
         opened;
@@ -343,7 +346,8 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     Ok(RunningNode { handle, actors, role, drain_timeout, threads })
 }
 
-/// The command is on its way before a service can have created a topic and published to it.
+/// Begins to record the cell of this node in the log. The command is on its way before a service can have created a
+/// topic and published to it.
 fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
     handle.shared.cell.send_replace(settings.clone());
     handle.core().spawn(handle.clone().join_cells(settings, seed));

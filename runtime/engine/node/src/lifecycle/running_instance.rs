@@ -13,7 +13,7 @@ use crate::lifecycle::instance_dir::OpenDataDir;
 use crate::lifecycle::wiring::NodeActors;
 use crate::messages::uplink::Uplink;
 
-/// Dropping it breaks the links, as a crash does.
+/// The parts of a running instance beside its actors. Dropping them breaks the links, as a crash does.
 pub(crate) struct InstanceParts {
     pub(crate) uplink: Arc<Uplink>,
     pub(crate) uplink_task: JoinSet<()>,

@@ -10,29 +10,30 @@ use tokio::sync::oneshot;
 use crate::shared::pool_sizes::{PoolSizes, n_cores};
 use crate::shared::shortages::Shortages;
 
-/// The threads stop when this is dropped. Their tasks are cancelled.
+/// The threads of a node or an instance, which stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
 pub(crate) struct NodeThreads {
     pubsub: SingleThread,
     /// Encodes, encrypts and sends the messages between nodes. It runs nothing else, so no client can delay a heartbeat.
     links: Option<SingleThread>,
-    /// Taken on drop, because dropping a runtime inside another runtime would block.
+    /// The core runtime. It is taken on drop, because dropping a runtime inside another runtime would block.
     core: Option<Runtime>,
 }
 
-/// tokio panics if a blocking pool has no thread and the system refuses a new one. So threads that a
-/// pool once has are kept.
+/// How long an idle thread of a blocking pool is kept. tokio panics if a blocking pool has no thread and the system
+/// refuses a new one. So threads that a pool once has are kept.
 const KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 impl NodeThreads {
-    /// With one core, a thread for the links would only cost wake-ups.
+    /// Starts the threads of a node. With one core, a thread for the links would only cost wake-ups.
     pub(crate) fn of_node(has_peers: bool) -> io::Result<Self> {
         let needs_thread = has_peers && n_cores() > 1;
         let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
         Self::start(PoolSizes::of_node(n_cores()), links)
     }
 
-    /// The PubSub actor of an instance has little to do, so its links share its thread.
+    /// Starts the threads of an instance. The PubSub actor of an instance has little to do, so its links share its
+    /// thread.
     pub(crate) fn of_instance() -> io::Result<Self> {
         Self::start(PoolSizes::of_instance(), None)
     }

@@ -31,8 +31,8 @@ use crate::shared::bridge_status::BridgeStatus;
 use crate::time::agreed_clock::AgreedClock;
 use crate::time::cluster_time::ClusterTime;
 
-use crate::actors::pubsub::PubSubActor;
 use crate::actors::pubsub::log_writer::LogWriter;
+use crate::actors::pubsub::{PubSubActor, PubSubStart};
 use crate::actors::supervisor::context::SupervisorContext;
 use crate::actors::supervisor::{self, SupervisorActor};
 use crate::handle::NodeHandle;
@@ -224,7 +224,7 @@ async fn start_pubsub(
     if parts.poison_events.is_empty() {
         actor.shared.running.reset();
     }
-    spawn(thread, actor, (parts, writer)).await
+    spawn(thread, actor, PubSubStart { parts, writer }).await
 }
 
 async fn supervise_all(
@@ -239,7 +239,8 @@ async fn supervise_all(
     supervisors
 }
 
-/// A lone node goes on at once after a cut, so it never has a problem that would show it.
+/// Records an incident if the node has cut off the end of its log. A lone node goes on at once after a cut, so it never
+/// has a problem that would show it.
 fn note_tail_cut(shared: &Shared, replica: &Replica) {
     if let Some(cut) = replica.tail_cut().filter(|cut| cut.is_pending) {
         let message = format!(
@@ -283,7 +284,8 @@ fn start_monitors(
     shared.note_incident(IncidentKind::NodeStarted, None, message);
 }
 
-/// All read models must count as behind before the first service starts.
+/// Starts the tasks that follow the read models while they catch up. All read models must count as behind before the
+/// first service starts.
 fn follow_read_models(handle: &NodeHandle, services: &[ServiceSpec]) {
     let shared = &handle.shared;
     for spec in services.iter().filter(|spec| spec.is_broadcast && spec.has_group()) {

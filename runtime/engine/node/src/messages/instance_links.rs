@@ -8,7 +8,7 @@ use tidings_link::Body;
 use tidings_link::instances::{End, Sender};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Verifier;
-use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::id::{Incarnation, NodeId, ProcessId};
 use tidings_types::name::{GroupName, service_of};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -180,7 +180,7 @@ impl InstanceLinks {
         self.lock().entry(instance).and_modify(|entry| entry.is_up = false);
     }
 
-    /// Returns the groups whose services the instance has to restart.
+    /// Keeps the report of an instance. Returns the groups whose services the instance has to restart.
     pub(crate) fn set_report(
         &self,
         instance: NodeId,
@@ -212,7 +212,9 @@ impl InstanceLinks {
     /// Forgets the instances that are closed and down, and returns the links that are up.
     pub(crate) fn sweep(&self, state: &StateMachine) -> Vec<Arc<InstanceLink>> {
         let mut entries = self.lock();
-        entries.retain(|&id, entry| entry.is_up || state.is_open((id, entry.link.incarnation)));
+        entries.retain(|&node, entry| {
+            entry.is_up || state.is_open(ProcessId { node, incarnation: entry.link.incarnation })
+        });
         entries.values().filter(|it| it.is_up).map(|it| Arc::clone(&it.link)).collect()
     }
 

@@ -38,14 +38,14 @@ pub(crate) enum Question {
 /// How far a group has come in all of its topics.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupPosition {
-    /// A seek begins a new epoch, in which this position no longer counts.
+    /// The epoch of the group. A seek begins a new epoch, in which this position no longer counts.
     pub(crate) epoch: GroupEpoch,
     pub(crate) topics: Vec<TopicPosition>,
 }
 
 impl GroupPosition {
-    /// `None` if the group does not exist, or if the end of one of its topics says nothing yet, because the cell is
-    /// still reading the backlog of that topic from the broker.
+    /// The position of a group; `None` if the group does not exist, or if the end of one of its topics says nothing
+    /// yet, because the cell is still reading the backlog of that topic from the broker.
     pub(crate) fn find(
         state: &StateMachine,
         group: &GroupName,
@@ -101,7 +101,7 @@ pub(crate) struct ClusterView {
     pub(crate) n_scheduled: u64,
     /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
     pub(crate) full_schedules: BTreeSet<TopicId>,
-    /// Of the holders, it has only topics to which the instance may publish.
+    /// The shares of the disk. Of the holders, they have only topics to which the instance may publish.
     pub(crate) disk_shares: DiskShares,
     /// The topics of the question that exist and that the instance may use.
     pub(crate) topics: Vec<VisibleTopic>,

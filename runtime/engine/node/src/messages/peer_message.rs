@@ -7,22 +7,23 @@ use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_replica::CommitMark;
 use tidings_types::codec::shared_bytes;
-use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::id::ProcessId;
 use tidings_types::offset::LogIndex;
 
 use crate::time::clock_agreement::ClockReading;
 
-/// Encoded with bincode, so variants may only be added at the end.
+/// A message between two processes of a cluster. It is encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerMessage {
     /// A message from one process to another process.
     Process(Message),
     Request {
-        /// Returned in the reply.
+        /// The id of the request, which is returned in the reply.
         id: u64,
         request: PeerRequest,
     },
-    /// `None` if only the leader could answer, and the sender does not lead. Then it has done nothing.
+    /// The reply to a request; `None` if only the leader could answer, and the sender does not lead. Then it has done
+    /// nothing.
     Reply { id: u64, reply: Option<PeerReply> },
     /// The sender is shutting down. Until it is drained, it needs a majority to commit the outcomes
     /// of its handlers.
@@ -50,7 +51,7 @@ pub(crate) enum PeerMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayedLink {
     /// The hosted instance.
-    pub(crate) process: (NodeId, Incarnation),
+    pub(crate) process: ProcessId,
     pub(crate) number: u64,
 }
 

@@ -50,7 +50,7 @@ impl Peers {
         self.until_applied.push((index, port));
     }
 
-    /// A process that is shutting down has said whether it still needs a majority.
+    /// Notes whether a process that is shutting down still needs a majority.
     pub(crate) fn set_drained(&mut self, process: NodeId, is_drained: bool) {
         if is_drained {
             self.leaving.remove(&process);
@@ -88,7 +88,7 @@ struct PendingRequest {
 }
 
 impl PendingRequests {
-    /// Returns the id of the new request.
+    /// Adds a request, and returns its id.
     pub(crate) fn add(&mut self, peer: NodeId, port: RpcReplyPort<PeerResult>) -> u64 {
         // Callers that have stopped waiting.
         self.requests.retain(|_, request| !request.port.is_closed());
@@ -119,7 +119,7 @@ impl PendingRequests {
         }
     }
 
-    /// The link to this node has ended. It may have received the requests.
+    /// Fails the requests to a node whose link has ended. It may have received the requests.
     pub(crate) fn link_down(&mut self, peer: NodeId) {
         for (id, request) in std::mem::take(&mut self.requests) {
             if request.peer == peer {

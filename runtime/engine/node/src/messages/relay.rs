@@ -14,7 +14,7 @@ use std::{fmt, mem};
 
 use bytes::Bytes;
 use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
-use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{MEMBER_RECEIVED_BYTES, MEMBER_UNRECEIVED_BYTES_MAX};
 use tidings_types::version::ClusterVersion;
 
@@ -23,7 +23,7 @@ use crate::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 /// Both ends of the relayed links of one node.
 pub(crate) struct Relay {
     node: NodeId,
-    /// `None` on a lone node.
+    /// The links to other nodes; `None` on a lone node.
     carrier: Option<Arc<dyn Carrier>>,
     links: Mutex<Links>,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Relay {
 #[derive(Default)]
 struct Links {
     leader: Option<NodeId>,
-    hosted: BTreeMap<(NodeId, Incarnation), Hosted>,
+    hosted: BTreeMap<ProcessId, Hosted>,
     windows: Windows,
 }
 
@@ -51,7 +51,8 @@ struct Hosted {
 #[derive(Default)]
 struct Window {
     unconfirmed_bytes: usize,
-    /// The leader limits the events in flight, and so the deliveries and outcomes that can wait here.
+    /// The messages that wait for room in the window, each with its size. The leader limits the events in flight, and
+    /// so the deliveries and outcomes that can wait here.
     waiting: VecDeque<(usize, Body)>,
     /// Bytes that have arrived since the last confirmation.
     received_bytes: usize,
@@ -65,7 +66,7 @@ impl Relay {
     /// Keeps an instance linked to the leader. The closures reach the PubSub actors of the instance and of this node.
     pub(crate) fn attach(
         &self,
-        process: (NodeId, Incarnation),
+        process: ProcessId,
         tell_instance: impl Fn(LinkEvent) + Send + 'static,
         tell_host: impl Fn(RelayedLink, RelayedEvent) + Send + 'static,
     ) {
@@ -77,7 +78,7 @@ impl Relay {
         self.link_all(&mut links);
     }
 
-    pub(crate) fn detach(&self, process: (NodeId, Incarnation)) {
+    pub(crate) fn detach(&self, process: ProcessId) {
         let Links { hosted, windows, .. } = &mut *self.lock();
         hosted.remove(&process).iter_mut().for_each(|hosted| self.unlink(hosted, windows));
     }
@@ -93,7 +94,7 @@ impl Relay {
         self.link_all(&mut links);
     }
 
-    /// The link to another node has begun or ended.
+    /// Forgets the window of another node, because the link to it has begun or ended.
     pub(crate) fn reset_window(&self, peer: NodeId) {
         self.lock().windows.remove(&peer);
     }
@@ -103,11 +104,15 @@ impl Relay {
         if host == self.node {
             return self.pass_to_instance(link, event);
         }
-        let message = (event.n_bytes(), PeerMessage::ToHosted(link, event));
-        self.send(host, message, &mut self.lock().windows);
+        self.send(
+            host,
+            event.n_bytes(),
+            PeerMessage::ToHosted(link, event),
+            &mut self.lock().windows,
+        );
     }
 
-    /// An event has arrived at the host's end of a link.
+    /// Handles an event that has arrived at the host's end of a link.
     pub(crate) fn pass_to_instance(&self, link: RelayedLink, event: RelayedEvent) {
         let Links { hosted, windows, .. } = &mut *self.lock();
         let Some(hosted) = hosted.get_mut(&link.process).filter(|it| it.link == link) else {
@@ -165,12 +170,16 @@ impl Relay {
         if leader == self.node {
             (hosted.tell_host)(hosted.link, event);
         } else {
-            let message = (event.n_bytes(), PeerMessage::FromHosted(hosted.link, event));
-            self.send(leader, message, windows);
+            self.send(
+                leader,
+                event.n_bytes(),
+                PeerMessage::FromHosted(hosted.link, event),
+                windows,
+            );
         }
     }
 
-    fn send(&self, to: NodeId, (n_bytes, message): (usize, PeerMessage), windows: &mut Windows) {
+    fn send(&self, to: NodeId, n_bytes: usize, message: PeerMessage, windows: &mut Windows) {
         let window = windows.entry(to).or_default();
         window.waiting.push_back((n_bytes, Body::encoding(message)));
         self.flush(to, window);
@@ -201,7 +210,7 @@ impl fmt::Debug for Relay {
 /// The carrier of a hosted instance, which neither listens nor dials.
 pub(crate) struct RelayCarrier {
     pub(crate) relay: Arc<Relay>,
-    pub(crate) process: (NodeId, Incarnation),
+    pub(crate) process: ProcessId,
 }
 
 impl Carrier for RelayCarrier {

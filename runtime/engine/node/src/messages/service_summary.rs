@@ -8,7 +8,7 @@ use tidings_types::filter::EventFilters;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSummary {
-    /// `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
+    /// The state of the service: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
     pub state: String,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,

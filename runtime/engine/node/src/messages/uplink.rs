@@ -47,7 +47,7 @@ const REDIAL_LATER: Duration = Duration::from_secs(1);
 const REDIAL_LINKED_AFTER: Duration = Duration::from_secs(2);
 /// After this time without a link to one of the nodes, a load balancer would probably have led to it.
 const UNREACHED_AFTER: Duration = Duration::from_secs(15);
-/// An instance ends if only nodes of another cluster have answered for this time, as they do after a restore.
+/// How long only nodes of another cluster may answer, as they do after a restore, before the instance ends.
 const OTHER_CLUSTER_AFTER: Duration = Duration::from_secs(3);
 /// Dials of one address that run at the same time. A dial into a cut network must not delay the next one.
 const DIALS_PER_ADDRESS_MAX: usize = 4;
@@ -56,7 +56,7 @@ const DIALS_PER_ADDRESS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub enum SecretSource {
     Value(Secret),
-    /// The file is read for each connection, so a rotation needs no restart.
+    /// A file with the secret. It is read for each connection, so a rotation needs no restart.
     File(PathBuf),
 }
 
@@ -121,7 +121,7 @@ pub(crate) struct Uplink {
     links: Mutex<Links>,
     /// The first admission, with the cluster that has given it.
     admitted: watch::Sender<Option<(ClusterId, Admission)>>,
-    /// Links wait for the actor, which can only be created with the id of the instance.
+    /// The PubSub actor. Links wait for it, because it can only be created with the id of the instance.
     actor: watch::Sender<Option<ActorRef<ToPubSub>>>,
     /// The refusal that has ended the instance.
     refused: watch::Sender<Option<Refusal>>,
@@ -154,15 +154,27 @@ struct Links {
 }
 
 /// Takes a node out of [`Links::claimed`] when it is dropped.
-struct Claim<'a>(&'a Uplink, NodeId);
+struct Claim<'a> {
+    uplink: &'a Uplink,
+    node: NodeId,
+}
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.0.lock().claimed.remove(&self.1);
+        self.uplink.lock().claimed.remove(&self.node);
     }
 }
 
+/// A connection on which a node has admitted the instance.
+struct AdmittedConnection<'a> {
+    claim: Claim<'a>,
+    connection: Connection,
+    timeout_factor: u32,
+}
+
 impl Uplink {
+    /// Creates the carrier of an instance, without links.
+    ///
     /// # Errors
     /// If the secret cannot be read.
     pub(crate) fn new(
@@ -272,12 +284,12 @@ impl Uplink {
             while tasks.try_join_next().is_some() {}
             let now = Instant::now();
             let has_leader = self.has_leader.load(Ordering::Relaxed);
-            let redials_linked = !has_leader && redial_linked_at <= now;
+            let redials_linked = !has_leader && now >= redial_linked_at;
             if has_leader || redials_linked {
                 redial_linked_at =
                     now + if has_leader { REDIAL_LINKED_AFTER } else { REDIAL_LATER };
             }
-            let is_later = later <= now && (!has_leader || self.lacks_link());
+            let is_later = now >= later && (!has_leader || self.lacks_link());
             if is_later {
                 later = now + REDIAL_LATER;
                 self.look_up_names(&mut tasks);
@@ -341,8 +353,8 @@ impl Uplink {
             *n_dials > 0
         });
         match admitted {
-            Ok(Some((claim, connection, timeout_factor))) => {
-                self.run_link((claim.1, address), connection, LINK_SILENT_MAX * timeout_factor)
+            Ok(Some(AdmittedConnection { claim, connection, timeout_factor })) => {
+                self.run_link(claim.node, address, connection, LINK_SILENT_MAX * timeout_factor)
                     .await;
             }
             Ok(None) => {}
@@ -350,11 +362,12 @@ impl Uplink {
         }
     }
 
-    /// `None` if the instance has a link to this node already, or was refused for good.
+    /// Dials an address, and asks its node for admission; `None` if the instance has a link to this node already, or
+    /// was refused for good.
     async fn handshake(
         &self,
         address: SocketAddr,
-    ) -> Result<Option<(Claim<'_>, Connection, u32)>, HandshakeError> {
+    ) -> Result<Option<AdmittedConnection<'_>>, HandshakeError> {
         let greeted = timeout(LINK_CONNECT_TIMEOUT, async {
             let mut connection = self.dialer.dial(address).await?;
             read_greeting(&mut connection).await.map(|greeting| (connection, greeting))
@@ -371,7 +384,7 @@ impl Uplink {
         if !self.lock().claimed.insert(greeting.node) {
             return Ok(None);
         }
-        let claim = Claim(self, greeting.node);
+        let claim = Claim { uplink: self, node: greeting.node };
         let secret = self.secret.read().map_err(io::Error::other)?;
         let applying = apply(&mut connection, &secret, self.nonce, own_cluster.is_some());
         let admission = match timeout(CALL_TIMEOUT, applying).await.map_err(io::Error::from)? {
@@ -390,10 +403,11 @@ impl Uplink {
             .into());
         }
         self.lock().nodes.extend(admission.nodes);
-        Ok(Some((claim, connection, admission.timeout_factor)))
+        Ok(Some(AdmittedConnection { claim, connection, timeout_factor: admission.timeout_factor }))
     }
 
-    /// One wrong address beside working addresses must not end the instance.
+    /// Ends the instance if only nodes of another cluster have answered for a while. One wrong address beside working
+    /// addresses must not end the instance.
     fn note_greeting(&self, is_other_cluster: bool) {
         let mut links = self.lock();
         if !is_other_cluster || !links.up.is_empty() {
@@ -415,7 +429,8 @@ impl Uplink {
 
     async fn run_link(
         &self,
-        (node, address): (NodeId, SocketAddr),
+        node: NodeId,
+        address: SocketAddr,
         connection: Connection,
         silent_max: Duration,
     ) {
@@ -481,10 +496,10 @@ impl Carrier for Uplink {
         }
     }
 
-    /// The leader tells an instance which nodes there are.
+    /// Does nothing, because the leader tells an instance which nodes there are.
     fn forget(&self, _: NodeId) {}
 
-    /// No frame reaches an instance through ractor_cluster.
+    /// Does nothing, because no frame reaches an instance through ractor_cluster.
     fn receive(&self, _: Bytes) -> Option<LinkEvent> {
         None
     }

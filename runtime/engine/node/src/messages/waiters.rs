@@ -11,9 +11,8 @@ use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
 use tidings_state_machine::{Answer, EventState, IdHash, StateMachine};
 use tidings_types::effect::Effect;
-use tidings_types::id::TopicId;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::messages::call::send_reply;
 
@@ -52,7 +51,7 @@ pub(crate) enum WaitEnd {
 
 impl Wait {
     /// The end of the wait, or else the event for which it goes on.
-    fn check(&self, state: &StateMachine) -> Result<WaitEnd, (TopicId, Offset)> {
+    fn check(&self, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
         let Some((group, topic)) = state.find_subscription(&self.group, &self.topic) else {
             return Ok(WaitEnd::NotSubscribed);
         };
@@ -60,21 +59,22 @@ impl Wait {
             Goal::Subscribed => Ok(WaitEnd::Reached),
             Goal::Settled(offset) => match state.event_state(group, topic, offset) {
                 EventState::Settled => Ok(WaitEnd::Reached),
-                _ => Err((topic, offset)),
+                _ => Err(TopicOffset { topic, offset }),
             },
             Goal::Answered { offset, id, ref caller } => {
                 let caller = caller.as_ref().map(CredentialName::as_str);
-                let answer = state.answer(group, (topic, offset), id, caller);
-                answer.map(WaitEnd::Answered).ok_or((topic, offset))
+                let request = TopicOffset { topic, offset };
+                state.answer(group, request, id, caller).map(WaitEnd::Answered).ok_or(request)
             }
         }
     }
 }
 
 /// An event, and a number that tells its callers apart.
-type WaiterKey = (TopicId, Offset, u64);
+type WaiterKey = (TopicOffset, u64);
 
-/// The gateway and the links of instances limit the callers of each credential.
+/// The callers that wait for the progress of groups. The gateway and the links of instances limit the callers of each
+/// credential.
 #[derive(Default)]
 pub(crate) struct Waiters {
     waiting: BTreeMap<WaiterKey, (Wait, RpcReplyPort<WaitEnd>)>,
@@ -86,9 +86,9 @@ impl Waiters {
     pub(crate) fn add(&mut self, wait: Wait, port: RpcReplyPort<WaitEnd>, state: &StateMachine) {
         match wait.check(state) {
             Ok(end) => send_reply(port, end),
-            Err((topic, offset)) => {
+            Err(event) => {
                 self.n_added += 1;
-                self.waiting.insert((topic, offset, self.n_added), (wait, port));
+                self.waiting.insert((event, self.n_added), (wait, port));
             }
         }
     }
@@ -102,7 +102,8 @@ impl Waiters {
             match *effect {
                 Effect::Settled { topic, range, .. } => {
                     let end = range.start.plus(range.len.into());
-                    self.wake((topic, range.start, 0)..(topic, end, 0), state);
+                    let events = TopicOffset::range(topic, range.start..end);
+                    self.wake((events.start, 0)..(events.end, 0), state);
                 }
                 Effect::SeekApplied(_) | Effect::GroupRemoved { .. } | Effect::Lost { .. } => {
                     return self.wake(.., state);
@@ -112,9 +113,10 @@ impl Waiters {
         }
     }
 
-    /// Also ends the waits that no effect names: after a snapshot, or for a request that had to make room.
+    /// Drops the callers that have given up, if that is due. It also ends the waits that no effect names: after a
+    /// snapshot, or for a request that had to make room.
     pub(crate) fn sweep(&mut self, now: Duration, state: &StateMachine) {
-        if self.sweep_at <= now {
+        if now >= self.sweep_at {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.waiting.retain(|_, (_, port)| !port.is_closed());
             self.wake(.., state);

@@ -65,7 +65,8 @@ impl WorkerInbox {
     /// Takes the unstarted events of a batch away, also while a handler blocks the worker's thread.
     pub(crate) fn recall(
         &self,
-        (batch, when): (BatchId, Recall),
+        batch: BatchId,
+        when: Recall,
         now: Duration,
         send: impl FnOnce(BatchReport),
     ) {

@@ -48,7 +48,7 @@ impl BlockedHandlerMonitor {
         Self { shared: Arc::downgrade(shared), policies, reported: BTreeMap::new() }
     }
 
-    /// Runs until the node is dropped. Each blocked handler is reported once.
+    /// Checks the workers until the node is dropped. Each blocked handler is reported once.
     pub(crate) async fn run(mut self) {
         let mut probe = None;
         let mut unanswered = Duration::ZERO;
@@ -68,7 +68,7 @@ impl BlockedHandlerMonitor {
         }
     }
 
-    /// `unanswered` is the time for which a task has waited for a thread of the services.
+    /// Finds the blocked handlers. `unanswered` is the time for which a task has waited for a thread of the services.
     fn check(&mut self, shared: &Shared, unanswered: Duration) -> Blockage {
         let now = shared.clock.now();
         let mut polls = shared.registry.read(|services| polls(services, now));

@@ -20,7 +20,7 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 /// How often the task looks whether the process has stopped, while the read model is current.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until the process stops.
+/// Ends each round of a read model once it has caught up, until the process stops.
 pub(crate) async fn follow(
     process: NodeHandle,
     group: GroupName,
@@ -37,7 +37,8 @@ pub(crate) async fn follow(
     }
 }
 
-/// The log does not know the end of a topic at a broker. Also returns once the round no longer counts.
+/// Waits until a read model has handled the backlog of its source. The log does not know the end of a topic at a
+/// broker. Also returns once the round no longer counts.
 async fn wait_for_source(
     process: &NodeHandle,
     group: &GroupName,

@@ -13,10 +13,11 @@ use crate::handle::NodeHandle;
 use crate::messages::instance_question::{InstanceReport, Program, Question, ReportAnswer};
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
-/// Until the instance is ready, it reports more often, so that operators see it soon.
+/// The time between two reports of an instance that is not ready yet. Until the instance is ready, it reports more
+/// often, so that operators see it soon.
 pub(crate) const STARTING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until the instance stops.
+/// Sends reports to the leader until the instance stops.
 pub(crate) async fn run(instance: NodeHandle, program: Program) {
     let mut has_warned = false;
     while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
@@ -48,7 +49,8 @@ pub(crate) async fn send(
     Ok(())
 }
 
-/// Returns whether there are such nodes. Operators see the warning as the last error of the instance.
+/// Warns of nodes that the addresses of the instance seem to leave out, and returns whether there are such nodes.
+/// Operators see the warning as the last error of the instance.
 fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
     let uplink = instance.shared.uplink.as_ref();
     let uptime = instance.reports().uptime();

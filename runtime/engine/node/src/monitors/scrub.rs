@@ -46,7 +46,8 @@ async fn check_inventory(node: &NodeHandle, reader: &Reader) {
     check_retained(node, reader).await;
 }
 
-/// A file that was deleted while the node was stopped has left no name that could be checked.
+/// Checks that this node has all retained events. A file that was deleted while the node was stopped has left no name
+/// that could be checked.
 async fn check_retained(node: &NodeHandle, reader: &Reader) {
     // A node that is behind can lack events that later entries trim.
     if !incomplete_topics(node, reader).await.is_empty() && node.catch_up().await.is_ok() {
@@ -69,7 +70,7 @@ async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> 
     let open = move || {
         let mut scrubber = Scrubber::open(reader)?;
         let is_due =
-            scrubber.finished_ms().is_none_or(|at_ms| millis(interval) <= now_ms.abs_diff(at_ms));
+            scrubber.finished_ms().is_none_or(|at_ms| now_ms.abs_diff(at_ms) >= millis(interval));
         if is_due && !scrubber.is_running() {
             scrubber.begin()?;
         }

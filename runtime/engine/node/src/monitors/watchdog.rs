@@ -11,7 +11,8 @@ use tracing::warn;
 use crate::handle::NodeHandle;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Checks are counted instead of time, so that a process which was suspended does not blame its threads.
+/// The number of checks after which a runtime counts as stuck. Checks are counted instead of time, so that a process
+/// which was suspended does not blame its threads.
 const STUCK_CHECKS: u32 = 3;
 
 /// Sends empty tasks to the `watched` runtime until it is cancelled. It must run on another runtime.

@@ -5,13 +5,15 @@ use tidings_types::event::NewEvent;
 use tidings_types::layout::headers::{self, CAUSE, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use tidings_types::rounds::{self, ROUNDS};
 
-/// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
+/// The headers that are always propagated. Every emitted event inherits these: W3C Trace Context, and the CloudEvents
+/// extension "Correlation".
 const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
-/// These say which bytes the key has at Kafka, so an emitted event inherits them together with the key.
+/// The headers that say which bytes the key has at Kafka. An emitted event inherits them together with the key.
 const OF_KEY: [&str; 2] = [KEY_ENCODING, KAFKA_KEY];
-/// tidings sets these on emitted events, so authors can neither set nor propagate them.
+/// The headers that tidings sets on emitted events, and that authors can neither set nor propagate.
 const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
-/// An event with this delay repeats on purpose, like a timer, so its rounds are not counted.
+/// The shortest delay that counts as intended. An event with this delay repeats on purpose, like a timer, so its rounds
+/// are not counted.
 const INTENDED_DELAY_MS: u64 = 50;
 
 /// The headers that the publisher has set. Malformed headers count as none.
@@ -37,7 +39,8 @@ pub fn of_emitted(
     event: &NewEvent<'_>,
     delay_ms: u64,
     cause: &Delivery,
-    (group, propagated): (&str, &[&str]),
+    group: &str,
+    propagated: &[&str],
 ) -> Result<Vec<u8>, String> {
     let own = headers::parse(event.headers).unwrap_or_default();
     let mut encoded = Vec::new();

@@ -20,7 +20,7 @@ pub struct RowEdits(Vec<RowEdit>);
 /// One change of the timers, or the deletion of the state.
 #[derive(Debug)]
 pub enum RowEdit {
-    /// The time is wall time in milliseconds since 1970.
+    /// Sets a timer to a wall time, in milliseconds since 1970.
     SetTimer {
         name: String,
         due_ms: u64,
@@ -28,7 +28,7 @@ pub enum RowEdit {
     CancelTimer {
         name: String,
     },
-    /// `None` cancels the expiry.
+    /// Sets the expiry of the state; `None` cancels it.
     SetExpiry {
         due_ms: Option<u64>,
     },

@@ -25,7 +25,7 @@ use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 use crate::shared::decode_failures::DecodeFailures;
 use crate::shared::member_lease::MemberLease;
 use crate::shared::running_file::{self, RunningSlot};
-use crate::telemetry::spans::{self, ProcessSpans};
+use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
 /// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.
 const RETRY_IN_MIN: Duration = Duration::from_millis(100);
@@ -104,7 +104,7 @@ impl WorkerParts {
         match decide(&policy.retry, n_counted, &mut *rng) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
             RetryDecision::Dead => {
-                self.stop_retrying(delivery, (DeadReason::AttemptsExhausted, class), message)
+                self.stop_retrying(delivery, DeadReason::AttemptsExhausted, class, message)
             }
         }
     }
@@ -113,11 +113,12 @@ impl WorkerParts {
     fn stop_retrying(
         &self,
         delivery: &Delivery,
-        (reason, class): (DeadReason, FailureClass),
+        reason: DeadReason,
+        class: FailureClass,
         message: String,
     ) -> DeliveryResult {
         match self.policy_of(delivery).on_max_attempts {
-            OnMaxAttempts::DeadLetter => self.give_up(delivery, (reason, class), message),
+            OnMaxAttempts::DeadLetter => self.give_up(delivery, reason, class, message),
             // Only an operator can retry it.
             OnMaxAttempts::PauseKey => {
                 DeliveryResult::Retry { after: Duration::MAX, class, message }
@@ -125,11 +126,12 @@ impl WorkerParts {
         }
     }
 
-    /// The event becomes a dead letter, after its handler could react.
+    /// Result of an event that becomes a dead letter, after its handler could react.
     fn give_up(
         &self,
         delivery: &Delivery,
-        (reason, class): (DeadReason, FailureClass),
+        reason: DeadReason,
+        class: FailureClass,
         message: String,
     ) -> DeliveryResult {
         let source_reacts = self.source.as_ref().is_some_and(|source| source.reacts_to(delivery));
@@ -145,7 +147,8 @@ impl WorkerParts {
         self.source.as_ref().is_none_or(|source| source.try_start(delivery))
     }
 
-    /// While other events run, no event can be left out: results keep the order of delivery.
+    /// Whether the next event must wait, because its source does not let it start. While other events run, no event can
+    /// be left out: results keep the order of delivery.
     fn must_wait(&self, batches: &mut WorkerBatches) -> bool {
         self.source.is_some()
             && batches.running().is_some()
@@ -170,7 +173,7 @@ pub struct WorkerEvents {
     parts: WorkerParts,
     /// The note of the last batch, to reuse its memory.
     note: Vec<u8>,
-    /// The batch has ended. The next batch comes with its own message, and gets its own deadline.
+    /// Whether the batch has ended. The next batch comes with its own message, and gets its own deadline.
     has_ended: bool,
     spans: ProcessSpans,
 }
@@ -201,8 +204,8 @@ impl WorkerEvents {
         self.start_next(Some(result))
     }
 
-    /// Reads the clock and locks the inbox only once per event, because both cost as much as a short
-    /// handler.
+    /// Finishes the running event with `last`, and starts the next event. It reads the clock and locks the inbox only
+    /// once per event, because both cost as much as a short handler.
     fn start_next(&mut self, mut last: Option<DeliveryResult>) -> Option<Delivery> {
         while !self.has_ended {
             let WorkerParts { inbox, slot, member_lease, clock, .. } = &self.parts;
@@ -253,7 +256,10 @@ impl WorkerEvents {
         let topic = delivery.topic;
         let names = || {
             let topic = publisher.topic_name(topic).map(|name| name.shown().to_owned());
-            (publisher.group_name(slot.group), topic.unwrap_or_default())
+            AttemptNames {
+                group: publisher.group_name(slot.group),
+                topic: topic.unwrap_or_default(),
+            }
         };
         self.spans.start(names, delivery);
     }
@@ -266,7 +272,7 @@ impl WorkerEvents {
         })
     }
 
-    /// In a stateful group: the running event leaves this encoded row, if its result is a success.
+    /// Sets the encoded row that the running event of a stateful group leaves, if its result is a success.
     pub fn change_row(&self, row: Bytes) {
         self.parts.inbox.with_batches(|batches| batches.change_row(row));
     }
@@ -311,7 +317,7 @@ impl WorkerEvents {
     ) -> DeliveryResult {
         let class = FailureClass::RetryIn;
         if delivery.failing_for >= self.parts.policy_of(delivery).wait_limit {
-            return self.parts.stop_retrying(delivery, (DeadReason::WaitedTooLong, class), message);
+            return self.parts.stop_retrying(delivery, DeadReason::WaitedTooLong, class, message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }
     }
@@ -330,13 +336,13 @@ impl WorkerEvents {
 
     /// Result of a fatal error: the event becomes a dead letter.
     pub fn fatal(&self, delivery: &Delivery, message: String) -> DeliveryResult {
-        self.parts.give_up(delivery, (DeadReason::Fatal, FailureClass::Error), message)
+        self.parts.give_up(delivery, DeadReason::Fatal, FailureClass::Error, message)
     }
 
     /// Result of a handler whose state, emitted events or reply cannot be stored. A retry would not help, and the
     /// author has not chosen a dead letter, so the policy decides between a dead letter and a paused key.
     pub fn unstorable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
-        self.parts.stop_retrying(delivery, (DeadReason::Fatal, FailureClass::Error), message)
+        self.parts.stop_retrying(delivery, DeadReason::Fatal, FailureClass::Error, message)
     }
 
     /// Result of an event that does not fit the type of its handler: a dead letter or a paused key, as the policy

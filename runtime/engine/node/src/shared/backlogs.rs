@@ -8,8 +8,8 @@ use tidings_core::backlog::Backlog;
 use tidings_core::{Leader, Process};
 use tidings_types::id::GroupId;
 
-/// Describing a backlog visits all of its keys, and delivery waits meanwhile. A backlog of more events
-/// than this is therefore described only once in [`INTERVAL`].
+/// The most events of a backlog that is described for each request. Describing a backlog visits all of its keys, and
+/// delivery waits meanwhile. A backlog of more events than this is therefore described only once in [`INTERVAL`].
 const CHEAP_EVENTS_MAX: u64 = 1_000;
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,7 @@ use tidings_api::BlockedHandlerInfo;
 
 use crate::shared::service_failure::ServiceFailure;
 
-/// After this time without blocked handlers, a process leaves as quickly as the first time.
+/// The time without blocked handlers after which a process leaves as quickly as the first time.
 const CALM: Duration = Duration::from_secs(600);
 /// Handlers that a check or a problem names.
 const CULPRITS_MAX: usize = 4;
@@ -56,14 +56,15 @@ impl Blockage {
         self.blocked_for(group) >= SERVICES_SILENT_MAX
     }
 
-    /// This condition becomes true seconds before [`Self::is_blocked`], so two nodes that block at
-    /// the same time never rely on each other.
+    /// Whether the handlers of a group have begun to block. This condition becomes true seconds before
+    /// [`Self::is_blocked`], so two nodes that block at the same time never rely on each other.
     pub(crate) fn is_stalling(&self, group: &GroupName) -> bool {
         self.silent >= HANDLER_BLOCKED_AFTER
             || self.groups.get(group).is_some_and(|workers| workers.are_all)
     }
 
-    /// A handler that is still within its timeout may only be slow, and so may code outside of handlers.
+    /// The failure of a service that hangs, if there is one. A handler that is still within its timeout may only be
+    /// slow, and so may code outside of handlers.
     pub(crate) fn hang(&self) -> Option<ServiceFailure> {
         let (group, _) = self.hanging().next()?;
         Some(ServiceFailure::Hangs { group: group.to_string() })
@@ -86,7 +87,7 @@ impl Blockage {
         (workers.is_overdue || self.is_blocked(group)).then(|| workers.longest.clone())
     }
 
-    /// Such as `mail worker 3 and 7 more, audit worker 0`.
+    /// The blocked handlers as a text, such as `mail worker 3 and 7 more, audit worker 0`.
     pub(crate) fn culprits(&self) -> String {
         let name = |(group, workers): (&GroupName, &BlockedWorkers)| match workers.n_blocked - 1 {
             0 => format!("{group} {}", workers.longest.worker),
@@ -115,11 +116,11 @@ impl GracePeriod {
         if blocked_for < SERVICES_SILENT_MAX {
             return false;
         }
-        if self.blocked_at + CALM <= now {
+        if now >= self.blocked_at + CALM {
             self.n_leaves = 0;
         }
         self.blocked_at = now;
-        SERVICES_SILENT_MAX.saturating_mul(2_u32.saturating_pow(self.n_leaves)) <= blocked_for
+        blocked_for >= SERVICES_SILENT_MAX.saturating_mul(2_u32.saturating_pow(self.n_leaves))
     }
 
     pub(crate) const fn left(&mut self) {

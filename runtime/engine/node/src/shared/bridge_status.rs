@@ -15,7 +15,7 @@ use tidings_types::retention::LOSS_SHOWN_FOR;
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
 const RATE_INTERVAL_MS: u64 = 1_000;
-/// Failures that are closer than this have the same cause. It is longer than the pause between two attempts.
+/// The time within which two failures count as having the same cause. It is longer than the pause between two attempts.
 const RECURRENCE_MS: u64 = 10_000;
 
 /// The group of a bridge. Operators pause it like any other.
@@ -28,7 +28,7 @@ pub fn bridge_name(group: &str) -> Option<&str> {
     group.strip_prefix(BRIDGE_PREFIX)
 }
 
-/// Updated by the bridge and shown by the API. Times are wall times in milliseconds.
+/// The status of a bridge, which the bridge updates and the API shows. Times are wall times in milliseconds.
 #[derive(Debug)]
 pub struct BridgeStatus {
     report: Mutex<Report>,
@@ -39,20 +39,27 @@ pub struct BridgeStatus {
 struct Report {
     info: BridgeInfo,
     /// How much was copied when: one sample for each second with events.
-    samples: VecDeque<(u64, u64)>,
+    samples: VecDeque<Sample>,
     /// The warnings by their cause.
     warnings: BTreeMap<&'static str, String>,
     /// The last loss of messages, and when it was noticed.
     loss: Option<(String, Instant)>,
-    /// Failures before this time are recurrences of the last failure.
+    /// The time before which failures are recurrences of the last failure.
     recurs_until_ms: u64,
-    /// Something has succeeded since the last failure.
+    /// Whether something has succeeded since the last failure.
     has_succeeded: bool,
-    /// Successes do not end this failure: for example, the bridge can connect but cannot read, or only one of its
-    /// partitions fails. It ends when it no longer recurs.
+    /// Whether the last failure keeps recurring. Successes do not end this failure: for example, the bridge can connect
+    /// but cannot read, or only one of its partitions fails. It ends when it no longer recurs.
     is_recurring: bool,
     /// See [`BridgeStatus::has_caught_up`].
     has_caught_up: bool,
+}
+
+/// How many events a bridge had copied at a wall time.
+#[derive(Debug)]
+struct Sample {
+    at_ms: u64,
+    n_copied: u64,
 }
 
 impl BridgeStatus {
@@ -63,15 +70,14 @@ impl BridgeStatus {
         Self { report, is_paused: watch::Sender::new(false) }
     }
 
-    /// The broker answers. The number of events to copy that it reported earlier may be out of
-    /// date.
+    /// Notes that the broker answers. The number of events to copy that it reported earlier may be out of date.
     pub fn connected(&self, wall_ms: u64) {
         let mut report = self.lock();
         report.info.lag = None;
         report.succeed(wall_ms);
     }
 
-    /// This node leaves the copying to another node, so its own state no longer describes the bridge.
+    /// Notes that this node leaves the copying to another node, so its own state no longer describes the bridge.
     pub fn stand_by(&self, wall_ms: u64) {
         let mut report = self.lock();
         report.info.lag = None;
@@ -81,7 +87,7 @@ impl BridgeStatus {
         report.set_state("idle", wall_ms);
     }
 
-    /// The broker cannot be reached, or fails a request.
+    /// Notes that the broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();
         if report.info.state != "failing" || report.info.last_error.as_deref() != Some(reason) {
@@ -108,7 +114,7 @@ impl BridgeStatus {
         self.lock().has_caught_up = true;
     }
 
-    /// The broker has refused an event. The group of the bridge knows whether that event is still retried.
+    /// Notes that the broker has refused an event. The group of the bridge knows whether that event is still retried.
     pub fn event_failed(&self, reason: &str, wall_ms: u64) {
         self.lock().set_error(reason, wall_ms);
     }
@@ -131,27 +137,33 @@ impl BridgeStatus {
         report.warnings.insert(cause, warning);
     }
 
-    /// The broker has deleted messages before the bridge could read them. The sentence also stays as a warning.
+    /// Notes that the broker has deleted messages before the bridge could read them. The sentence also stays as a
+    /// warning.
     pub fn lost(&self, sentence: String) {
         self.set_warning("loss", Some(sentence.clone()));
         self.lock().loss = Some((sentence, Instant::now()));
     }
 
-    /// Counts copied events. `at` is the position of the last event at the broker, and its offset
-    /// in the topic.
-    pub fn copied(&self, n_events: u64, at: (Option<String>, Option<u64>), wall_ms: u64) {
+    /// Counts copied events. `remote_position` is the position of the last event at the broker, and `offset` is its
+    /// offset in the topic.
+    pub fn copied(
+        &self,
+        n_events: u64,
+        remote_position: Option<String>,
+        offset: Option<u64>,
+        wall_ms: u64,
+    ) {
         let mut report = self.lock();
         report.succeed(wall_ms);
         let info = &mut report.info;
         info.copied += n_events;
         info.last_copied_at = Some(time_text(wall_ms));
-        let (remote_position, offset) = at;
         info.remote_position = remote_position.or(info.remote_position.take());
         info.offset = offset.or(info.offset);
         let copied = info.copied;
-        let is_new = |&(at, _): &(u64, u64)| at + RATE_INTERVAL_MS <= wall_ms;
+        let is_new = |last: &Sample| wall_ms >= last.at_ms + RATE_INTERVAL_MS;
         if report.samples.back().is_none_or(is_new) {
-            report.samples.push_back((wall_ms, copied - n_events));
+            report.samples.push_back(Sample { at_ms: wall_ms, n_copied: copied - n_events });
             if report.samples.len() > RATE_SAMPLES {
                 report.samples.pop_front();
             }
@@ -163,7 +175,7 @@ impl BridgeStatus {
         *self.lock().info.repeated.get_or_insert(0) += n_events;
     }
 
-    /// A message cannot become an event.
+    /// Counts a message that cannot become an event.
     pub fn refused(&self) {
         self.lock().info.refused += 1;
     }
@@ -197,9 +209,10 @@ impl BridgeStatus {
         self.is_paused.send_replace(is_paused);
     }
 
-    /// The receiver of an outbound bridge may have quoted an event in its refusal. The next failure brings a text
-    /// back. A webhook that its receiver has paused has no next failure, so it keeps the first line. That line is the
-    /// reason in our own words, and the receiver's answer follows it.
+    /// Forgets the last error of an outbound bridge after an erasure. The receiver of an outbound bridge may have
+    /// quoted an event in its refusal. The next failure brings a text back. A webhook that its receiver has paused has
+    /// no next failure, so it keeps the first line. That line is the reason in our own words, and the receiver's answer
+    /// follows it.
     pub(crate) fn forget_error_text(&self) {
         let is_paused = *self.is_paused.borrow();
         let info = &mut self.lock().info;
@@ -220,10 +233,10 @@ impl BridgeStatus {
             report.succeed(wall_ms);
         }
         let oldest_ms = wall_ms.saturating_sub(RATE_SAMPLES as u64 * RATE_INTERVAL_MS);
-        let first = report.samples.iter().find(|(at, _)| oldest_ms <= *at);
-        let per_second = first.map_or(0.0, |&(at, copied)| {
-            let elapsed_ms = wall_ms.saturating_sub(at).max(RATE_INTERVAL_MS);
-            (report.info.copied - copied) as f64 * 1_000.0 / elapsed_ms as f64
+        let first = report.samples.iter().find(|sample| sample.at_ms >= oldest_ms);
+        let per_second = first.map_or(0.0, |&Sample { at_ms, n_copied }| {
+            let elapsed_ms = wall_ms.saturating_sub(at_ms).max(RATE_INTERVAL_MS);
+            (report.info.copied - n_copied) as f64 * 1_000.0 / elapsed_ms as f64
         });
         let warnings = report.warnings.values().cloned().collect();
         let mut info =
@@ -245,7 +258,7 @@ impl BridgeStatus {
 impl Report {
     fn succeed(&mut self, wall_ms: u64) {
         self.has_succeeded = true;
-        if !self.is_recurring || self.recurs_until_ms <= wall_ms {
+        if !self.is_recurring || wall_ms >= self.recurs_until_ms {
             self.set_state("running", wall_ms);
         }
     }
@@ -272,7 +285,7 @@ mod tests {
     fn the_rate_is_that_of_the_last_seconds() {
         let status = BridgeStatus::new(BridgeInfo::default());
         for second in 0..30 {
-            status.copied(500, (None, None), second * 1_000);
+            status.copied(500, None, None, second * 1_000);
         }
         let rate = status.info(30_000).copied_per_second;
         assert!((450.0..=550.0).contains(&rate), "{rate}");
@@ -287,7 +300,7 @@ mod tests {
         for at_ms in [0, 5_000, 10_000] {
             status.failed("refused", at_ms);
             status.connected(at_ms + 100);
-            status.copied(1, (None, None), at_ms + 200);
+            status.copied(1, None, None, at_ms + 200);
         }
         let info = status.info(19_999);
         assert_eq!((info.state.as_str(), info.state_since), ("failing", Some(time_text(5_000))));

@@ -10,7 +10,7 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct ClientStall {
     heard_at: Duration,
-    /// A waiting request was cut off since then, as at the end of a process.
+    /// Whether a waiting request was cut off since then, as at the end of a process.
     is_disconnected: bool,
     /// For each task, until when the handlers of its leased events may stall the client.
     allowed_until: BTreeMap<u64, Duration>,

@@ -14,12 +14,12 @@ use tokio::time::sleep;
 /// How often a secret is checked if it can expire. A single long sleep would miss a change of the clock.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// It can be read without asking the PubSub actor.
+/// The credentials of the cluster, which can be read without asking the PubSub actor.
 #[derive(Debug, Default)]
 pub(crate) struct CredentialTable(watch::Sender<Arc<Credentials>>);
 
 impl CredentialTable {
-    /// This is cheap if nothing has changed.
+    /// Takes the credentials from the replicated state. This is cheap if nothing has changed.
     pub(crate) fn update(&self, state: &StateMachine) {
         let newest = state.shared_credentials();
         if !Arc::ptr_eq(&self.0.borrow(), newest) {

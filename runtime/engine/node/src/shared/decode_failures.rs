@@ -13,9 +13,11 @@ use tidings_types::seam::Clock;
 
 use tidings_api::{UndecodableInfo, time_text};
 
-/// Fewer undecodable events in a row are the mistakes of a publisher, and only dead letters.
+/// The number of undecodable events in a row at which the service is probably at fault. Fewer undecodable events in a
+/// row are the mistakes of a publisher, and only dead letters.
 const EVENTS_MIN: u64 = 5;
-/// Publishers choose the versions of types, so their number needs a limit.
+/// The most event types whose failures are counted. Publishers choose the versions of types, so their number needs a
+/// limit.
 const TYPES_MAX: usize = 32;
 
 /// The failures of each type, with the hash of the key of the last one.

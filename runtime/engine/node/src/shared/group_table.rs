@@ -26,7 +26,7 @@ impl GroupTable {
         self.n_removals.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 
-    /// This process was removed from a group, so the events that it holds no longer count.
+    /// Counts a removal of this process from a group, after which the events that it holds no longer count.
     pub(crate) fn count_removal(&self, group: GroupId) {
         *self
             .n_removals

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tidings_types::name::{GroupName, TopicName};
 
-/// For this long after a group has left a topic, a request can be stored before it gets its error.
+/// How long a known reader of a topic is remembered. For this long after a group has left a topic, a request can be
+/// stored before it gets its error.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -30,7 +31,7 @@ impl KnownReaders {
     fn lock(&self, now: Duration) -> MutexGuard<'_, Inner> {
         // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if inner.valid_until <= now {
+        if now >= inner.valid_until {
             *inner = Inner { readers: BTreeMap::new(), valid_until: now + KEPT_FOR };
         }
         inner

@@ -6,7 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Set by the PubSub actor, checked by the workers before each event.
+/// The lease that lets the workers of this process start events. The PubSub actor sets it, and the workers check it
+/// before each event.
 #[derive(Debug, Default)]
 pub(crate) struct MemberLease {
     /// The end of the lease, by the monotonic clock.

@@ -23,7 +23,7 @@ pub(crate) struct PoolSizes {
 }
 
 impl PoolSizes {
-    /// A node leaves two cores to its PubSub thread and its links.
+    /// The sizes for a node. A node leaves two cores to its PubSub thread and its links.
     pub(crate) fn of_node(n_cores: usize) -> Self {
         Self {
             n_core_threads: n_cores.saturating_sub(2).clamp(2, 16),
@@ -32,7 +32,7 @@ impl PoolSizes {
         }
     }
 
-    /// An instance leaves the machine to its handlers, and to other instances.
+    /// The sizes for an instance. An instance leaves the machine to its handlers, and to other instances.
     pub(crate) fn of_instance() -> Self {
         Self::of_node(1)
     }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub(crate) struct ReadModels {
     models: watch::Sender<BTreeMap<GroupName, ReadModel>>,
-    /// The PubSub actor reads it for each message.
+    /// Whether any read model is behind. The PubSub actor reads it for each message.
     is_any_behind: AtomicBool,
 }
 
@@ -26,16 +26,16 @@ pub(crate) struct CatchUpRound(u64);
 
 #[derive(Debug, Default)]
 struct ReadModel {
-    /// Monotonic time; `None` once it has caught up.
+    /// The monotonic time since which it is behind; `None` once it has caught up.
     behind_since: Option<Duration>,
     round: CatchUpRound,
-    /// The position of its group says nothing yet, because the join may move it back.
+    /// Whether it is joining its group. The position of its group says nothing yet, because the join may move it back.
     is_joining: bool,
-    /// None of its workers stays up.
+    /// Whether none of its workers stays up.
     is_down: bool,
     /// The newest known epoch of its group.
     epoch: GroupEpoch,
-    /// It has caught up at least once since the process started.
+    /// Whether it has caught up at least once since the process started.
     is_built: bool,
 }
 
@@ -52,7 +52,7 @@ impl ReadModel {
 }
 
 impl ReadModels {
-    /// A broadcast service is about to join its group, for the first time or again.
+    /// Notes that a broadcast service is about to join its group, for the first time or again.
     pub(crate) fn begin_join(&self, group: &GroupName, now: Duration) {
         self.change(|models| {
             let model = models.entry(group.clone()).or_default();
@@ -74,18 +74,18 @@ impl ReadModels {
         });
     }
 
-    /// The process was out of reach, so each read model may have missed events.
+    /// Lets all read models fall behind, because the process was out of reach, and they may have missed events.
     pub(crate) fn fall_behind(&self, now: Duration) {
         self.change(|models| models.values_mut().for_each(|model| model.fall_behind(now)));
     }
 
-    /// The source of one read model was out of reach.
+    /// Lets one read model fall behind, because its source was out of reach.
     pub(crate) fn restart_round(&self, group: &GroupName, now: Duration) {
         self.change_one(group, |model| model.fall_behind(now));
     }
 
-    /// A group gets events of this epoch. If its read model has caught up in an earlier epoch, a seek may have moved it
-    /// back. A process without a replica learns of a seek in no other way.
+    /// Notes that a group gets events of this epoch. If its read model has caught up in an earlier epoch, a seek may
+    /// have moved it back. A process without a replica learns of a seek in no other way.
     pub(crate) fn note_epoch(&self, group: &GroupName, epoch: GroupEpoch, now: Duration) {
         self.change_one(group, |model| {
             if epoch > model.epoch {
@@ -95,7 +95,7 @@ impl ReadModels {
         });
     }
 
-    /// A read model has caught up in this epoch of its group.
+    /// Notes that a read model has caught up in this epoch of its group.
     pub(crate) fn end_round(&self, group: &GroupName, round: CatchUpRound, epoch: GroupEpoch) {
         self.change_one(group, |model| {
             if model.current_round() == Some(round) {
@@ -110,7 +110,7 @@ impl ReadModels {
         self.change(|models| models.retain(|name, _| name != group));
     }
 
-    /// `None` if the read model has caught up, or cannot begin to.
+    /// The current round of a read model; `None` if it has caught up, or cannot begin to.
     pub(crate) fn round(&self, group: &GroupName) -> Option<CatchUpRound> {
         self.models.borrow().get(group)?.current_round()
     }

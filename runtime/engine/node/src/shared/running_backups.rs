@@ -7,34 +7,43 @@ use std::time::Duration;
 
 use tidings_types::offset::LogIndex;
 
-/// After this time without a request, no backup is running.
+/// The time without a request after which no backup counts as running.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// The oldest state of a running backup, and the time of the last request of any backup.
+/// The backups that are reading from this node.
 #[derive(Default)]
-pub(crate) struct RunningBackups(Mutex<Option<(LogIndex, Duration)>>);
+pub(crate) struct RunningBackups(Mutex<Option<Activity>>);
+
+/// The progress of all running backups together.
+#[derive(Clone, Copy)]
+struct Activity {
+    /// The last entry in the oldest state of a running backup.
+    applied: LogIndex,
+    /// The time of the last request of any backup.
+    asked_at: Duration,
+}
 
 impl RunningBackups {
-    /// A backup has got the state after this entry.
+    /// Notes that a backup has got the state after this entry.
     pub(crate) fn begin(&self, applied: LogIndex, now: Duration) {
-        self.oldest(now).get_or_insert((applied, now)).1 = now;
+        self.oldest(now).get_or_insert(Activity { applied, asked_at: now }).asked_at = now;
     }
 
-    /// A backup has asked for rows, entries or events.
+    /// Notes that a backup has asked for rows, entries or events.
     pub(crate) fn keep_alive(&self, now: Duration) {
-        if let Some((_, asked_at)) = &mut *self.oldest(now) {
+        if let Some(Activity { asked_at, .. }) = &mut *self.oldest(now) {
             *asked_at = now;
         }
     }
 
     /// Whether this entry was written during a running backup.
     pub(crate) fn need(&self, index: LogIndex, now: Duration) -> bool {
-        self.oldest(now).is_some_and(|(applied, _)| applied < index)
+        self.oldest(now).is_some_and(|it| index > it.applied)
     }
 
-    fn oldest(&self, now: Duration) -> MutexGuard<'_, Option<(LogIndex, Duration)>> {
+    fn oldest(&self, now: Duration) -> MutexGuard<'_, Option<Activity>> {
         let mut oldest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        oldest.take_if(|(_, asked_at)| *asked_at + SILENT_MAX < now);
+        oldest.take_if(|it| now > it.asked_at + SILENT_MAX);
         oldest
     }
 }

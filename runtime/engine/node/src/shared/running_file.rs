@@ -41,7 +41,7 @@ const _: () = assert!(
 /// The running events of all workers of this process.
 #[derive(Debug, Default)]
 pub(crate) struct RunningFile {
-    /// `None` if the events are not written, as in tests in memory.
+    /// The open file; `None` if the events are not written, as in tests in memory.
     file: Option<File>,
     /// Size of all slots.
     n_bytes: AtomicU64,
@@ -67,7 +67,8 @@ impl RunningFile {
         }
     }
 
-    /// The process is stopping. If it is killed now, as at the end of a grace period, no event is the cause.
+    /// Invalidates the file, because the process is stopping. If it is killed now, as at the end of a grace period, no
+    /// event is the cause.
     pub(crate) fn blame_no_event(&self) {
         // Before the first batch, the file may still have the events of the last process.
         if let Some(file) = self.file.as_ref().filter(|_| self.n_bytes.load(Ordering::Relaxed) > 0)
@@ -127,7 +128,7 @@ impl RunningSlot {
     /// Writes the [encoded](encode) events of a batch that starts.
     pub(crate) fn write(&self, note: &[u8]) {
         let mut extent = self.extent.lock().unwrap_or_else(PoisonError::into_inner);
-        if extent.capacity < note.len() {
+        if note.len() > extent.capacity {
             self.file.clear(&mut extent, 0);
             extent.capacity = (note.len() / EVENT_BYTES).next_power_of_two() * EVENT_BYTES;
             extent.at = self.file.n_bytes.fetch_add(extent.capacity as u64, Ordering::Relaxed);
@@ -136,7 +137,7 @@ impl RunningSlot {
         self.file.clear(&mut extent, note.len());
     }
 
-    /// None of the events in the slot can crash the process any more.
+    /// Empties the slot, because none of its events can crash the process any more.
     pub(crate) fn clear(&self) {
         self.file.clear(&mut self.extent.lock().unwrap_or_else(PoisonError::into_inner), 0);
     }

@@ -18,7 +18,8 @@ const MISTAKE_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Default)]
 pub(crate) struct SchemaTable {
     inner: Mutex<Inner>,
-    /// It outlasts the rules, so that a change of one service does not compile the schemas of all others again.
+    /// The cache of compiled schemas. It outlasts the rules, so that a change of one service does not compile the
+    /// schemas of all others again.
     pub(crate) compiled: CompiledSchemas,
 }
 
@@ -27,7 +28,7 @@ struct Inner {
     rules: BTreeMap<TopicId, Arc<TopicRules>>,
     /// Counts the changes of schemas and groups.
     generation: u64,
-    /// Each with the time of its last event.
+    /// The mistaken types, each with the time of its last event.
     mistakes: BTreeMap<(TopicId, UnhandledType), Duration>,
     /// The schemas of publishers that this process has begun to register.
     offered: BTreeSet<(TopicId, &'static str, SchemaOwner)>,
@@ -58,14 +59,14 @@ impl SchemaTable {
         }
     }
 
-    /// Schemas or groups have changed.
+    /// Forgets all rules, because schemas or groups have changed.
     pub(crate) fn invalidate(&self) {
         let mut inner = self.lock();
         inner.generation += 1;
         inner.rules.clear();
     }
 
-    /// The types that a group handles are no mistakes.
+    /// Forgets the mistakes with types that this group handles.
     pub(crate) fn note_handled(&self, group: &GroupSnapshot) {
         self.lock().mistakes.retain(|(topic, mistake), _| {
             let name = group.topic_names.get(topic);

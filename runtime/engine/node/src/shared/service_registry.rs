@@ -212,7 +212,7 @@ impl ServiceRegistry {
         }
     }
 
-    /// Reads without copying. Must be fast, because supervisors wait for the lock.
+    /// Reads the statuses of all services without copying them. Must be fast, because supervisors wait for the lock.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
         read(&self.lock())
     }

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(300);
 /// The bytes of audit records that a credential may cause at once. A paced redrive has records for each of its steps.
 pub const AUDIT_BYTES_MAX: u32 = 64 << 20;
-/// The allowance of a credential regains one byte in this time, or about 1 MiB in a day.
+/// The time in which the allowance of a credential regains one byte, which makes about 1 MiB in a day.
 const AUDIT_TIME_PER_BYTE: Duration = Duration::from_millis(80);
 
-/// Cheap to clone.
+/// The parts of a node's resources that credentials hold. It is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
     inner: Arc<Mutex<Inner>>,
@@ -23,7 +23,7 @@ pub struct Shares {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Only amounts above zero.
+    /// The units that each account holds, if it holds any.
     n_held: BTreeMap<Account, usize>,
     n_held_by_all: BTreeMap<Share, usize>,
     /// The latest refusal and its time.
@@ -32,7 +32,12 @@ struct Inner {
     audit_restored_at: BTreeMap<CredentialName, Instant>,
 }
 
-type Account = (CredentialName, Share);
+/// One credential's share of one resource.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Account {
+    credential: CredentialName,
+    share: Share,
+}
 
 /// A part of a credential's share. It is free again when this is dropped.
 #[derive(Debug)]
@@ -53,7 +58,7 @@ impl Shares {
     ) -> Reservation {
         Reservation {
             shares: self.clone(),
-            account: (credential.clone(), share),
+            account: Account { credential: credential.clone(), share },
             capacity,
             n_held: 0,
         }
@@ -61,7 +66,8 @@ impl Shares {
 
     /// Makes a refusal a problem of this node for five minutes.
     pub fn note_refusal(&self, credential: CredentialName, exceeded: ShareExceeded) {
-        self.lock().refusals.insert((credential, exceeded.share), (exceeded, Instant::now()));
+        let account = Account { credential, share: exceeded.share };
+        self.lock().refusals.insert(account, (exceeded, Instant::now()));
     }
 
     /// Counts audit records. Nobody can delete them, so the allowance returns only with time.
@@ -78,10 +84,11 @@ impl Shares {
         audit_restored_at.retain(|_, at| now < *at);
         let before = audit_restored_at.get(credential).copied().unwrap_or(now);
         let restored_at = before + AUDIT_TIME_PER_BYTE * n_bytes;
-        if now + AUDIT_TIME_PER_BYTE * AUDIT_BYTES_MAX < restored_at {
+        if restored_at > now + AUDIT_TIME_PER_BYTE * AUDIT_BYTES_MAX {
             let exceeded =
                 ShareExceeded { share: Share::AuditBytes, limit: AUDIT_BYTES_MAX.into() };
-            refusals.insert((credential.clone(), exceeded.share), (exceeded, now));
+            let account = Account { credential: credential.clone(), share: exceeded.share };
+            refusals.insert(account, (exceeded, now));
             return Err(exceeded);
         }
         audit_restored_at.insert(credential.clone(), restored_at);
@@ -94,8 +101,13 @@ impl Shares {
         exists: impl Fn(&CredentialName) -> bool,
     ) -> Vec<(CredentialName, ShareExceeded)> {
         let refusals = &mut self.lock().refusals;
-        refusals.retain(|(name, _), (_, at)| at.elapsed() < REFUSAL_SHOWN_FOR && exists(name));
-        refusals.iter().map(|((name, _), (exceeded, _))| (name.clone(), *exceeded)).collect()
+        refusals.retain(|account, (_, at)| {
+            at.elapsed() < REFUSAL_SHOWN_FOR && exists(&account.credential)
+        });
+        refusals
+            .iter()
+            .map(|(account, (exceeded, _))| (account.credential.clone(), *exceeded))
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -111,7 +123,7 @@ impl Reservation {
     /// If all reservations of the credential together would exceed its share. The refusal is noted for operators.
     pub fn grow(&mut self, n_added: usize) -> Result<(), ShareExceeded> {
         let Inner { n_held, n_held_by_all, refusals, .. } = &mut *self.shares.lock();
-        let share = self.account.1;
+        let share = self.account.share;
         let n_own = n_held.get(&self.account).copied().unwrap_or_default();
         let n_all = n_held_by_all.entry(share).or_default();
         let usage = Usage { n_own, n_others: *n_all - n_own };
@@ -128,7 +140,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let Inner { n_held, n_held_by_all, .. } = &mut *self.shares.lock();
-        n_held_by_all.entry(self.account.1).and_modify(|n_all| *n_all -= self.n_held);
+        n_held_by_all.entry(self.account.share).and_modify(|n_all| *n_all -= self.n_held);
         if let Some((account, n_own)) = n_held.remove_entry(&self.account)
             && self.n_held < n_own
         {

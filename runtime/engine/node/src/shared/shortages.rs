@@ -16,9 +16,9 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A shortage has ended after this many checks without a sign of it.
+/// The number of checks without a sign of a shortage after which it has ended.
 const QUIET_CHECKS: u32 = 3;
-/// A blocking pool is exhausted if an empty task has waited there for this many checks.
+/// The number of checks for which an empty task must have waited before its blocking pool counts as exhausted.
 const WAITING_CHECKS: u32 = 3;
 
 /// The shortages that the monitor has seen lately.
@@ -54,7 +54,7 @@ impl Shortages {
         });
         for (resource, count) in counts {
             let before = std::mem::replace(count, resource.n_shortages());
-            if before < *count {
+            if *count > before {
                 n_checks_left.insert(*resource, QUIET_CHECKS);
             }
         }

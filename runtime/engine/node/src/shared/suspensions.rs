@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// How often a process that runs says so.
 pub(crate) const RUNNING_INTERVAL: Duration = Duration::from_secs(1);
-/// A process that has not said so for this long was suspended, or its threads for HTTP were stuck.
+/// The silence after which a process counts as suspended, or its threads for HTTP as stuck.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(3);
 /// The time in which a process reads and authorizes the requests that have waited for it. It may have to find the
 /// leader and to catch up for that.
@@ -21,7 +21,7 @@ pub(crate) struct Suspensions {
 struct Inner {
     /// When the process was last known to run.
     running_at: Option<Duration>,
-    /// `None` once the process has recovered.
+    /// The latest suspension; `None` once the process has recovered.
     latest: Option<Suspension>,
 }
 

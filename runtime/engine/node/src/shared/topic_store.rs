@@ -54,7 +54,7 @@ pub trait TopicStore: fmt::Debug + Send + Sync {
     /// The event that belongs into that topic when an operator gives up `event`.
     fn dead_letter(&self, event: &Event, forced: &DeadLetter) -> Event;
 
-    /// That event is published, and its original becomes a dead letter.
+    /// Notes that this event is published, and that its original becomes a dead letter.
     fn dead_lettered(&self, event: Origin);
 
     /// Finishes the events that have started, and leaves all others to other processes.

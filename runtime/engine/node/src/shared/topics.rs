@@ -16,7 +16,7 @@ use crate::messages::instance_question::VisibleTopic;
 
 /// Stands for the clients over HTTP whose names are not recorded.
 const UNNAMED_CLIENTS: &str = "http";
-/// A topic with so many publishers records no further client by name, because clients can invent names.
+/// The number of publishers at which a topic records no further client by name, because clients can invent names.
 const NAMED_PUBLISHERS_MAX: usize = 32;
 
 /// Topic names and ids that this node knows.
@@ -25,10 +25,17 @@ pub(crate) struct TopicTable {
     inner: RwLock<Inner>,
     /// The services and the clients that have published to each topic through this process.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
-    /// The topics whose scheduled events have used up their quota, and the shares of the disk.
-    limits: RwLock<(BTreeSet<TopicId>, DiskShares)>,
-    /// Spares each publish that lock.
+    limits: RwLock<Limits>,
+    /// Whether any share of the disk is used up, which spares each publish the lock of `limits`.
     is_any_share_used_up: AtomicBool,
+}
+
+/// The limits that decide whether a topic takes further events.
+#[derive(Debug, Default)]
+struct Limits {
+    /// The topics whose scheduled events have used up their quota.
+    full_schedules: BTreeSet<TopicId>,
+    shares: DiskShares,
 }
 
 #[derive(Debug, Default)]
@@ -90,7 +97,8 @@ impl TopicTable {
         self.inner.write().unwrap_or_else(PoisonError::into_inner).read_only.insert(id, name);
     }
 
-    /// The topics of delivered events stay, because they can be newer than this replica.
+    /// Replaces the known topics with those of the replica. The topics of delivered events stay, because they can be
+    /// newer than this replica.
     pub(crate) fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
         let ids: BTreeMap<_, _> = topics.collect();
         let names = ids.iter().map(|(name, &id)| (id, name.clone())).collect();
@@ -119,7 +127,8 @@ impl TopicTable {
         if timing == EventTiming::Immediate && !self.is_any_share_used_up.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (full_schedules, shares) = &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        let Limits { full_schedules, shares } =
+            &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
         if timing == EventTiming::Scheduled && full_schedules.contains(&topic) {
             return Err(Refused::ScheduleFull);
         }
@@ -129,13 +138,13 @@ impl TopicTable {
         }
     }
 
-    /// This is cheap if nothing has changed.
+    /// Takes the newest limits. This is cheap if nothing has changed.
     pub(crate) fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
         let known = self.limits.read().unwrap_or_else(PoisonError::into_inner);
-        if (&known.0, &known.1) != (full_schedules, shares) {
+        if known.full_schedules != *full_schedules || known.shares != *shares {
             drop(known);
             *self.limits.write().unwrap_or_else(PoisonError::into_inner) =
-                (full_schedules.clone(), shares.clone());
+                Limits { full_schedules: full_schedules.clone(), shares: shares.clone() };
             self.is_any_share_used_up.store(!shares.used_up.is_empty(), Ordering::Relaxed);
         }
     }

@@ -30,7 +30,7 @@ pub(crate) struct GroupLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct AttemptLabel {
     pub(crate) group: String,
-    /// `success` or `failure`.
+    /// How the attempt has ended: `success` or `failure`.
     pub(crate) result: &'static str,
 }
 
@@ -48,7 +48,7 @@ struct ShardLabel {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    /// Only in an instance. A node reads the ends of its topics instead.
+    /// The published events of each topic, which only an instance counts. A node reads the ends of its topics instead.
     pub(crate) published: Family<TopicLabel, Counter>,
     pub(crate) publish_seconds: Histogram,
     pub(crate) commit_seconds: Histogram,

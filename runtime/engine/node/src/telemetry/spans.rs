@@ -31,7 +31,7 @@ use tidings_types::sync::section_bytes;
 
 use crate::telemetry::traceparent::{self, TRACEPARENT, TRACESTATE};
 
-/// Global, as the context of OpenTelemetry and the subscriber of `tracing` are.
+/// The tracing of this process. It is global, as the context of OpenTelemetry and the subscriber of `tracing` are.
 static TRACING: OnceLock<Tracing> = OnceLock::new();
 static EXPORT_ERROR: Mutex<Option<String>> = Mutex::new(None);
 
@@ -51,8 +51,8 @@ pub trait EarlySampler: Send + Sync {
     fn begin_unsampled_trace(&self) -> Option<(TraceId, SpanId)>;
 }
 
-/// From now on, this process creates spans. Only the first call has an effect. The propagator must implement
-/// W3C Trace Context.
+/// Makes this process create spans from now on. Only the first call has an effect. The propagator must implement W3C
+/// Trace Context.
 pub fn enable(
     tracer: BoxedTracer,
     propagator: Box<dyn TextMapPropagator + Send + Sync>,
@@ -193,7 +193,7 @@ impl Tracing {
     /// Starts the span of an attempt. In an unsampled trace, the event keeps the context of its publisher.
     fn start_attempt(
         &self,
-        (group, topic): (String, String),
+        AttemptNames { group, topic }: AttemptNames,
         delivery: &Delivery,
     ) -> (Context, TracedHeaders) {
         let parent = self.extract(Context::new(), delivery.event.headers());
@@ -265,7 +265,7 @@ impl Parent {
 #[derive(Debug, Default)]
 pub struct PublishSpans {
     pub(crate) open: OpenSpans,
-    /// For each event. Empty if the events would then break a limit: tracing must not make a request fail.
+    /// The headers of each event. Empty if the events would then break a limit: tracing must not make a request fail.
     headers: Vec<TracedHeaders>,
 }
 
@@ -341,6 +341,12 @@ impl OpenSpans {
     }
 }
 
+/// The names by which the span of an attempt refers to its group and its topic.
+pub(crate) struct AttemptNames {
+    pub(crate) group: String,
+    pub(crate) topic: String,
+}
+
 /// The `process` spans of the running events of one worker, in the order in which they have started. An
 /// unsampled event has an empty context.
 #[derive(Debug)]
@@ -353,11 +359,7 @@ impl ProcessSpans {
 
     /// Starts the span of an attempt, and writes its context into the headers of the delivered event. `names`
     /// returns the names of the group and the topic.
-    pub(crate) fn start(
-        &mut self,
-        names: impl FnOnce() -> (String, String),
-        delivery: &mut Delivery,
-    ) {
+    pub(crate) fn start(&mut self, names: impl FnOnce() -> AttemptNames, delivery: &mut Delivery) {
         let Some(tracing) = TRACING.get() else { return };
         // A worker's task belongs to no trace.
         let (context, headers) =

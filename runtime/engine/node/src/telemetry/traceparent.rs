@@ -15,7 +15,8 @@ const ONES: u64 = 0x0101_0101_0101_0101;
 /// Two lengths, the name and the value.
 const HEADER_BYTES: usize = 4 + TRACEPARENT.len() + 55;
 
-/// `None` for an invalid value and for other versions and flags, which are left to the propagator.
+/// Parses the value of a `traceparent` header; `None` for an invalid value and for other versions and flags, which are
+/// left to the propagator.
 pub(super) fn parse(value: &[u8]) -> Option<SpanContext> {
     let (trace, rest) = value.strip_prefix(b"00-")?.split_first_chunk::<32>()?;
     let (span, rest) = rest.strip_prefix(b"-")?.split_first_chunk::<16>()?;

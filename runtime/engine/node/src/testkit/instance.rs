@@ -42,7 +42,7 @@ pub struct TestInstanceCore {
 #[derive(Default)]
 struct Cut {
     is_isolated: AtomicBool,
-    /// Connections end, instead of holding their bytes back.
+    /// Whether connections end, instead of holding their bytes back.
     ends_connections: AtomicBool,
 }
 
@@ -104,7 +104,7 @@ impl fmt::Debug for TestInstanceCore {
     }
 }
 
-/// The port of an address is the id of its node.
+/// Dials the nodes of a test network. The port of an address is the id of its node.
 #[derive(Clone)]
 struct TestDialer {
     network: TestNetwork,

@@ -8,10 +8,11 @@ use rustix::time::ClockId;
 use tidings_types::seam::{Clock, millis};
 use tokio::time::Instant;
 
-/// On Linux, `CLOCK_MONOTONIC` stops during a suspend.
+/// The clock that continues during a suspend. On Linux, `CLOCK_MONOTONIC` stops during a suspend.
 #[cfg(target_os = "linux")]
 const SINCE_BOOT: ClockId = ClockId::Boottime;
-/// macOS has no `CLOCK_BOOTTIME`, and its `CLOCK_MONOTONIC` continues while the system sleeps.
+/// The clock that continues during a suspend. macOS has no `CLOCK_BOOTTIME`, and its `CLOCK_MONOTONIC` continues while
+/// the system sleeps.
 #[cfg(not(target_os = "linux"))]
 const SINCE_BOOT: ClockId = ClockId::Monotonic;
 

@@ -14,6 +14,7 @@
 //! milliseconds. The origin of a clock that does not jump is constant.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -21,11 +22,11 @@ use tidings_replica::StepTime;
 use tidings_types::id::NodeId;
 use tidings_types::seam::millis;
 
-/// Smaller differences are drift or errors of measurement.
+/// The precision of the agreed time. Smaller differences are drift or errors of measurement.
 pub(crate) const PRECISION_MS: u64 = 100;
-/// Clocks that are further apart disagree.
+/// The distance beyond which two clocks disagree.
 pub const TOLERANCE_MS: u64 = 1_000;
-/// A jump that lasts this long is taken as a correction.
+/// How long a jump must last before it is taken as a correction.
 pub const JUMP_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The best evidence that a node has had for its agreed time, weakest first.
@@ -74,7 +75,7 @@ impl PeerClock {
 pub struct ClockStatus {
     /// How far the clock of the machine is ahead of the agreed time; negative if it is behind.
     pub offset_ms: i64,
-    /// The majority has jumped, and the jump is not followed yet.
+    /// Whether the majority has jumped, and the jump is not followed yet.
     pub has_jumped: bool,
     /// A linked node that uses another time, and how far that time is ahead. This happens only if no
     /// majority can decide.
@@ -132,8 +133,8 @@ impl ClockAgreement {
             let ahead_ms = peer.agreed_origin(own).saturating_sub(self.origin);
             let error_ms = peer.high.abs_diff(peer.low);
             // A node with less evidence is about to take over the time of this node.
-            let differs = self.evidence <= peer.evidence
-                && TOLERANCE_MS.saturating_add(error_ms) < ahead_ms.unsigned_abs();
+            let differs = peer.evidence >= self.evidence
+                && ahead_ms.unsigned_abs() > TOLERANCE_MS.saturating_add(error_ms);
             differs.then_some((node, ahead_ms))
         });
         let offset_ms = own.saturating_sub(self.origin);
@@ -141,17 +142,17 @@ impl ClockAgreement {
         ClockStatus { offset_ms, has_jumped, dissent: dissent.filter(|_| !self.has_majority) }
     }
 
-    /// A peer has answered at the monotonic time `now` to a question from `asked`.
+    /// Records the reading of a peer's clock. `round_trip` is the monotonic time from the question to the answer.
     pub(crate) fn measured(
         &mut self,
         peer: NodeId,
         reading: ClockReading,
-        (asked, now): (Duration, Duration),
+        round_trip: Range<Duration>,
     ) {
         let ClockReading { system_ms, agreed_ms, evidence } = reading;
         // Both clocks are rounded down to whole milliseconds.
-        let mut low = difference_ms(system_ms, millis(now)).saturating_sub(1);
-        let mut high = difference_ms(system_ms, millis(asked)).saturating_add(1);
+        let mut low = difference_ms(system_ms, millis(round_trip.end)).saturating_sub(1);
+        let mut high = difference_ms(system_ms, millis(round_trip.start)).saturating_add(1);
         // A slow answer says little. It must not replace a more precise answer that it agrees with.
         if let Some(known) = self.peers.get(&peer).filter(|it| it.low <= high && low <= it.high) {
             low = low.max(known.low);
@@ -161,12 +162,12 @@ impl ClockAgreement {
         self.peers.insert(peer, PeerClock { low, high, correction_ms, evidence });
     }
 
-    /// The link to a peer has ended.
+    /// Forgets the clock of a peer whose link has ended.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
     }
 
-    /// Decides again. `newest_stored_ms` is when the newest event of the log was stored.
+    /// Decides again which time is agreed. `newest_stored_ms` is when the newest event of the log was stored.
     pub(crate) fn update(
         &mut self,
         system: StepTime,
@@ -192,14 +193,14 @@ impl ClockAgreement {
             return self.follow(median, evidence, system);
         }
         self.jumped_at = None;
-        if let Some(peer) = self.peers.values().find(|peer| self.evidence < peer.evidence) {
+        if let Some(peer) = self.peers.values().find(|peer| peer.evidence > self.evidence) {
             self.origin = peer.agreed_origin(own);
             self.evidence = peer.evidence;
         } else if self.evidence == Evidence::None {
             // The earlier clock releases no stored event early. But it is wrong if it is behind the log.
             let log = StepTime { wall_ms: newest_stored_ms.unwrap_or_default(), ..system };
             let earliest = origin_of(log).saturating_sub_unsigned(TOLERANCE_MS);
-            let possible = clocks.iter().find(|&&clock| earliest <= clock);
+            let possible = clocks.iter().find(|&&clock| clock >= earliest);
             self.origin = possible.or(clocks.first()).copied().unwrap_or(own);
         } else if median.abs_diff(self.origin) <= PRECISION_MS {
             self.origin = median;
@@ -270,7 +271,7 @@ mod tests {
                 let readings: Vec<_> = self.nodes.iter().map(reading).collect();
                 for ((error_ms, node), own) in self.nodes.iter_mut().zip(1..) {
                     for (&reading, peer) in readings.iter().zip(1..).filter(|it| it.1 != own) {
-                        node.measured(NodeId::new(peer), reading, (mono, mono));
+                        node.measured(NodeId::new(peer), reading, mono..mono);
                     }
                     node.update(system(mono, *error_ms), readings.len() == 1, None);
                 }
@@ -342,8 +343,8 @@ mod tests {
         let reading =
             ClockReading { system_ms, agreed_ms: system_ms, evidence: Evidence::Majority };
         let node = &mut world.nodes[0].1;
-        node.measured(NodeId::new(2), reading, (asked, now));
-        node.measured(NodeId::new(3), reading, (asked, now));
+        node.measured(NodeId::new(2), reading, asked..now);
+        node.measured(NodeId::new(3), reading, asked..now);
         node.update(system(now, HOUR_MS), false, None);
         assert_eq!(node.origin, START_MS);
     }

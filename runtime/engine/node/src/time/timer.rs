@@ -29,8 +29,8 @@ impl Timer {
         myself.send_after(at.saturating_sub(now), msg);
     }
 
-    /// Must be called for each message of the timer. A message of a superseded timer does not reset
-    /// the current timer; otherwise each message would start another timer, for ever.
+    /// Notes that the timer has fired. It must be called for each message of the timer. A message of a superseded timer
+    /// does not reset the current timer; otherwise each message would start another timer, for ever.
     pub(crate) fn fired(&mut self, now: Duration) {
         self.fires_at = self.fires_at.filter(|&fires_at| now < fires_at);
     }

@@ -24,7 +24,7 @@ use crate::dead_letters::rows::Scope;
 use crate::dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
 use crate::error::FindError;
 
-/// A step starts no further command after this time.
+/// The time after which a step starts no further command.
 const STEP_MAX: Duration = Duration::from_secs(1);
 /// The pause while the window of redriven events is full, or after a conflict with another operator.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -47,7 +47,7 @@ pub struct BulkCursor {
     pub began_ms: u64,
     /// A hash of the id of the cluster. After a restore, the cut-off would include new dead letters.
     cluster: u64,
-    /// Dead letters of later entries are left alone.
+    /// The last log entry that the action covers. Dead letters of later entries are left alone.
     cut_off: LogIndex,
     /// The last dead letter that is done or not selected.
     after: Option<DeadLetterKey>,
@@ -171,7 +171,7 @@ impl Admin {
                 }
                 Err(error) => return Err(error),
             };
-            if step.next.is_none() || step.n_done >= n_max || deadline <= self.node.now() {
+            if step.next.is_none() || step.n_done >= n_max || self.node.now() >= deadline {
                 return Ok(step);
             }
         }

@@ -13,7 +13,7 @@ use crate::dead_letters::rows::Scope;
 use crate::dead_letters::selection::DeadLetterFilter;
 use crate::error::FindError;
 
-/// A page ends with the dead letter that passes this size.
+/// The target size of a page. A page ends with the dead letter that passes this size.
 const PAGE_BYTES: u64 = 4 << 20;
 /// Chunks that are read after a full page, only to count further matches.
 const COUNTED_CHUNKS_MAX: usize = 10;
@@ -132,7 +132,7 @@ impl Admin {
     ) -> Result<(), FindError> {
         loop {
             let has_counted_enough = search.is_full() && search.n_counted_chunks_left == 0;
-            let is_late = search.passed.is_some() && search.deadline <= self.node.now();
+            let is_late = search.passed.is_some() && self.node.now() >= search.deadline;
             if has_counted_enough || is_late {
                 search.page.has_uncounted = true;
                 return Ok(());

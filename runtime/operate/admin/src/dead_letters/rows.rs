@@ -13,7 +13,7 @@ use tidings_types::layout::dead_letter::{
     DeadLetterCount, DeadLetterKey, DeadLetterRow, DeadLetterTotals,
 };
 use tidings_types::name::TopicName;
-use tidings_types::offset::{EventPosition, LogIndex, Offset};
+use tidings_types::offset::{EventPosition, LogIndex, Offset, TopicOffset};
 use tidings_types::store::{KeyRange, Table};
 
 use crate::admin::{Admin, unreadable};
@@ -23,7 +23,7 @@ use crate::topics::topic_of;
 /// How often a command is built again, because other operators have changed dead letters of its group.
 pub(crate) const CONFLICTS_MAX: usize = 20;
 const CHUNK_ROWS_MAX: usize = 1_000;
-/// A chunk ends with the row that passes this size.
+/// The target size of a chunk. A chunk ends with the row that passes this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The rows of a group that are read.
@@ -37,7 +37,7 @@ pub(crate) enum Scope {
 /// Consecutive rows of a scope, by key.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
-    /// The store had each row after this entry or a later entry.
+    /// The log entry at which the rows were read. The store had each row after this entry or a later entry.
     pub(crate) read_at: LogIndex,
     pub(crate) rows: Vec<DeadLetterRow>,
     /// The last key, if the scope may have further rows.
@@ -92,9 +92,9 @@ impl Admin {
     pub(crate) async fn count_from(
         &self,
         group: GroupId,
-        (topic, from): (TopicId, Offset),
+        from: TopicOffset,
     ) -> Result<DeadLetterCount, ReadError> {
-        let scope = Scope::Range(DeadLetterKey::range_from(topic, from));
+        let scope = Scope::Range(DeadLetterKey::range_from(from.topic, from.offset));
         let mut chunk = self.read_chunk(group, &scope, None).await?;
         let mut count = DeadLetterCount { read_at: chunk.read_at, ..DeadLetterCount::default() };
         loop {

@@ -42,7 +42,7 @@ impl DeadLetterFilter {
         };
         self.reason.as_ref().is_none_or(|reason| dead_letter.reason.as_str() == reason)
             && self.error.as_ref().is_none_or(|text| dead_letter.message.contains(text))
-            && self.since_ms.is_none_or(|since_ms| since_ms <= dead_letter.dead_at_ms)
+            && self.since_ms.is_none_or(|since_ms| dead_letter.dead_at_ms >= since_ms)
             && self.until_ms.is_none_or(|until_ms| dead_letter.dead_at_ms < until_ms)
             && self.kind.as_ref().is_none_or(is_kind)
     }

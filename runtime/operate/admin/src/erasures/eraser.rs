@@ -26,7 +26,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// One erasure or dry run on the leader.
 pub(super) struct Eraser {
     pub(super) admin: Arc<Admin>,
-    /// Its keys are different.
+    /// The request, without repeated keys.
     pub(super) request: Arc<EraseRequest>,
     pub(super) scope: ErasureScope,
     pub(super) tally: Mutex<Tally>,
@@ -35,6 +35,8 @@ pub(super) struct Eraser {
 }
 
 impl Eraser {
+    /// Prepares an erasure on the current state of the leader.
+    ///
     /// # Errors
     /// If the request is invalid, or this node does not lead.
     pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
@@ -93,7 +95,8 @@ impl Eraser {
     }
 }
 
-/// A clone of the state is cheap, and is searched without the PubSub actor.
+/// The term of the leader, and a clone of its state. A clone of the state is cheap, and is searched without the PubSub
+/// actor.
 async fn leader_state(admin: &Admin) -> Result<(Term, Box<StateMachine>), FindError> {
     let (status, state) =
         admin.reports.replica(|it| (it.status(), Box::new(it.state().clone()))).await?;

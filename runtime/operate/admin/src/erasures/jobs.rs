@@ -15,11 +15,12 @@ use crate::erasures::eraser::Eraser;
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
 
-/// Each job holds a request of at most a megabyte, and a clone of the state.
+/// The most jobs that are open at the same time. Each job holds a request of at most a megabyte, and a clone of the
+/// state.
 const JOBS_MAX: usize = 32;
-/// After this time, a request gets the progress of its job instead of the result.
+/// The time after which a request gets the progress of its job instead of the result.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// A dry run ends, and a result is dropped, if nobody has asked for it in this time.
+/// The time without a request after which a dry run ends, and a result is dropped.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
 impl Admin {

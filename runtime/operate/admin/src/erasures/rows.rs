@@ -27,7 +27,7 @@ use crate::erasures::selection::stateful_groups;
 use crate::erasures::tally::Found;
 use crate::error::FindError;
 
-/// The rows of one page are removed side by side, so that they share their commits.
+/// The most rows in one page. The rows of one page are removed side by side, so that they share their commits.
 const PAGE_ROWS: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// States that are read at once. Each can be large.
@@ -103,9 +103,9 @@ impl Eraser {
         let mut next = Some(Bytes::new());
         while let Some(rows) = self.next_page(Table::Scheduled(topic), &mut next).await? {
             let mut removals = Removals::new();
-            for row in rows {
+            for (key, value) in rows {
                 let (ScheduledRef { id, key, .. }, event) =
-                    ScheduledRef::parse_row(topic, row).map_err(unreadable)?;
+                    ScheduledRef::parse_row(topic, &key, value).map_err(unreadable)?;
                 if key.sequence <= cut.last_scheduled_sequence()
                     && self.scope.contains(topic, &event)
                 {
@@ -146,8 +146,9 @@ impl Eraser {
         Ok(())
     }
 
-    /// After a conflict it reads only its own rows again, so it is quicker than a redrive that runs beside it. If
-    /// that redrive has taken a row, the event waits for the hold, and the last command of the erasure drops it.
+    /// Discards the dead letters with these row keys. After a conflict it reads only its own rows again, so it is
+    /// quicker than a redrive that runs beside it. If that redrive has taken a row, the event waits for the hold, and
+    /// the last command of the erasure drops it.
     async fn discard(&self, group: GroupId, keys: Vec<Bytes>) -> Result<(), FindError> {
         let deadline = self.admin.node.now() + PATIENCE;
         loop {

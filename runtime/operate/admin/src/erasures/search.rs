@@ -9,26 +9,28 @@ use tidings_state_machine::StateMachine;
 use tidings_types::data_kind::DataKind;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::TRACKED_POOL_EVENTS;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tokio::task::yield_now;
 
 use crate::erasures::eraser::Eraser;
 use crate::erasures::tally::Found;
 
-/// The leader tracks fewer unsettled events of a group, so no handler has seen an event beyond them.
+/// How many unsettled events of a group delivery can reach. The leader tracks fewer unsettled events of a group, so no
+/// handler has seen an event beyond them.
 const DELIVERY_REACH: u64 = TRACKED_POOL_EVENTS as u64;
 /// After this many events, other tasks get their turn.
 const SLICE_EVENTS: usize = 8_192;
-/// Reading on through so few unwanted events costs less than a new read.
+/// The number of unwanted events below which reading on through them costs less than a new read.
 const READ_THROUGH_EVENTS: u64 = 512;
 
 /// Ascending ranges that neither overlap nor are empty.
 type Ranges = Vec<Range<Offset>>;
 
 /// Events with the groups that have not settled them.
-pub(super) type Unhandled = Vec<(GroupId, TopicId, Offset)>;
+pub(super) type Unhandled = Vec<(GroupId, TopicOffset)>;
 
-/// Remembers its reads, so that a repeated search reads only the events that are new or unsettled again.
+/// A search for unhandled events. It remembers its reads, so that a repeated search reads only the events that are new
+/// or unsettled again.
 #[derive(Debug, Default)]
 pub(super) struct BacklogSearch(BTreeMap<TopicId, Searched>);
 
@@ -66,13 +68,13 @@ impl BacklogSearch {
             for (&topic, groups) in &backlogs {
                 let Searched { ranges, found } = self.0.entry(topic).or_default();
                 for &(group, _) in groups {
-                    let unsettled = first_unsettled(state, (group, topic), reach);
+                    let unsettled = first_unsettled(state, group, topic, reach);
                     let unread = difference(&unsettled, ranges);
                     eraser.scan(topic, &unread, |offset| _ = found.insert(offset)).await?;
                     ranges.extend(unread);
                     ranges.sort_by_key(|range| range.start);
                     let offsets = unsettled.into_iter().flat_map(|range| found.range(range));
-                    unhandled.extend(offsets.map(|&offset| (group, topic, offset)));
+                    unhandled.extend(offsets.map(|&offset| (group, TopicOffset { topic, offset })));
                 }
             }
             if eraser.request.discard_unhandled || !unhandled.is_empty() || reach >= lag_max {
@@ -132,11 +134,7 @@ impl Eraser {
 }
 
 /// The first `n_max` events of a topic that a group has not settled.
-fn first_unsettled(
-    state: &StateMachine,
-    (group, topic): (GroupId, TopicId),
-    mut n_max: u64,
-) -> Ranges {
+fn first_unsettled(state: &StateMachine, group: GroupId, topic: TopicId, mut n_max: u64) -> Ranges {
     let ranges = state.unsettled(group, topic).into_iter().flatten().map_while(|range| {
         let n_events = n_max.min(range.len.into());
         n_max -= n_events;

@@ -15,6 +15,8 @@ use tidings_types::name::{GroupName, service_of};
 
 use crate::error::{EraseError, FindError};
 
+/// The keys, topics and groups that a request selects.
+///
 /// # Errors
 /// If the keys are invalid, a list is empty, or a name or a pattern matches nothing.
 pub(super) fn scope_of(
@@ -74,11 +76,11 @@ pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec
 fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<TopicId>, FindError> {
     let [topic_patterns, group_patterns] =
         [&request.topics, &request.groups].map(|list| list.as_deref().unwrap_or_default());
-    let topics = select(("topic", topic_patterns), state.topics(), |pattern, topic| {
+    let topics = select("topic", topic_patterns, state.topics(), |pattern, topic| {
         matches(pattern, topic.name.shown())
     })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
-    let mut groups = select(("group", group_patterns), state.groups(), |pattern, group| {
+    let mut groups = select("group", group_patterns, state.groups(), |pattern, group| {
         matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
     })?;
     if request.topics.is_none() {
@@ -93,7 +95,8 @@ fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<To
 
 /// The items that any pattern matches. A misspelled name must not look like a finished erasure.
 fn select<T>(
-    (kind, patterns): (&str, &[String]),
+    kind: &str,
+    patterns: &[String],
     items: impl Iterator<Item = T>,
     is_match: impl Fn(&str, &T) -> bool,
 ) -> Result<Vec<T>, FindError> {

@@ -21,7 +21,7 @@ use tidings_types::data_kind::DataKind;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureCut;
 use tidings_types::layout::command::Command;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::info;
@@ -37,7 +37,8 @@ use crate::lock::lock;
 use crate::question::Question;
 use crate::view::VIEW_TIMEOUT;
 
-/// A healthy group handles an event within this time, so such an event refuses no erasure.
+/// How long an erasure waits for unhandled events. A healthy group handles an event within this time, so such an event
+/// refuses no erasure.
 const HANDLING_WAIT: Duration = Duration::from_secs(1);
 /// The events of one [`Command::SkipEvents`], which looks for each of them in every group.
 const SKIPPED_EVENTS_MAX: usize = 1_000;
@@ -76,7 +77,8 @@ impl Eraser {
         Ok(self.describe(&cut, Some(index)))
     }
 
-    /// The first round ends the work that was under way. The second round finds the events that it has emitted.
+    /// Makes the cut after it has skipped the unhandled events of the keys. The first round ends the work that was
+    /// under way. The second round finds the events that it has emitted.
     async fn cut_by_skipping(&self, search: &mut BacklogSearch) -> Result<Cut, FindError> {
         let hold = self.hold().await?;
         self.skip(self.search(search).await?.1).await?;
@@ -85,7 +87,8 @@ impl Eraser {
         Ok((cut, hold))
     }
 
-    /// It removes nothing.
+    /// Makes the cut once all events of the keys are handled, and refuses the erasure if that takes too long. It
+    /// removes nothing.
     async fn cut_when_handled(&self, search: &mut BacklogSearch) -> Result<Cut, EraseError> {
         let deadline = self.admin.node.now() + HANDLING_WAIT;
         loop {
@@ -98,7 +101,7 @@ impl Eraser {
                 }
                 unhandled = arrived;
             }
-            if deadline <= self.admin.node.now() {
+            if self.admin.node.now() >= deadline {
                 return Err(self.refusal(&unhandled));
             }
             sleep(RETRY_INTERVAL).await;
@@ -123,8 +126,7 @@ impl Eraser {
 
     async fn skip(&self, unhandled: Unhandled) -> Result<(), FindError> {
         self.count_unhandled(&unhandled);
-        let events: BTreeSet<_> =
-            unhandled.into_iter().map(|(_, topic, offset)| (topic, offset)).collect();
+        let events: BTreeSet<_> = unhandled.into_iter().map(|(_, event)| event).collect();
         for events in Vec::from_iter(events).chunks(SKIPPED_EVENTS_MAX) {
             self.run(Command::SkipEvents { events: events.to_vec() }).await?;
         }
@@ -157,7 +159,7 @@ impl Eraser {
                 DataKind::DeadLetters => self.take_all_dead_letters(cut).await?,
                 DataKind::States => self.take_all_states(cut).await?,
                 DataKind::Requests => {
-                    for (group, topic, _) in cut.requests_in(&self.scope) {
+                    for (group, TopicOffset { topic, .. }) in cut.requests_in(&self.scope) {
                         self.count(Found::in_subscription(kind, topic, group), 1);
                     }
                 }
@@ -197,22 +199,26 @@ impl Eraser {
     }
 
     fn count_unhandled(&self, unhandled: &Unhandled) {
-        for &(group, topic, _) in unhandled {
+        for &(group, TopicOffset { topic, .. }) in unhandled {
             self.count(Found::in_subscription(DataKind::UnhandledEvents, topic, group), 1);
         }
     }
 
     fn refusal(&self, unhandled: &Unhandled) -> EraseError {
         let Admin { reader, reports, .. } = &*self.admin;
-        let places = unhandled.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)).filter_map(|events| {
-            let &(group, topic, _) = events.first()?;
-            Some(format!(
-                "{} of {} by {}",
-                events.len(),
-                reader.topic_text(topic),
-                reports.group_text(group)
-            ))
-        });
+        let places = unhandled
+            .chunk_by(|(group, event), (next_group, next)| {
+                group == next_group && event.topic == next.topic
+            })
+            .filter_map(|events| {
+                let &(group, TopicOffset { topic, .. }) = events.first()?;
+                Some(format!(
+                    "{} of {} by {}",
+                    events.len(),
+                    reader.topic_text(topic),
+                    reports.group_text(group)
+                ))
+            });
         let (mut places, n_all) = first_and_count(places, NAMED_MAX);
         places.extend((n_all > NAMED_MAX).then(|| "and more".to_owned()));
         EraseError::Unhandled { places: places.join(", ") }
@@ -253,7 +259,8 @@ impl Admin {
     }
 }
 
-/// The text of a command's own error says that nothing was changed, which is not true of the whole erasure.
+/// The error of an erasure that has failed halfway. The text of a command's own error says that nothing was changed,
+/// which is not true of the whole erasure.
 fn interrupted(error: FindError) -> EraseError {
     let reason = match error {
         FindError::Command(CommandError::NotProposed) => {

@@ -17,13 +17,12 @@ use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::events::delivery_history::cause_and_group;
-use crate::events::search::{LOOKUP_MAX, Span};
+use crate::events::search::{Cause, LOOKUP_MAX, Span};
 
 mod timers;
 
 const EVENTS_MAX: usize = 100;
-/// The way back ends after so many timers. The past of a timer that sets itself again would fill the chain.
+/// The most timers that the way back follows. The past of a timer that sets itself again would fill the chain.
 const EARLIER_TIMERS_MAX: usize = 10;
 /// The newest events of a key that are shown. The rest of a chain is for their causes and consequences.
 const KEY_EVENTS_MAX: usize = 20;
@@ -37,7 +36,8 @@ const HORIZONS: [(u64, &str); 5] = [
     (86_400_000, "a day"),
     (u64::MAX, "any time"),
 ];
-/// A new leader's clock can be behind, so a consequence can seem to be older than its cause.
+/// How far before its cause a consequence is searched. A new leader's clock can be behind, so a consequence can seem to
+/// be older than its cause.
 const CLOCK_SLACK_MS: u64 = 1_000;
 
 /// The events from which a chain is followed.
@@ -123,7 +123,7 @@ impl Admin {
             let until = now + deadline.saturating_sub(now).div_f64(n_left as f64);
             let has_key = |event: &Event| event.key() == key.as_bytes();
             let page = self.search_back(span, has_key, KEY_EVENTS_MAX + 1, until).await?;
-            if span.start < page.searched_to && page.events.len() <= KEY_EVENTS_MAX {
+            if page.searched_to > span.start && page.events.len() <= KEY_EVENTS_MAX {
                 let topic = self.reader.topic_text(span.topic);
                 gaps.insert(format!("older events of {topic} were not searched for the key"));
             }
@@ -150,7 +150,7 @@ impl Admin {
             }
             let event = &stored.event;
             let limit = deadline.saturating_sub(self.node.now());
-            let found = match (cause_and_group(event), self.timer_of(&stored)) {
+            let found = match (Cause::of(event), self.timer_of(&stored)) {
                 (Some(cause), _) => self.find_cause(cause, stored.stored_ms, limit).await,
                 (None, Some(timer)) if n_timers < EARLIER_TIMERS_MAX => {
                     n_timers += 1;
@@ -177,8 +177,8 @@ impl Admin {
     }
 
     fn has_cause_among(&self, events: &[StoredEvent], stored: &StoredEvent) -> bool {
-        match cause_and_group(&stored.event) {
-            Some((cause, _)) => events.iter().any(|other| other.event.id() == cause),
+        match Cause::of(&stored.event) {
+            Some(cause) => events.iter().any(|other| other.event.id() == cause.id),
             None => {
                 self.timer_of(stored).is_some_and(|it| self.setter_among(events, &it).is_some())
             }
@@ -196,10 +196,10 @@ impl Admin {
             while let Some(causes) = chain.events.get(n_followed..).filter(|it| !it.is_empty()) {
                 let times = windows(causes.iter().map(|cause| cause.stored_ms), horizon_ms);
                 n_followed = chain.events.len();
-                if self.add_emitted(chain, (&spans, &times), deadline).await?.is_none() {
+                if self.add_emitted(chain, &spans, &times, deadline).await?.is_none() {
                     return Ok(());
                 }
-                if deadline <= self.node.now() {
+                if self.node.now() >= deadline {
                     chain.gaps.insert(gap);
                     return Ok(());
                 }
@@ -219,14 +219,15 @@ impl Admin {
     async fn add_emitted(
         &self,
         chain: &mut Chain,
-        (spans, times): (&[Span], &[RangeInclusive<u64>]),
+        spans: &[Span],
+        times: &[RangeInclusive<u64>],
         deadline: Duration,
     ) -> Result<Option<()>, FindError> {
         let ids: BTreeSet<_> = chain.events.iter().map(|it| it.event.id().to_owned()).collect();
         for times in times {
             let add_until_full = |stored: StoredEvent| {
-                let is_consequence = match cause_and_group(&stored.event) {
-                    Some((cause, _)) => ids.contains(cause),
+                let is_consequence = match Cause::of(&stored.event) {
+                    Some(cause) => ids.contains(cause.id),
                     None => self.has_cause_among(&chain.events, &stored),
                 };
                 if !is_consequence {
@@ -264,17 +265,18 @@ impl Admin {
         let mut links: Vec<Link<'_>> = Vec::new();
         for (StoredEvent { event, .. }, timer) in events.iter().zip(&timers) {
             let setter = timer.as_ref().and_then(|timer| {
-                Some((self.setter_among(&events, timer)?.event.id(), timer.group.as_str()))
+                let id = self.setter_among(&events, timer)?.event.id();
+                Some(Cause { id, group: timer.group.as_str() })
             });
-            links.push((event.id(), setter.or_else(|| cause_and_group(event))));
+            links.push(Link { id: event.id(), cause: setter.or_else(|| Cause::of(event)) });
         }
         let order = tree_order(&links);
         let mut infos = Vec::<ChainEventInfo>::new();
         let mut stored_ms = Vec::new();
         for (idx, cause_idx) in order {
             let stored = events.get(idx).expect("the order has the indexes of the events");
-            let link = links.get(idx).and_then(|link| link.1);
-            let cause = cause_idx.zip(link).map(|(index, (_, group))| {
+            let link = links.get(idx).and_then(|link| link.cause);
+            let cause = cause_idx.zip(link).map(|(index, Cause { group, .. })| {
                 let after_ms =
                     stored_ms.get(index).map_or(0, |&at| stored.stored_ms.saturating_sub(at));
                 CauseInfo { index, group: group.to_owned(), after_ms }
@@ -338,16 +340,20 @@ fn windows(times_ms: impl Iterator<Item = u64>, horizon_ms: u64) -> Vec<RangeInc
     windows
 }
 
-/// The id of an event, and the id of its cause with the group that handled the cause.
-type Link<'a> = (&'a str, Option<(&'a str, &'a str)>);
+/// An event of a chain, with its cause.
+struct Link<'a> {
+    id: &'a str,
+    cause: Option<Cause<'a>>,
+}
 
 /// Orders events so that each event is followed by its consequences. Returns the old index of each event, and the
 /// new index of its cause.
 ///
 /// Publishers choose ids and can set any header, so ids may repeat, and causes may form a circle.
 fn tree_order(links: &[Link<'_>]) -> Vec<(usize, Option<usize>)> {
-    let cause_of = |(idx, (_, cause)): (usize, &Link<'_>)| {
-        let is_cause = |other: &usize| links.get(*other).map(|it| it.0) == cause.map(|it| it.0);
+    let cause_of = |(idx, link): (usize, &Link<'_>)| {
+        let is_cause =
+            |other: &usize| links.get(*other).map(|it| it.id) == link.cause.map(|it| it.id);
         (0..idx).rev().chain(idx + 1..links.len()).find(is_cause)
     };
     let causes: Vec<_> = links.iter().enumerate().map(cause_of).collect();
@@ -357,7 +363,7 @@ fn tree_order(links: &[Link<'_>]) -> Vec<(usize, Option<usize>)> {
     let mut stack: Vec<_> = roots.rev().map(|idx| (idx, None)).collect();
     let mut order: Vec<(usize, Option<usize>)> = Vec::new();
     while let Some((idx, cause)) = stack.pop() {
-        if order.iter().all(|placed| placed.0 != idx) {
+        if order.iter().all(|&(placed, _)| placed != idx) {
             stack.extend(caused_by(Some(idx)).into_iter().rev().map(|it| (it, Some(order.len()))));
             order.push((idx, cause));
         }

@@ -3,6 +3,7 @@
 //! An emitted event names its cause in a header. The other direction needs a search: an event was
 //! emitted while its cause was handled, so only events that were stored then are read.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_api::{
@@ -17,8 +18,6 @@ use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;
-use tidings_types::layout::headers;
-use tidings_types::layout::records::Event;
 use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -26,14 +25,14 @@ use tidings_types::seam::millis;
 use crate::admin::Admin;
 use crate::backlog::wait_info;
 use crate::error::FindError;
-use crate::events::search::LOOKUP_MAX;
+use crate::events::search::{Cause, LOOKUP_MAX};
 use crate::lock::lock;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
 const CLOCK_SLACK_MS: u64 = 60_000;
-/// Clocks of nodes differ, and attempts are reported a moment after their end.
+/// The margin around the times of attempts. Clocks of nodes differ, and attempts are reported a moment after their end.
 const ATTEMPT_SLACK_MS: u64 = 1_000;
 /// How long after an event its handlers are expected to run, if their attempts are not known.
 const HANDLED_WITHIN_MS: u64 = 60_000;
@@ -280,9 +279,9 @@ impl Admin {
 
     /// The event whose handler emitted this event.
     async fn cause_of(&self, stored: &StoredEvent) -> Result<Option<RelatedEventInfo>, FindError> {
-        let Some((cause, group)) = cause_and_group(&stored.event) else { return Ok(None) };
-        match self.find_cause((cause, group), stored.stored_ms, RELATED_SEARCH_MAX).await {
-            Ok(found) => Ok(Some(self.related(&found, group))),
+        let Some(cause) = Cause::of(&stored.event) else { return Ok(None) };
+        match self.find_cause(cause, stored.stored_ms, RELATED_SEARCH_MAX).await {
+            Ok(found) => Ok(Some(self.related(&found, cause.group))),
             // Retention has deleted it, or another program has set the header.
             Err(FindError::NotFound { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -301,10 +300,10 @@ impl Admin {
         if !groups.iter().any(is_handled) {
             return Ok(true);
         }
-        let (from_ms, to_ms) = self.handled_between(cause);
+        let times = self.handled_between(cause);
         let deadline = self.node.now() + RELATED_SEARCH_MAX;
         let mut spans = self.spans().await?;
-        spans.retain(|span| self.reader.has_stored_since(span.topic, from_ms));
+        spans.retain(|span| self.reader.has_stored_since(span.topic, *times.start()));
         // Topics to which services of this node publish come first, in case there are too many.
         spans.sort_by_cached_key(|span| {
             let name = self.node.publisher().topic_name(span.topic);
@@ -312,26 +311,25 @@ impl Admin {
         });
         let mut n_left = EMITTED_EVENTS_MAX;
         let add = |stored: StoredEvent| {
-            let (_, group) =
-                cause_and_group(&stored.event).filter(|it| it.0 == cause.event.id())?;
+            let group = Cause::of(&stored.event).filter(|it| it.id == cause.event.id())?.group;
             let info = groups.iter_mut().find(|info| info.group == group)?;
             info.emitted.push(self.related(&stored, group));
             n_left -= 1;
             (n_left == 0).then_some(())
         };
-        self.scan_stored_within(&spans, from_ms..=to_ms, deadline, add).await?;
+        self.scan_stored_within(&spans, times, deadline, add).await?;
         Ok(self.node.now() < deadline)
     }
 
     /// The wall times between which the event was handled.
-    fn handled_between(&self, found: &StoredEvent) -> (u64, u64) {
+    fn handled_between(&self, found: &StoredEvent) -> RangeInclusive<u64> {
         let attempts = self.attempts_on(found);
         let started = |at_ms: u64, duration| at_ms.saturating_sub(millis(duration));
         let first = attempts.iter().map(|it| started(it.at_ms, it.duration)).min();
         let last = attempts.iter().map(|attempt| attempt.at_ms).max();
         let first = first.unwrap_or(found.stored_ms).saturating_sub(ATTEMPT_SLACK_MS);
         let last = last.unwrap_or(found.stored_ms + HANDLED_WITHIN_MS) + ATTEMPT_SLACK_MS;
-        (first, last)
+        first..=last
     }
 
     fn related(&self, stored: &StoredEvent, group: &str) -> RelatedEventInfo {
@@ -349,7 +347,8 @@ impl Admin {
     }
 }
 
-/// An event that was delivered several times is handled if any of its attempts handled it.
+/// How an event was settled, as far as its attempts show it. An event that was delivered several times is handled if
+/// any of its attempts handled it.
 fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
     match attempts.last().map(|attempt| attempt.outcome.as_str()) {
         _ if attempts.iter().any(|attempt| attempt.outcome == "done") => SettledAs::Handled,
@@ -384,14 +383,4 @@ fn attempt_info(attempt: &AttemptRecord) -> AttemptInfo {
         outcome: attempt.outcome.to_owned(),
         message: attempt.message.as_deref().map(str::to_owned),
     }
-}
-
-/// The id of the event that caused this event, and the group that emitted it.
-pub(super) fn cause_and_group(event: &Event) -> Option<(&str, &str)> {
-    if event.headers().is_empty() {
-        return None;
-    }
-    let headers = headers::parse(event.headers()).ok()?;
-    let get = |name| headers.iter().find(|header| header.0 == name).map(|header| header.1);
-    get(headers::CAUSE).zip(get(headers::SOURCE))
 }

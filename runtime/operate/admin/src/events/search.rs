@@ -14,6 +14,7 @@ use tidings_node::handle::reader::StoredEvent;
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;
+use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -38,9 +39,9 @@ const HINT_SLACKS_MS: [u64; 2] = [500, 60_000];
 /// How long one topic is read before the next topic has its turn. A large topic must not use up the
 /// time of the other topics.
 const TURN: Duration = Duration::from_millis(20);
-/// The clock is read once for this many events.
+/// The number of events after which the clock is read again.
 const EVENTS_PER_CHECK: u64 = 256;
-/// The indexes of this many topics are searched together.
+/// The number of topics whose indexes are searched together.
 const TOPICS_PER_CHECK: usize = 128;
 
 /// Which events to find. All conditions must hold.
@@ -78,6 +79,27 @@ impl EventFilter {
     }
 }
 
+/// The event whose handler has emitted another event, or has set its timer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cause<'a> {
+    pub(crate) id: &'a str,
+    /// The group whose handler has handled the cause.
+    pub(crate) group: &'a str,
+}
+
+impl<'a> Cause<'a> {
+    /// The cause that the headers of an event name, if the event was emitted.
+    pub(crate) fn of(event: &'a Event) -> Option<Self> {
+        if event.headers().is_empty() {
+            return None;
+        }
+        let headers = headers::parse(event.headers()).ok()?;
+        let get =
+            |wanted| headers.iter().find(|(name, _)| *name == wanted).map(|&(_, value)| value);
+        Some(Self { id: get(headers::CAUSE)?, group: get(headers::SOURCE)? })
+    }
+}
+
 /// The retained events of one topic.
 #[derive(Clone, Copy)]
 pub(crate) struct Span {
@@ -87,7 +109,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// `None` if the topic does not exist.
+    /// The retained events of a topic; `None` if the topic does not exist.
     pub(crate) fn of(state: &StateMachine, topic: TopicId) -> Option<Self> {
         state.topic(topic).map(|TopicView { start, end, .. }| Self { topic, start, end })
     }
@@ -128,7 +150,7 @@ impl Admin {
         let mut step = STEP_FIRST;
         let mut is_cut = false;
         while oldest < end && events.len() < limit && n_bytes < FOUND_BYTES_MAX && !is_cut {
-            if deadline <= self.node.now() {
+            if self.node.now() >= deadline {
                 break;
             }
             let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
@@ -148,7 +170,7 @@ impl Admin {
                     is_cut = true;
                     n_bytes -= found.pop_front().map_or(0, |(_, event)| event.encoded_bytes());
                 }
-                (end <= offset.next()).then_some(())
+                (offset.next() >= end).then_some(())
             };
             self.reader.scan(topic, start, collect).await?;
             let first_kept = found.front().map(|(offset, _)| *offset);
@@ -182,21 +204,21 @@ impl Admin {
         self.find_event_in(self.spans().await?, id, limit).await
     }
 
-    /// Finds the event with this id whose handler in `group` has emitted an event at the wall time `stored_ms`.
+    /// Finds the cause of an event that was stored at the wall time `stored_ms`.
     ///
     /// Other topics and later events can have the same id. So the topics of the group are read first, back from
     /// that time.
     pub(crate) async fn find_cause(
         &self,
-        (id, group): (&str, &str),
+        cause: Cause<'_>,
         stored_ms: u64,
         limit: Duration,
     ) -> Result<StoredEvent, FindError> {
         let deadline = self.node.now() + limit;
-        let spans = self.spans_of_group_until(group, stored_ms).await?;
-        match self.find_event_in(spans, id, limit).await {
+        let spans = self.spans_of_group_until(cause.group, stored_ms).await?;
+        match self.find_event_in(spans, cause.id, limit).await {
             Err(FindError::NotFound { .. }) => {
-                self.find_event(id, deadline.saturating_sub(self.node.now())).await
+                self.find_event(cause.id, deadline.saturating_sub(self.node.now())).await
             }
             found => found,
         }
@@ -215,7 +237,7 @@ impl Admin {
         Ok(spans)
     }
 
-    /// Empty if no group has this name.
+    /// The retained events of the topics of a group; empty if no group has this name.
     async fn spans_of_group(&self, name: &str) -> Result<Vec<Span>, CallError> {
         let name = GroupName::new(name).ok();
         let query = move |state: &StateMachine| {
@@ -245,20 +267,22 @@ impl Admin {
             return Ok(found);
         }
         let has_id = |_, event: &Event| event.id() == id;
-        self.find_in_turns(spans, (format!("event {id}"), has_id), (started, limit)).await
+        self.find_in_turns(spans, format!("event {id}"), has_id, started, limit).await
     }
 
     /// Reads the spans in turns, from their newest events back, until an event matches. Errors name it as `what`.
     pub(crate) async fn find_in_turns(
         &self,
         spans: Vec<Span>,
-        (what, matches): (String, impl Fn(TopicId, &Event) -> bool),
-        (started, limit): (Duration, Duration),
+        what: String,
+        matches: impl Fn(TopicId, &Event) -> bool,
+        started: Duration,
+        limit: Duration,
     ) -> Result<StoredEvent, FindError> {
         let mut unread: VecDeque<_> = spans.into_iter().filter(|it| it.start < it.end).collect();
         while let Some(span) = unread.pop_front() {
             let now = self.node.now();
-            if started + limit <= now {
+            if now >= started + limit {
                 return Err(FindError::Incomplete { what, limit });
             }
             let matches = |event: &Event| matches(span.topic, event);
@@ -276,7 +300,7 @@ impl Admin {
             {
                 return Ok(found);
             }
-            if span.start < page.searched_to {
+            if page.searched_to > span.start {
                 unread.push_back(Span { end: page.searched_to, ..span });
             }
         }
@@ -312,7 +336,7 @@ impl Admin {
         mut each: impl FnMut(StoredEvent) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
         for spans in spans.chunks(TOPICS_PER_CHECK) {
-            if deadline <= self.node.now() {
+            if self.node.now() >= deadline {
                 break;
             }
             let topics: Vec<_> = spans.iter().map(|span| span.topic).collect();
@@ -336,7 +360,7 @@ impl Admin {
         deadline: Duration,
         mut each: impl FnMut(StoredEvent) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
-        let is_late = || deadline <= self.node.now();
+        let is_late = || self.node.now() >= deadline;
         if is_late() {
             return Ok(None);
         }
@@ -344,7 +368,7 @@ impl Admin {
         let mut n_read = 0_u64;
         let each = |stored: StoredEvent| {
             n_read += 1;
-            let is_over = *times.end() < stored.stored_ms
+            let is_over = stored.stored_ms > *times.end()
                 || (n_read.is_multiple_of(EVENTS_PER_CHECK) && is_late());
             if is_over { Some(None) } else { each(stored).map(Some) }
         };

@@ -24,7 +24,8 @@ impl Admin {
     pub async fn forget_type(
         &self,
         name: &GroupName,
-        (topic, kind): (Option<&TopicPattern>, &str),
+        topic: Option<&TopicPattern>,
+        kind: &str,
         dry_run: bool,
     ) -> Result<ForgetInfo, ForgetError> {
         let found = self.find_group(name).await?;
@@ -112,7 +113,7 @@ impl Admin {
         }
         let kept = group.filters.select(|it| filters.position(it).is_none());
         let unsettled =
-            self.reader.unsettled_of_type(group.id, (&filters, &kept), FORGET_SEARCH_BYTES);
+            self.reader.unsettled_of_type(group.id, &filters, &kept, FORGET_SEARCH_BYTES);
         let unsettled = unsettled.await.map_err(FindError::from)?;
         if !dry_run {
             let forget =

@@ -9,7 +9,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_types::offset::{EventPosition, TopicOffset};
 
 use crate::admin::{Admin, first_and_count};
 use crate::error::FindError;
@@ -74,8 +74,8 @@ impl Admin {
         Ok(n_retried)
     }
 
-    async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<(TopicId, Offset)>, CallError> {
-        let offset_of = |view: RetryingEventView| (view.topic, view.offset);
+    async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<TopicOffset>, CallError> {
+        let offset_of = |view: RetryingEventView| TopicOffset::new(view.topic, view.offset);
         self.node.read_state(move |state| state.failing(group).map(offset_of).collect()).await
     }
 
@@ -84,16 +84,16 @@ impl Admin {
         &self,
         group: GroupId,
         positions: BTreeSet<(TopicId, EventPosition)>,
-    ) -> Result<Vec<(TopicId, Offset)>, FindError> {
+    ) -> Result<Vec<TopicOffset>, FindError> {
         let topics: BTreeSet<_> = positions.iter().map(|(topic, _)| *topic).collect();
         let mut found = Vec::new();
-        for (topic, offset) in self.retrying_offsets(group).await? {
+        for TopicOffset { topic, offset } in self.retrying_offsets(group).await? {
             if !topics.contains(&topic) {
                 continue;
             }
             let (position, _) = self.identify(group, topic, offset).await?;
             if positions.contains(&(topic, position)) {
-                found.push((topic, offset));
+                found.push(TopicOffset { topic, offset });
             }
         }
         Ok(found)

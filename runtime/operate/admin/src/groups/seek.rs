@@ -11,7 +11,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tokio::time::sleep;
 
 use crate::admin::Admin;
@@ -257,7 +257,8 @@ impl Admin {
         to: Offset,
     ) -> Result<(SeekInfo, DeadLetterCount), SeekError> {
         let SeekContext { group, topic, start, end, ack_floor, is_stateful } = context;
-        let count = self.count_from(group, (topic, to)).await.map_err(FindError::from)?;
+        let count =
+            self.count_from(group, TopicOffset::new(topic, to)).await.map_err(FindError::from)?;
         let query = move |state: &StateMachine| {
             let settled = |events| state.n_settled(group, topic, events).unwrap_or_default();
             let n_dead_letters =
@@ -341,7 +342,7 @@ impl Admin {
             if is_idle.ok_or(FindError::Command(CommandError::NotProposed))? {
                 return Ok(hold);
             }
-            if deadline <= self.node.now() {
+            if self.node.now() >= deadline {
                 let group = name.to_string();
                 let waited_max = QUIET_TIMEOUT;
                 return Err(SeekError::HandlersRunning { group, waited_max });

@@ -10,7 +10,8 @@ use crate::problems::text::problem;
 /// Shared topics that the settings of the leader no longer list.
 pub(crate) fn unlisted_topics(
     settings: &CellSettings,
-    (leader, bridges): (&str, &[BridgeInfo]),
+    leader: &str,
+    bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let is_read = |topic: &str| {
         bridges.iter().any(|it| bridge_group(&it.name).strip_prefix(READER_PREFIX) == Some(topic))

@@ -8,7 +8,8 @@ use tidings_types::name::CredentialName;
 use crate::problems::text::problem;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
-/// A credential is a problem for the last quarter of its lifetime, but at most for this long.
+/// The longest warning before a credential expires. A credential is a problem for the last quarter of its lifetime, but
+/// at most for this long.
 const WARNING_MS_MAX: u64 = 14 * DAY_MS;
 /// The number of credentials that one problem names.
 const NAMED_MAX: usize = 5;
@@ -32,7 +33,8 @@ pub(crate) fn expiring_credentials(state: &StateMachine, wall_ms: u64) -> Vec<Pr
     expired_problem(expired).into_iter().chain(expiring_problem(expiring)).collect()
 }
 
-/// Many credentials are meant to end, so an expired one is shown only for as long as the warning was.
+/// Whether an expiry is near enough, before or after now, to be a problem. Many credentials are meant to end, so an
+/// expired one is shown only for as long as the warning was.
 fn is_near(expiry: Expiry, wall_ms: u64) -> bool {
     expiry.at_ms.abs_diff(wall_ms) <= WARNING_MS_MAX.min(expiry.lifetime_ms / 4)
 }

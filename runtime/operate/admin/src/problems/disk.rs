@@ -28,14 +28,16 @@ pub(crate) struct Holding {
 }
 
 impl Holding {
-    /// The largest first.
+    /// The holders that use the most disk space, the largest first.
     pub(crate) fn largest(state: &StateMachine) -> Vec<Self> {
         let mut usage: Vec<_> = state.disk_usage().collect();
         usage.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
-        usage.into_iter().filter_map(|it| Self::new(state, it)).take(HOLDERS_MAX).collect()
+        let holdings =
+            usage.into_iter().filter_map(|(holder, n_bytes)| Self::new(state, holder, n_bytes));
+        holdings.take(HOLDERS_MAX).collect()
     }
 
-    fn new(state: &StateMachine, (holder, n_bytes): (Holder, u64)) -> Option<Self> {
+    fn new(state: &StateMachine, holder: Holder, n_bytes: u64) -> Option<Self> {
         let name = match holder {
             Holder::Events(topic) | Holder::Scheduled(topic) => {
                 state.topic_name(topic)?.to_string()
@@ -47,7 +49,7 @@ impl Holding {
         Some(Self { holder, name, n_bytes })
     }
 
-    /// Such as `the state of the group ledger`.
+    /// The data in words, such as `the state of the group ledger`.
     fn subject(&self) -> String {
         let data = match self.holder {
             Holder::Events(_) => "events of the topic",
@@ -96,7 +98,7 @@ impl Holding {
     }
 }
 
-/// `largest` are the largest holders.
+/// The problem of a node whose disk is full. `largest` are the largest holders.
 pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Option<ProblemInfo> {
     let mut detail = match log.space {
         DiskSpace::Available => return None,
@@ -129,8 +131,7 @@ pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
     used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
     used_up.retain(|&(holder, _)| state.share_owner(holder).is_none_or(|it| owners.insert(it)));
     let describe = |(holder, n_bytes)| {
-        let mut problem =
-            used_up_share(&Holding::new(state, (holder, n_bytes))?, shares.share_bytes);
+        let mut problem = used_up_share(&Holding::new(state, holder, n_bytes)?, shares.share_bytes);
         if let Some(owner) = state.share_owner(holder) {
             problem.detail += &format!(
                 " All topics that the credential {owner} has created under its prefix have this share together."

@@ -10,7 +10,8 @@ use tidings_types::limits::{
 use crate::problems::text::{count, problem, quoted};
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 
-/// `window` is how far back `topic` still recognizes duplicates. It is the shortest window of `n_topics`.
+/// The problem of a shortened duplicate window. `window` is how far back `topic` still recognizes duplicates. It is the
+/// shortest window of `n_topics`.
 pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -> ProblemInfo {
     let window_s = window.as_secs();
     let whole_s = DUPLICATE_WINDOW.as_secs();
@@ -27,7 +28,8 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
     }
 }
 
-/// `window` is how long the largest caller of `group` can still get an answer again.
+/// The problem that replies are kept for a shorter time. `window` is how long the largest caller of `group` can still
+/// get an answer again.
 pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemInfo {
     let window_s = window.as_secs();
     let whole_s = DUPLICATE_WINDOW.as_secs();
@@ -43,7 +45,8 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
     }
 }
 
-/// `topic` is one of `n_topics` in which ids of scheduled events are forgotten.
+/// The problem that events can be scheduled twice. `topic` is one of `n_topics` in which ids of scheduled events are
+/// forgotten.
 pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
     let title = format!("Events of {} can be scheduled twice", topics(topic, n_topics));
     ProblemInfo {
@@ -56,7 +59,7 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
     }
 }
 
-/// `newest` was emitted to `topic`.
+/// The problem of a group that has emitted an id again. `newest` was emitted to `topic`.
 pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str) -> ProblemInfo {
     ProblemInfo {
         detail: format!(

@@ -14,8 +14,8 @@ use crate::problems::text::{count, quoted};
 /// Consecutive failed first attempts after which a group is failing, even if no single event type has
 /// enough of them to open its circuit breaker.
 const FAILURES_MIN: u32 = 5;
-/// A service is too slow if more than this many events wait, and one of them has waited for longer
-/// than `BEHIND_MS`.
+/// The number of waiting events above which a service can be behind. A service is too slow if more than this many
+/// events wait, and one of them has waited for longer than `BEHIND_MS`.
 const BEHIND_EVENTS: u64 = 20;
 const BEHIND_MS: u64 = 10_000;
 /// The time that a service may take to start or to stop while an event waits for it.
@@ -101,7 +101,8 @@ impl GroupProblems<'_> {
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
     }
 
-    /// A single event is enough: a nightly job has no more.
+    /// The problem of events that wait for a service that is not running. A single event is enough: a nightly job has
+    /// no more.
     fn without_consumer(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
             self.group;
@@ -128,7 +129,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo { error: reason.clone(), ..problem })
     }
 
-    /// No node of the group can run a handler.
+    /// The problem that no node of the group can run a handler.
     fn blocked(&self) -> ProblemInfo {
         let GroupInfo { name, workers_by_node, .. } = self.group;
         let places = || workers_by_node.iter().filter(|place| place.state == "blocked");
@@ -149,7 +150,7 @@ impl GroupProblems<'_> {
         problem
     }
 
-    /// A broadcast service takes long to catch up, and holds up the other services of its process.
+    /// The problem of a broadcast service that takes long to catch up, and holds up the other services of its process.
     fn read_model_behind(&self) -> Option<ProblemInfo> {
         let GroupInfo { service, workers_by_node, last_error, .. } = self.group;
         let is_late =
@@ -320,7 +321,7 @@ impl GroupProblems<'_> {
         })
     }
 
-    /// The patterns of the group match topics that it does not read.
+    /// The problem that the patterns of the group match topics that it does not read.
     fn unread_topics(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, patterns, pattern_scope, members, .. } = self.group;
         let scope = pattern_scope.as_ref()?;
@@ -375,7 +376,7 @@ impl GroupProblems<'_> {
         let waiting = self.backlog.waiting_for(WaitReason::StateLimit).next()?;
         let name = &self.group.name;
         let state = self.group.keyed_state.as_ref()?;
-        let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| n_bytes <= state.bytes) {
+        let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| state.bytes >= n_bytes) {
             Some(n_bytes) => (
                 format!("its limit of {}", show_size(n_bytes)),
                 format!("Raise the limit with `tidings group set {name} --state-bytes SIZE`"),
@@ -430,12 +431,12 @@ impl GroupProblems<'_> {
 
     fn reading_limit(&self) -> Option<ProblemInfo> {
         let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
-        let (severity, kind, title) = match is_full {
-            true => (4, "backlog_full", "reads no further events"),
-            false if events_max > 0 && 2 * events >= events_max => {
-                (2, "backlog_large", "has used half of its reading limit")
-            }
-            false => return None,
+        let (severity, kind, title) = if is_full {
+            (4, "backlog_full", "reads no further events")
+        } else if events_max > 0 && 2 * events >= events_max {
+            (2, "backlog_large", "has used half of its reading limit")
+        } else {
+            return None;
         };
         let detail = format!(
             "{events} events are read and not settled. At {events_max}, later events of all keys \
@@ -463,7 +464,7 @@ impl GroupProblems<'_> {
             self.problem(3, "behind", title, format!("{pending}{cause}"))
         };
         let reason = most.map(|most| most.waits_for.reason);
-        let is_scanning = !is_full && most.map_or(0, |most| most.events) < unread;
+        let is_scanning = !is_full && unread > most.map_or(0, |most| most.events);
         let BacklogInfo { payload_bytes, payload_bytes_max, .. } = *self.backlog;
         Some(match reason {
             Some(reason @ (WaitReason::GroupLimit | WaitReason::TenantLimit)) => {
@@ -475,7 +476,7 @@ impl GroupProblems<'_> {
                 " All {workers} workers are busy. Add workers or nodes, or make the handler faster."
             )),
             // The next event does not fit, so the limit is seldom reached exactly.
-            _ if payload_bytes > 0 && payload_bytes_max / 10 * 9 <= payload_bytes => {
+            _ if payload_bytes > 0 && payload_bytes >= payload_bytes_max / 10 * 9 => {
                 behind(format!(
                     " Only {busy_workers} of {workers} workers are busy, because their events fill the \
                  {} MiB of memory that the group may use. Raise `delivery.bytes`, or publish \
@@ -520,7 +521,8 @@ impl GroupProblems<'_> {
         self.problem(1, "limited", title, detail)
     }
 
-    /// Failed events with no events behind them are only retrying.
+    /// The problem of a key whose later events wait behind a failed event. Failed events with no events behind them are
+    /// only retrying.
     fn blocked_key(&self) -> Option<ProblemInfo> {
         let key = self.backlog.keys.iter().find(|key| {
             key.events > 1

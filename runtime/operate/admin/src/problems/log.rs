@@ -9,12 +9,14 @@ use tracing::{info, warn};
 
 use crate::metrics::{Metrics, ProblemLabel};
 
-/// A problem that returns within this time is not logged again.
+/// The time after which a problem that is no longer seen has ended. A problem that returns within this time is not
+/// logged again.
 const ENDED_AFTER: Duration = Duration::from_secs(5);
-/// A node that has just started, or was suspended for this long, has no links and no leader yet. It
-/// logs that only after this time.
+/// The time that a node may take to find its peers. A node that has just started, or was suspended for this long, has
+/// no links and no leader yet. It logs that only after this time.
 const STARTING: Duration = Duration::from_secs(5);
-/// Less severe problems are logged as information: events that are retried come and go all day.
+/// The lowest severity that is logged as a warning. Less severe problems are logged as information: events that are
+/// retried come and go all day.
 const WARN_SEVERITY_MIN: u8 = 2;
 
 /// The problems that have not ended.
@@ -28,7 +30,8 @@ pub(crate) struct ProblemLog {
 
 #[derive(Debug)]
 struct OpenProblem {
-    /// It is logged when the problem ends, which an erasure can cause. So no title may name a key.
+    /// The title of the problem. It is logged when the problem ends, which an erasure can cause. So no title may name a
+    /// key.
     title: String,
     /// The uptime at which it was last seen.
     seen: Duration,
@@ -38,7 +41,7 @@ struct OpenProblem {
 impl ProblemLog {
     /// Takes all problems that exist now, the most severe first. `now` is the node's uptime.
     pub(crate) fn update(&mut self, now: Duration, problems: &[ProblemInfo], metrics: &Metrics) {
-        if std::mem::replace(&mut self.updated, now) + STARTING < now {
+        if now > std::mem::replace(&mut self.updated, now) + STARTING {
             self.resumed = now;
         }
         let mut current = BTreeMap::new();
@@ -50,7 +53,7 @@ impl ProblemLog {
                 return true;
             }
             metrics.problem_severity.remove(label);
-            let has_ended = *seen + ENDED_AFTER <= now;
+            let has_ended = now >= *seen + ENDED_AFTER;
             if has_ended && *is_logged {
                 info!(kind = label.kind, subject = label.subject, "problem has ended: {title}");
             }

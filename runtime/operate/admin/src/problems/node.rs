@@ -38,7 +38,7 @@ pub(crate) struct ReplicaFindings {
     awaited: Option<Vec<NodeId>>,
     /// See [`Replica::forks`]. Nodes that were removed are left out.
     forks: Vec<(NodeId, LogIndex)>,
-    /// Empty unless the disk is full.
+    /// The holders that use the most disk space; empty unless the disk is full.
     largest: Vec<Holding>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn node_problems(
     problems.extend(store_failed(name, &node.log));
     problems.extend(wipe_failed(name, &node.log));
     problems.extend(schema_problems(schemas));
-    problems.extend(node.exceeded_shares.iter().map(share_exceeded));
+    problems.extend(node.exceeded_shares.iter().map(|(name, share)| share_exceeded(name, share)));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));

@@ -7,7 +7,7 @@ use tidings_types::limits::SEGMENT_BYTES;
 
 use crate::problems::text::{count, problem};
 
-/// `topic` is the name of the topic whose events `group` holds back.
+/// The problem of a group that holds back retention. `topic` is the name of the topic whose events `group` holds back.
 pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> ProblemInfo {
     let name = &group.name;
     let event = format!("{topic}@{}", held.floor);

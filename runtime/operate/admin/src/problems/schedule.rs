@@ -9,9 +9,9 @@ use tidings_types::name::ScheduleName;
 
 use crate::problems::text::problem;
 
-/// A tick may be this late, which is longer than an election or the restart of a service.
+/// How late a tick may be, which is longer than an election or the restart of a service.
 const LATE_MS: u64 = 60_000;
-/// If many schedules have a problem, it has one cause.
+/// The most schedules for which one kind of problem is shown. If many schedules have a problem, it has one cause.
 const SCHEDULES_SHOWN_MAX: usize = 10;
 
 pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
@@ -28,12 +28,12 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
 
 /// Whether a tick is long overdue, although its group has settled the last tick.
 pub(crate) fn is_late(state: &StateMachine, schedule: &CronSchedule, wall_ms: u64) -> bool {
-    schedule.next_ms + LATE_MS < wall_ms && !state.awaits_last_tick(schedule)
+    wall_ms > schedule.next_ms + LATE_MS && !state.awaits_last_tick(schedule)
 }
 
 /// The cron schedules whose tick is long overdue.
 pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
-    let overdue = state.cron_schedules().iter().filter(|(_, it)| it.next_ms + LATE_MS < wall_ms);
+    let overdue = state.cron_schedules().iter().filter(|(_, it)| wall_ms > it.next_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| {
         let room =
             state.disk_shares().check_topic(schedule.definition.topic, EventTiming::Immediate);
@@ -64,7 +64,7 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
 
 /// The cron schedules that have ticked while the clock was ahead.
 pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
-    let is_ahead = |it: &CronSchedule| it.last.is_some_and(|last| wall_ms + LATE_MS < last.due_ms);
+    let is_ahead = |it: &CronSchedule| it.last.is_some_and(|last| last.due_ms > wall_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| ProblemInfo {
         detail: format!(
             "Its last tick is in the future, so it does not tick before {}. If the clock is right now, an extra tick \

@@ -17,7 +17,7 @@ pub(super) enum Trouble {
 }
 
 impl Trouble {
-    /// `None` if the service is being shut down.
+    /// The trouble of a service in this state; `None` if the service is being shut down.
     pub(super) fn of(state: &str) -> Option<Self> {
         match state {
             "starting" => Some(Self::CannotStart),

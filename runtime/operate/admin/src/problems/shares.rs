@@ -6,9 +6,8 @@ use tidings_types::share::{Share, ShareExceeded};
 
 use crate::problems::text::problem;
 
-pub(crate) fn share_exceeded(
-    (name, ShareExceeded { share, limit }): &(CredentialName, ShareExceeded),
-) -> ProblemInfo {
+pub(crate) fn share_exceeded(name: &CredentialName, exceeded: &ShareExceeded) -> ProblemInfo {
+    let ShareExceeded { share, limit } = exceeded;
     let (remedy, listed) = match share {
         Share::Topics => ("Look for topics that it no longer needs.", "topic"),
         Share::Groups | Share::Subscriptions | Share::EventTypes => {

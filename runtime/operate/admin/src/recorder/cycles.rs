@@ -10,16 +10,18 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::Records;
 use tidings_types::rounds::{ROUNDS, n_rounds};
 
-/// It is low, because a cycle that multiplies its events needs ever more time for each round.
+/// The fewest rounds that count as a cycle. It is low, because a cycle that multiplies its events needs ever more time
+/// for each round.
 const ROUNDS_MIN: u32 = 5;
-/// A loop that ends sooner is no problem.
+/// The shortest time for which a cycle must last. A loop that ends sooner is no problem.
 const DURATION_MIN: Duration = Duration::from_secs(10);
-/// The cycle has ended after this silence.
+/// The silence after which a cycle has ended.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The PubSub thread records the outcomes, so it only samples compressed sections. A cycle lasts long enough for that.
+/// The least time between two compressed sections that are read. The PubSub thread records the outcomes, so it only
+/// samples compressed sections. A cycle lasts long enough for that.
 const DECOMPRESS_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The times are monotonic.
+/// The cycles of emitted events in one group. The times are monotonic.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cycles {
     /// The recent emitted event with the most rounds.
@@ -37,7 +39,7 @@ pub(crate) struct Cycles {
 pub(crate) struct Cycle {
     pub(crate) id: String,
     pub(crate) kind: String,
-    /// Empty if the event has no key.
+    /// The key of the event; empty if the event has no key.
     pub(crate) key: String,
     pub(crate) n_rounds: u32,
 }
@@ -71,7 +73,7 @@ impl Cycles {
 
     pub(crate) fn summary(&self, now: Duration) -> Option<Cycle> {
         let lasts =
-            self.first_seen + DURATION_MIN <= self.last_seen && now < self.last_seen + SILENCE_MAX;
+            self.last_seen >= self.first_seen + DURATION_MIN && now < self.last_seen + SILENCE_MAX;
         self.longest.clone().filter(|_| lasts)
     }
 
@@ -81,12 +83,12 @@ impl Cycles {
         if n_rounds < ROUNDS_MIN {
             return;
         }
-        if self.longest.is_none() || self.last_seen + SILENCE_MAX <= now {
+        if self.longest.is_none() || now >= self.last_seen + SILENCE_MAX {
             self.first_seen = now;
         }
         self.last_seen = now;
-        let is_longer = self.longest.as_ref().is_none_or(|longest| longest.n_rounds < n_rounds);
-        if is_longer || self.longest_seen + DURATION_MIN <= now {
+        let is_longer = self.longest.as_ref().is_none_or(|longest| n_rounds > longest.n_rounds);
+        if is_longer || now >= self.longest_seen + DURATION_MIN {
             let id = event.id.to_owned();
             let kind = event.kind.to_owned();
             let key = String::from_utf8_lossy(event.key).into_owned();

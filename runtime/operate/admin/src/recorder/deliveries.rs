@@ -19,7 +19,7 @@ pub(crate) struct Deliveries(BTreeMap<GroupId, GroupRecord>);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GroupRecord {
-    /// The group stays paused until the last cause is removed.
+    /// The pauses of the group, by their causes. The group stays paused until the last cause is removed.
     pub(crate) pauses: BTreeMap<PauseCause, Pause>,
     pub(crate) attempts: AttemptSummary,
     pub(crate) cycles: Cycles,
@@ -50,7 +50,7 @@ impl PauseCause {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pause {
     pub(crate) reason: String,
-    /// Wall time. `None` if the pause is older than this process.
+    /// The wall time at which the pause began. `None` if the pause is older than this process.
     pub(crate) since_ms: Option<u64>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct AttemptSummary {
     durations: RecentDurations,
     /// Successful attempts.
     handled: RecentRate,
-    /// Skips are no work, so they are part of neither the rate nor the durations.
+    /// Events that a handler skipped. Skips are no work, so they are part of neither the rate nor the durations.
     skipped: RecentRate,
     /// Events of types without a handler. They say nothing about the health of the handlers.
     ignored: RecentRate,
@@ -84,7 +84,7 @@ pub(crate) struct AttemptSummary {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DeliverySummary {
-    /// As in [`GroupInfo`](tidings_api::GroupInfo).
+    /// The cause of the pause, as in [`GroupInfo`](tidings_api::GroupInfo).
     pub(crate) paused_by: Option<String>,
     pub(crate) reason: Option<String>,
     /// Wall time of the pause, or of the first failure.
@@ -117,8 +117,8 @@ impl AttemptSummary {
         self.ignored.add(now);
     }
 
-    /// Only first attempts count, so that one event that is retried again and again does not make its
-    /// service look broken.
+    /// Notes a failed attempt. Only first attempts count, so that one event that is retried again and again does not
+    /// make its service look broken.
     pub(crate) fn failed(&mut self, attempt: u32, at_ms: u64) {
         if self.n_failed == 0 {
             self.failing_since_ms = at_ms;

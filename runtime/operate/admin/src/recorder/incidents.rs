@@ -12,14 +12,13 @@ use tidings_types::layout::acks::cut_message;
 use crate::lock::lock;
 
 const INCIDENTS_MAX: usize = 200;
-/// An incident that repeats within this time is noted once: a handler can panic thousands of times a
-/// second.
+/// The time within which a repeated incident is noted once: a handler can panic thousands of times a second.
 const REPEAT_AFTER_MS: u64 = 10_000;
 /// The incidents that each node reports only about its own workers.
 const OF_ONE_NODE: [IncidentKind; 3] =
     [IncidentKind::Crash, IncidentKind::ServiceRestarted, IncidentKind::ServiceStopped];
 
-/// A ring in memory, which is lost on restart. All of them are also logged.
+/// The recent incidents of this node, in a ring in memory that is lost on restart. All of them are also logged.
 #[derive(Debug, Default)]
 pub(crate) struct Incidents {
     ring: Mutex<VecDeque<Incident>>,
@@ -36,16 +35,17 @@ struct Incident {
 
 impl Incidents {
     pub(crate) fn add(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
-        self.add_quoting(at_ms, kind, group, (message, &[]));
+        self.add_quoting(at_ms, kind, group, message, &[]);
     }
 
-    /// The message may quote events of the keys with these hashes.
+    /// Adds an incident whose message may quote events of the keys with these hashes.
     pub(crate) fn add_quoting(
         &self,
         at_ms: u64,
         kind: IncidentKind,
         group: Option<&str>,
-        (message, key_hashes): (&str, &[u64]),
+        message: &str,
+        key_hashes: &[u64],
     ) {
         let mut ring = lock(&self.ring);
         let mut newest = ring.iter().rev().take_while(|it| at_ms < it.at_ms + REPEAT_AFTER_MS);
@@ -84,7 +84,7 @@ impl Incidents {
         since_ms: u64,
     ) -> BTreeMap<String, IncidentInfo> {
         let ring = lock(&self.ring);
-        let recent = ring.iter().filter(|it| it.kind == kind && since_ms <= it.at_ms);
+        let recent = ring.iter().filter(|it| it.kind == kind && it.at_ms >= since_ms);
         recent.filter_map(|it| Some((it.group.clone()?, it.info("")))).collect()
     }
 }

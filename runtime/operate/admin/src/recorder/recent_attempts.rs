@@ -71,7 +71,7 @@ impl RecentAttempts {
         let is_of_event =
             |attempt: &&AttemptRecord| (attempt.topic, attempt.offset) == (topic, offset);
         let ring = lock(&self.ring);
-        let recent = ring.records.iter().rev().take_while(|attempt| since_ms <= attempt.at_ms);
+        let recent = ring.records.iter().rev().take_while(|attempt| attempt.at_ms >= since_ms);
         let mut found: Vec<_> = recent.filter(is_of_event).cloned().collect();
         found.reverse();
         found

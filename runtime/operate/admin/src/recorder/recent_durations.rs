@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// More values would only make percentiles follow more slowly.
+/// The number of durations that are kept. More values would only make percentiles follow more slowly.
 const DURATIONS_MAX: usize = 200;
 
 #[derive(Clone, Debug, Default)]

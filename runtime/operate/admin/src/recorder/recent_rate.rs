@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Current rates are averages over this time.
 pub(crate) const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// Events within this time share one entry, which bounds the memory.
+/// The time within which events share one bucket, which bounds the memory.
 const BUCKET: Duration = Duration::from_millis(100);
 
 /// Counts events. All times are monotonic.
@@ -13,26 +13,33 @@ const BUCKET: Duration = Duration::from_millis(100);
 pub(crate) struct RecentRate {
     /// Time of the first event ever.
     first_at: Option<Duration>,
-    /// Start and number of events of each bucket, oldest first.
-    buckets: VecDeque<(Duration, u64)>,
+    /// The buckets of the window, oldest first.
+    buckets: VecDeque<Bucket>,
+}
+
+/// The events within [`BUCKET`] after a start.
+#[derive(Clone, Debug)]
+struct Bucket {
+    start: Duration,
+    n_events: u64,
 }
 
 impl RecentRate {
     pub(crate) fn add(&mut self, now: Duration) {
-        if let Some((_, n_events)) = self.buckets.back_mut().filter(|it| now < it.0 + BUCKET) {
-            *n_events += 1;
+        if let Some(bucket) = self.buckets.back_mut().filter(|it| now < it.start + BUCKET) {
+            bucket.n_events += 1;
             return;
         }
         self.first_at.get_or_insert(now);
-        self.buckets.retain(|(start, _)| now < *start + RATE_WINDOW);
-        self.buckets.push_back((now, 1));
+        self.buckets.retain(|bucket| now < bucket.start + RATE_WINDOW);
+        self.buckets.push_back(Bucket { start: now, n_events: 1 });
     }
 
     /// The average over [`RATE_WINDOW`]. A new leader has counted for a shorter time, and averages over
     /// that time, or over a second at least.
     pub(crate) fn per_second(&self, now: Duration) -> f64 {
-        let recent = self.buckets.iter().filter(|(start, _)| now < *start + RATE_WINDOW);
-        let n_events: u64 = recent.map(|(_, n_events)| n_events).sum();
+        let recent = self.buckets.iter().filter(|bucket| now < bucket.start + RATE_WINDOW);
+        let n_events: u64 = recent.map(|bucket| bucket.n_events).sum();
         let counted = now.saturating_sub(self.first_at.unwrap_or_default());
         round_rate(
             n_events as f64 / counted.clamp(Duration::from_secs(1), RATE_WINDOW).as_secs_f64(),

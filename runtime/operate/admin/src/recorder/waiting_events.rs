@@ -10,26 +10,28 @@ use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
-/// For each cause.
+/// The most events that are followed for each cause.
 const EVENTS_MAX: usize = 100;
 
 /// When the events that wait for one cause are reported.
 struct Rule {
     class: FailureClass,
     attempt_min: u32,
-    /// After this silence an event has ended in another way, for example as a dead letter.
+    /// The silence after which an event has ended in another way, for example as a dead letter.
     silence_max: Duration,
 }
 
-/// Earlier attempts are normal during a deploy. The sixth comes about 3 s after the first, and later ones every 5 s.
+/// The rule for events whose state is unreadable. Earlier attempts are normal during a deploy. The sixth comes about 3
+/// s after the first, and later ones every 5 s.
 const UNREADABLE: Rule = Rule {
     class: FailureClass::UnreadableState,
     attempt_min: 6,
     silence_max: Duration::from_secs(15),
 };
-/// A first attempt may only have met a stale connection. An attempt can take long to find that a system is down.
+/// The rule for events that wait for an unavailable system. A first attempt may only have met a stale connection. An
+/// attempt can take long to find that a system is down.
 const UNAVAILABLE: Rule =
     Rule { class: FailureClass::Unavailable, attempt_min: 2, silence_max: Duration::from_secs(60) };
 
@@ -41,7 +43,7 @@ pub(crate) struct WaitingEvents {
 
 /// For each event, the time until which its last attempt counts, and its error. A key has one such event at a time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LastAttempts(BTreeMap<(TopicId, Offset), (Duration, String)>);
+pub(crate) struct LastAttempts(BTreeMap<TopicOffset, (Duration, String)>);
 
 /// The first of these events, and their number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +60,7 @@ impl WaitingEvents {
         self.unavailable.record(&UNAVAILABLE, outcomes, now);
     }
 
-    /// The next attempt of an event brings its text back.
+    /// Replaces all error texts, which may quote erased keys. The next attempt of an event brings its text back.
     pub(crate) fn forget_error_texts(&mut self) {
         for (_, error) in self.unreadable.0.values_mut().chain(self.unavailable.0.values_mut()) {
             *error = ERASED_TEXT.to_owned();
@@ -73,20 +75,21 @@ impl LastAttempts {
             if matches!(result, DeliveryResult::NotStarted) {
                 continue;
             }
-            self.0.remove(&(*topic, *offset));
+            let event = TopicOffset::new(*topic, *offset);
+            self.0.remove(&event);
             if let DeliveryResult::Retry { class, message, .. } = result
                 && *class == rule.class
                 && *attempt >= rule.attempt_min
                 && self.0.len() < EVENTS_MAX
             {
-                self.0.insert((*topic, *offset), (now + rule.silence_max, message.clone()));
+                self.0.insert(event, (now + rule.silence_max, message.clone()));
             }
         }
     }
 
     pub(crate) fn summary(&self, now: Duration) -> Option<WaitingSummary> {
         let mut waiting = self.0.iter().filter(|(_, (until, _))| now < *until);
-        let (&(topic, offset), (_, error)) = waiting.next()?;
+        let (&TopicOffset { topic, offset }, (_, error)) = waiting.next()?;
         let n_events = 1 + waiting.count() as u64;
         Some(WaitingSummary { n_events, topic, offset, error: error.clone() })
     }

@@ -57,9 +57,9 @@ pub(super) fn copy<V: Clone>(entries: Vec<(&String, &V)>) -> BTreeMap<String, V>
 /// An open instance in the replicated state.
 pub(crate) struct OpenInstance {
     id: NodeId,
-    /// `None` for the client of an operator.
+    /// The name of its credential; `None` for the client of an operator.
     credential: Option<CredentialName>,
-    /// `None` if the credential is revoked.
+    /// The permissions of its credential; `None` if the credential is revoked.
     permissions: Option<Permissions>,
     groups: Vec<String>,
     link: Option<LinkedInstance>,
@@ -70,7 +70,8 @@ impl OpenInstance {
     /// instances. It only copies, because the node waits meanwhile.
     pub(crate) fn within(
         state: &StateMachine,
-        (scope, mut ids): (&Scope, BTreeSet<NodeId>),
+        scope: &Scope,
+        mut ids: BTreeSet<NodeId>,
         link_of: impl Fn(NodeId) -> Option<LinkedInstance>,
     ) -> Vec<Self> {
         let mut groups = BTreeMap::<NodeId, Vec<String>>::new();
@@ -109,7 +110,7 @@ impl OpenInstance {
         let permissions = permissions.unwrap_or_default();
         let may_join = |group: &GroupName| credential.is_none() || permissions.may_join(group);
         // Of another group, an instance may only say that it waits for its permission.
-        let is_credible = |(group, service): &(GroupName, ServiceSummary)| {
+        let is_credible = |group: &GroupName, service: &ServiceSummary| {
             may_join(group) || service.state == "starting"
         };
         let services: Vec<_> = services
@@ -128,7 +129,10 @@ impl OpenInstance {
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
             groups,
-            services: services.iter().map(service_info).collect(),
+            services: services
+                .iter()
+                .map(|(group, service)| service_info(group, service))
+                .collect(),
             last_error: last_error.as_ref().map(|error| message(&error.message)),
             last_error_at: last_error.as_ref().map(|error| time_text(error.at_ms)),
         };
@@ -154,7 +158,7 @@ const fn state(is_linked: bool, report: &InstanceReport) -> InstanceState {
     }
 }
 
-fn service_info((group, service): &(GroupName, ServiceSummary)) -> InstanceServiceInfo {
+fn service_info(group: &GroupName, service: &ServiceSummary) -> InstanceServiceInfo {
     let state = service.state.clone();
     let reason = service.reason.clone();
     InstanceServiceInfo { group: group.to_string(), state, reason }

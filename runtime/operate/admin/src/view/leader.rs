@@ -12,7 +12,7 @@ use tidings_types::id::NodeId;
 use crate::problems::text::problem;
 use crate::view::{LocalView, role_text};
 
-/// A node that has just started may need this long to reach the leader.
+/// The time that a node that has just started may need to reach the leader.
 const STARTING_MS: u64 = 5_000;
 
 type Views = BTreeMap<NodeId, LocalView>;
@@ -78,7 +78,7 @@ impl<'a> LeaderView<'a> {
         self.member(node).filter(|member| member.responds && self.are_linked(self.leader, node))
     }
 
-    /// As far as either of the two nodes has said so just now.
+    /// Whether two nodes are linked: neither of them has just reported the opposite.
     fn are_linked(&self, a: NodeId, b: NodeId) -> bool {
         let denies = |node, peer| {
             let view = self.views.get(&node).filter(|view| view.node.state == "up");
@@ -121,7 +121,7 @@ impl<'a> LeaderView<'a> {
             return (false, up.iter().filter_map(named).collect::<Vec<_>>().join(", and "));
         }
         let can_lead = |next: NodeId| {
-            majority <= fit.iter().filter(|other| self.are_linked(next, other.node)).count()
+            fit.iter().filter(|other| self.are_linked(next, other.node)).count() >= majority
         };
         if node == self.leader && !fit.iter().any(|next| can_lead(next.node)) {
             return (false, "the other nodes do not reach each other".to_owned());
@@ -147,17 +147,17 @@ impl<'a> LeaderView<'a> {
         let &MemberStatus { node, entries_behind, .. } = member;
         let leader = self.leader;
         let is_leader_damaged = self.member(leader).is_some_and(|it| it.is_damaged);
-        let cause = match member.responds {
-            false => format!(
+        let cause = if !member.responds {
+            format!(
                 "It runs, but the leader {leader} gets no answer from it. Check the network between \
                  the two, and their logs."
-            ),
-            true if is_leader_damaged => {
-                format!("The leader {leader} is damaged, and no healthy node can take over.")
-            }
-            true => format!(
+            )
+        } else if is_leader_damaged {
+            format!("The leader {leader} is damaged, and no healthy node can take over.")
+        } else {
+            format!(
                 "It answers the leader {leader}, but comes no closer. Check its disk and its log."
-            ),
+            )
         };
         ProblemInfo {
             detail: format!("{cause} It lacks {entries_behind} of the committed log entries."),

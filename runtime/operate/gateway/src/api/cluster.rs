@@ -81,7 +81,7 @@ pub(crate) async fn incidents(api: Api, call: Call<ListIncidents>) -> ApiResult<
     ok_for(&call.request.identity(), api.admin().incidents().await)
 }
 
-/// At least one node. A node that is named twice counts once.
+/// Parses the names of at least one node. A node that is named twice counts once.
 fn node_ids(names: &[String]) -> Result<Vec<NodeId>, Problem> {
     if names.is_empty() {
         return Err(Problem::new(error_codes::WRONG_SHAPE, "nodes must name at least one node"));

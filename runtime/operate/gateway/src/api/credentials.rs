@@ -20,7 +20,7 @@ use crate::identity::Identity;
 use crate::params::credential;
 use crate::problem::Problem;
 
-/// A hundred years. A larger number is rather a mistake of the unit.
+/// The longest lifetime of a credential: a hundred years. A larger number is rather a mistake of the unit.
 const LIFETIME_MS_MAX: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 pub(crate) async fn caller(api: Api, call: Call<ShowCaller>) -> ApiResult<CallerInfo> {

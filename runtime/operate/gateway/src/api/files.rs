@@ -6,7 +6,7 @@ use tidings_api::routes::{Dashboard, DashboardFile, DescribeApi, ToDashboard};
 use crate::api::{Api, ApiResult, Call, description, untyped};
 use crate::ui;
 
-/// `cargo openapi` generates it from `tidings-api`.
+/// The OpenAPI document, which `cargo openapi` generates from `tidings-api`.
 pub(crate) const OPENAPI: &str = include_str!("../../openapi.json");
 
 pub(crate) async fn openapi(_: Api, _: Call<DescribeApi>) -> ApiResult<Value> {

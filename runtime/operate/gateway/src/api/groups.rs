@@ -80,7 +80,7 @@ pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<Forget
     let name = group(call.path.group)?;
     let ForgetRequest { topic, kind, dry_run } = api.read_json(call.request).await?;
     let topic: Option<TopicPattern> = field(error_codes::WRONG_SHAPE, "topic", topic)?;
-    ok(&api.admin().forget_type(&name, (topic.as_ref(), &kind), dry_run).await?)
+    ok(&api.admin().forget_type(&name, topic.as_ref(), &kind, dry_run).await?)
 }
 
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {

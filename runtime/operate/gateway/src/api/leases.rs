@@ -30,11 +30,10 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
     let forwardable = Forwardable::of(&call.request.http);
     let (mut body, memory) = api.hold_json(call.request, COMMAND_BYTES_MAX).await?;
-    let check = || Ok((consumer(name, &body, (&caller, &user_agent))?, terms(&body)?));
+    let check = || Ok((consumer(name, &body, &caller, &user_agent)?, terms(&body)?));
     let (consumer, terms) = caller.parse(api.handle(), memory.bytes.len(), check).await?;
     let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
-    let mut granted =
-        wait((&api, &caller), (&consumer, body.crash.as_ref()), (terms, hosting)).await?;
+    let mut granted = wait(&api, &caller, &consumer, body.crash.as_ref(), terms, hosting).await?;
     if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
         body.wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
         for &host in hosts {
@@ -43,8 +42,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
             }
         }
         granted =
-            wait((&api, &caller), (&consumer, body.crash.as_ref()), (terms, Hosting::ThisNode))
-                .await?;
+            wait(&api, &caller, &consumer, body.crash.as_ref(), terms, Hosting::ThisNode).await?;
     }
     let Grant { instance, is_catching_up, lease } = granted?;
     let events = lease.iter().flat_map(|lease| &lease.events);
@@ -62,10 +60,11 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
 }
 
 pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<Empty> {
-    let client = (call.request.caller().credential().cloned(), client_id(&call.path.client)?);
+    let credential = call.request.caller().credential().cloned();
+    let client = client_id(&call.path.client)?;
     let forwardable = Forwardable::of(&call.request.http);
     let body = api.read_json(call.request).await?;
-    for host in api.leases().stop_client(client, body.state).await? {
+    for host in api.leases().stop_client(credential, client, body.state).await? {
         if let Some(request) = &forwardable {
             // The instances of a host that cannot be reached end anyway.
             request.send(api.handle(), host, &body).await;
@@ -76,16 +75,19 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
 
 /// Waits for a lease, unless the caller loses its permission meanwhile.
 async fn wait(
-    (api, caller): (&Api, &Caller),
-    (consumer, crash): (&Consumer, Option<&CrashRequest>),
-    terms: (LeaseTerms, Hosting),
+    api: &Api,
+    caller: &Caller,
+    consumer: &Consumer,
+    crash: Option<&CrashRequest>,
+    (terms, hosting): LeaseTerms,
+    hosting: Hosting,
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
     let reserve =
         |name| api.handle().shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
     let mut memory = caller.credential().map(reserve);
     if let Some(memory) = &mut memory {
-        memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.0.n_events_max))?;
+        memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.n_events_max))?;
     }
     let refusal = async {
         loop {
@@ -97,7 +99,7 @@ async fn wait(
     };
     let granted = tokio::select! {
         biased;
-        granted = api.leases().lease((consumer, crash), terms, caller.secret()) => granted,
+        granted = api.leases().lease(consumer, crash, terms, hosting, caller.secret()) => granted,
         problem = refusal, if caller.secret().is_some() => return Err(problem),
     };
     // The credential or the topics of the group may have changed since the last check.

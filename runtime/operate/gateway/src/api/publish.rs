@@ -37,7 +37,8 @@ use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX
 use crate::params::{PublishFormat, publish_content, topic};
 use crate::problem::Problem;
 
-/// The publisher has its own deadline; this timeout only guards against a defect in the publisher.
+/// Time limit for the answer of the publisher. The publisher has its own deadline; this timeout only guards against a
+/// defect in the publisher.
 const ANSWER_TIMEOUT: Duration = PUBLISH_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 fn stored_result(StoredEvent { position, is_duplicate }: StoredEvent) -> EventResult {
@@ -73,7 +74,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     caller.check_emitters(api.handle(), &events).await?;
     let is_one = matches!(format, PublishFormat::One | PublishFormat::CloudEvent);
     let only = events.first_mut().filter(|_| is_one);
-    let wait = ReplyWait::prepare((&api, &caller), (&name, call.query), only).await?;
+    let wait = ReplyWait::prepare(&api, &caller, &name, call.query, only).await?;
     // CloudEvents allows an empty batch.
     if events.is_empty() {
         let topic = name.into();
@@ -95,9 +96,9 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     }
     let mut published = if is_one {
         let event = events.into_iter().next().expect("only a batch can be empty");
-        publish_one((&api, &caller), (name, id), event, wait.is_some(), arrival).await?
+        publish_one(&api, &caller, name, id, event, wait.is_some(), arrival).await?
     } else {
-        publish_all((&api, &caller), name, id, events, arrival).await?
+        publish_all(&api, &caller, name, id, events, arrival).await?
     };
     // A request that waits must not hold the memory for bodies.
     drop(body);
@@ -105,7 +106,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
         Box::pin(retry.warn_if_forgotten(api.handle(), &mut published)).await;
     }
     match wait {
-        Some(wait) => Box::pin(wait.respond((&api, &caller), published)).await,
+        Some(wait) => Box::pin(wait.respond(&api, &caller, published)).await,
         None => json(StatusCode::CREATED, &published),
     }
 }
@@ -126,8 +127,10 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
 }
 
 async fn publish_one(
-    (api, caller): (&Api, &Caller),
-    (name, topic): (TopicName, TopicId),
+    api: &Api,
+    caller: &Caller,
+    name: TopicName,
+    topic: TopicId,
     request: EventRequest<'_>,
     wants_reply: bool,
     arrival: Arrival,
@@ -138,8 +141,7 @@ async fn publish_one(
     let id = new_id(publisher, &request, now_ms, &mut id)?;
     let mut event = request.as_new(id, now_ms);
     event.check()?;
-    let checked =
-        check_events((api.handle(), caller), (topic, &[event]), |_, problem| problem).await?;
+    let checked = check_events(api.handle(), caller, topic, &[event], |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut event));
     if wants_reply && let Err(foreign) = api.handle().check_key(name.as_str(), event.key, id) {
         return Err(Problem::new(error_codes::FOREIGN_KEY, foreign.to_string()));
@@ -163,7 +165,8 @@ async fn publish_one(
 }
 
 async fn publish_all(
-    (api, caller): (&Api, &Caller),
+    api: &Api,
+    caller: &Caller,
     name: TopicName,
     topic: TopicId,
     request: Vec<EventRequest<'_>>,
@@ -178,7 +181,7 @@ async fn publish_all(
     let mut events = events.collect::<Result<Vec<_>, Problem>>()?;
     check_all(&request, &events)?;
     let blame = |idx: usize, problem| request.get(idx).expect("it was checked").blame(problem);
-    let checked = check_events((api.handle(), caller), (topic, &events), blame).await?;
+    let checked = check_events(api.handle(), caller, topic, &events, blame).await?;
     checked.set_keys(&mut events);
     caller.count_published(api.handle(), events.len()).await?;
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();

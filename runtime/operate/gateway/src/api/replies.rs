@@ -25,7 +25,7 @@ use crate::limits::{REPLY_WAIT_MS_DEFAULT, REPLY_WAIT_MS_MAX, WAITING_REQUESTS_M
 use crate::params;
 use crate::problem::Problem;
 
-/// A repeat with `wait_ms=0` needs a moment to find the answer that exists already.
+/// The shortest wait for an answer. A repeat with `wait_ms=0` needs a moment to find the answer that exists already.
 const WAIT_MIN: Duration = Duration::from_millis(50);
 
 const UNAVAILABLE: &str = "the answer is no longer kept, the group has left the topic, or the first event with \
@@ -90,8 +90,10 @@ impl ReplyWait {
 
     /// Makes the event a request, if the query asks for a reply. `event` is `None` for a batch.
     pub(super) async fn prepare(
-        (api, caller): (&Api, &Caller),
-        (topic, query): (&TopicName, PublishQuery),
+        api: &Api,
+        caller: &Caller,
+        topic: &TopicName,
+        query: PublishQuery,
         event: Option<&mut EventRequest<'_>>,
     ) -> Result<Option<Self>, Problem> {
         let Some(reply_from) = query.reply_from else {
@@ -131,7 +133,8 @@ impl ReplyWait {
     /// Waits for the answer to the stored event. A shutdown or a revocation ends the wait early.
     pub(super) async fn respond(
         self,
-        (api, caller): (&Api, &Caller),
+        api: &Api,
+        caller: &Caller,
         published: PublishedInfo,
     ) -> ApiResult<PublishedInfo> {
         let offset = Offset::new(published.result.offset.expect("a request is not scheduled"));
@@ -140,7 +143,7 @@ impl ReplyWait {
         self.response(published, answer)
     }
 
-    /// `None` if the time is over. A shutdown or a revocation is an error.
+    /// Waits for the answer, and returns `None` if the time is over. A shutdown or a revocation is an error.
     async fn answer(
         &self,
         api: &Api,

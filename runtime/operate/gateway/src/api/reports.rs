@@ -38,7 +38,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let caller = call.request.caller();
     let (report, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
-    let checking = Box::pin(check_report(report, (&api, &caller), &lease));
+    let checking = Box::pin(check_report(report, &api, &caller, &lease));
     let checked = caller.within_time_limit(api.handle(), checking).await??;
     let mut outcomes = Vec::new();
     let mut warnings = BTreeSet::new();
@@ -55,7 +55,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
         let outcome = match emitted {
             Ok(mut emitted) => {
                 warnings.append(&mut emitted.warnings);
-                match emitted.seal((&id.group, event), (api.publisher(), &caller)).await {
+                match emitted.seal(&id.group, event, api.publisher(), &caller).await {
                     Ok(sections) => outcome(body, sections, now_ms),
                     Err(problem) if lease.consumer.plan.workers.is_none() => return Err(problem),
                     Err(problem) => Outcome::WaitForRoom(refuse(problem)),
@@ -74,7 +74,8 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
 /// Checks the whole report without changing anything.
 async fn check_report<'a>(
     report: ReportRequest,
-    (api, caller): (&Api, &Caller),
+    api: &Api,
+    caller: &Caller,
     lease: &'a Lease,
 ) -> Result<Vec<Checked<'a>>, Problem> {
     // Reversed, because outcomes mostly keep the order of their events.
@@ -90,7 +91,7 @@ async fn check_report<'a>(
         };
         let (idx, event) =
             unreported.remove(unreported.iter().rposition(is_it).ok_or_else(unknown)?);
-        let emitted = check_outcome(&body, (api, caller), (&lease.consumer, event)).await;
+        let emitted = check_outcome(&body, api, caller, &lease.consumer, event).await;
         match &emitted {
             Ok(emitted) => n_bytes += emitted.n_bytes(),
             Err(problem)
@@ -107,7 +108,7 @@ async fn check_report<'a>(
     Ok(checked)
 }
 
-/// After other problems, the same report can succeed.
+/// Whether the handler has caused a problem. After other problems, the same report can succeed.
 fn is_fault_of_handler(problem: &Problem) -> bool {
     problem.status().is_client_error() && !matches!(problem.status().as_u16(), 401 | 429)
 }
@@ -121,18 +122,20 @@ fn is_unstorable(problem: &Problem) -> bool {
 /// Checks one outcome, and encodes its reply and its emitted events.
 async fn check_outcome(
     body: &ReportedOutcome,
-    (api, caller): (&Api, &Caller),
-    cause: (&Consumer, &LeasedEvent),
+    api: &Api,
+    caller: &Caller,
+    consumer: &Consumer,
+    cause: &LeasedEvent,
 ) -> Result<Emitted, Problem> {
-    check_fields(body, cause)?;
+    check_fields(body, consumer, cause)?;
     let mut emitted = Emitted::default();
     if let Some(reply) = &body.reply {
-        emitted.reply(reply, cause)?;
+        emitted.reply(reply, consumer, cause)?;
     }
     for (number, event) in (1..).zip(&body.emit) {
         // Thousands of brief checks in a row would hold up the thread.
         consume_budget().await;
-        let pushed = emitted.push(event, cause, (api.handle(), caller)).await;
+        let pushed = emitted.push(event, consumer, cause, api.handle(), caller).await;
         pushed.map_err(|it| {
             it.at_part(&format!("emit {number} of {}@{}", body.topic, body.offset))
         })?;
@@ -143,8 +146,10 @@ async fn check_outcome(
 /// Checks that the fields fit the outcome and the plan.
 fn check_fields(
     body: &ReportedOutcome,
-    (Consumer { plan, .. }, event): (&Consumer, &LeasedEvent),
+    consumer: &Consumer,
+    event: &LeasedEvent,
 ) -> Result<(), Problem> {
+    let plan = &consumer.plan;
     within("delay_ms", body.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
     // A handler may cancel all timers and set as many new timers.
     within("the length of timers", body.timers.len() as u64, 0..=2 * KEY_TIMERS_MAX as u64)?;

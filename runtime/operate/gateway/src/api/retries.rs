@@ -36,7 +36,7 @@ pub(super) struct Retry {
 }
 
 impl Retry {
-    /// `None` unless the headers say that the publish is a retry.
+    /// The retry that the headers of a publish describe; `None` unless they say that it is a retry.
     pub(super) fn of(
         node: &NodeHandle,
         headers: &HeaderMap,
@@ -86,7 +86,7 @@ impl Retry {
         self.age + node.now().saturating_sub(self.received_at)
     }
 
-    /// `None` if the node has stopped.
+    /// The duplicate window that applies to the retry; `None` if the node has stopped.
     async fn window(&self, node: &NodeHandle) -> Option<Duration> {
         duplicate_window(node, self.topic, self.asked.clone()).await
     }
@@ -102,7 +102,8 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    /// `at` is the [earliest arrival](NodeHandle::earliest_arrival) when the node began to handle the publish.
+    /// Notes the arrival of a publish. `at` is the [earliest arrival](NodeHandle::earliest_arrival) when the node began
+    /// to handle the publish.
     pub(super) fn new(at: Duration, retry: Option<&Retry>) -> Self {
         Self { at, first_attempt_age: retry.map_or(Duration::ZERO, |retry| retry.age) }
     }

@@ -54,7 +54,7 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
     };
     example.check().map_err(|error| wrong(error.to_string()))?;
     let topic = node.publisher().topic(&topic).await?;
-    let checked = check_events((node, &caller), (topic, &[example]), |_, problem| problem).await?;
+    let checked = check_events(node, &caller, topic, &[example], |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut example));
     let key = match example.key {
         [] => name.to_string(),

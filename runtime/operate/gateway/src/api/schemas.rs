@@ -36,7 +36,7 @@ pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Val
     description(api.admin().asyncapi().await?.to_string())
 }
 
-/// The response has nothing of other owners, because credentials may use this route.
+/// Registers a schema. The response has nothing of other owners, because credentials may use this route.
 pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<RegistrationInfo> {
     let group: Option<GroupName> = field(error_codes::BAD_QUERY, "group", call.query.group)?;
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
@@ -74,7 +74,7 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
 pub(crate) async fn remove(api: Api, call: Call<RemoveSchemas>) -> ApiResult<RemovedSchemasInfo> {
     let RemoveSchemasQuery { owner, keep_newest } = call.query;
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
-    ok(&api.admin().remove_schemas((&topic, event_type), owner, keep_newest).await?)
+    ok(&api.admin().remove_schemas(&topic, event_type, owner, keep_newest).await?)
 }
 
 /// Compiles a schema, and writes it again, so that other white space is no other version. Also returns its warnings.

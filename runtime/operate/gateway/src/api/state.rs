@@ -43,7 +43,7 @@ fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
 pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {
     let name = group(call.path.group)?;
     let NewState { state, version } = api.read_json(call.request).await?;
-    ok(&api.admin().set_state(&name, &call.query.key, (state.get(), version)).await?)
+    ok(&api.admin().set_state(&name, &call.query.key, state.get(), version).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<StateEditInfo> {

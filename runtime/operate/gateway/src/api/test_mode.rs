@@ -10,7 +10,7 @@ use crate::api::{Api, ApiResult, Call, ok};
 use crate::error_codes;
 use crate::problem::Problem;
 
-/// Many clients give up after 30 s, and would then miss the explanation.
+/// The default time limit of a wait. Many clients give up after 30 s, and would then miss the explanation.
 const WAIT_MS_DEFAULT: u64 = 25_000;
 const WAIT_MS_MAX: u64 = 600_000;
 

@@ -37,11 +37,11 @@ pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<Topic
     json(status, &info)
 }
 
-/// Shorter ages and smaller sizes are rather mistakes of the unit.
+/// The lowest age limit of a topic. Shorter ages and smaller sizes are rather mistakes of the unit.
 const AGE_MIN: Duration = Duration::from_secs(1);
 const BYTES_MIN: u64 = 1 << 20;
 
-/// `None` for `default`.
+/// Parses an age limit, and returns `None` for `default`.
 fn parse_age(text: &str) -> Result<Option<Duration>, Problem> {
     let invalid = |why: String| {
         let detail = format!("age takes a duration, `forever` or `default`: {why}");
@@ -59,7 +59,7 @@ fn parse_age(text: &str) -> Result<Option<Duration>, Problem> {
     }
 }
 
-/// `None` for `default`.
+/// Parses a size limit, and returns `None` for `default`.
 pub(super) fn parse_bytes(field: &str, text: &str) -> Result<Option<u64>, Problem> {
     let invalid = |why: String| {
         Problem::new(error_codes::WRONG_SHAPE, format!("{field} takes a size or `default`: {why}"))

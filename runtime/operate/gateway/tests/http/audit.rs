@@ -35,7 +35,7 @@ fn every_route_that_changes_the_cluster_is_recorded_without_data() {
             if matches!(route, Route::SetState | Route::RemoveState) { "?key=Zoe" } else { "" };
         let status = ann.ask(&node, &(request_of(route) + query), body).status;
         assert!(
-            (0..3_000).any(|_| n_before < records(&node, "ann", true).len() || pause()),
+            (0..3_000).any(|_| records(&node, "ann", true).len() > n_before || pause()),
             "{route:?}"
         );
         assert_eq!(records(&node, "ann", true)[n_before]["status"], status, "{route:?}");

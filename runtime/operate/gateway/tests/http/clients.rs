@@ -9,7 +9,10 @@ use crate::leases::{LEASE, publish, wait_for_group};
 use crate::{EVENTS, served};
 
 /// A client of the group `mail`, with the body of its requests.
-struct Client<'a>(&'a Served, Value);
+struct Client<'a> {
+    node: &'a Served,
+    body: Value,
+}
 
 impl<'a> Client<'a> {
     /// It handles `a.v1` from `users`, unless the plan has handlers.
@@ -18,15 +21,13 @@ impl<'a> Client<'a> {
             plan["handlers"] = json!([{"topic": "users", "type": "a.v1"}]);
         }
         let client = json!({"id": id, "program": id, "pid": 7});
-        Self(
-            node,
-            json!({"client": client, "plan": plan, "max_events": 256, "wait_ms": 0, "lease_ms": 600_000}),
-        )
+        let body = json!({"client": client, "plan": plan, "max_events": 256, "wait_ms": 0, "lease_ms": 600_000});
+        Self { node, body }
     }
 
     #[track_caller]
     fn ask(&self) -> Value {
-        let answer = self.0.post(LEASE, &self.1.to_string());
+        let answer = self.node.post(LEASE, &self.body.to_string());
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.json()
     }
@@ -48,7 +49,7 @@ impl<'a> Client<'a> {
         };
         let body = json!({"outcomes": outcomes.into_iter().map(complete).collect::<Vec<_>>()});
         let answer = self
-            .0
+            .node
             .post(&format!("/v1/leases/{}", lease["lease"].as_str().unwrap()), &body.to_string());
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.json()
@@ -62,15 +63,15 @@ impl<'a> Client<'a> {
     fn warm_up(&self) {
         self.ask();
         for _ in 0..12 {
-            publish(self.0, &["warm"]);
+            publish(self.node, &["warm"]);
             self.report_all(&self.lease(), &ack());
         }
-        wait_for_group(self.0, "lag", &json!(0));
+        wait_for_group(self.node, "lag", &json!(0));
     }
 
     fn say(&self, state: &str) {
-        let path = format!("/v1/clients/{}", self.1["client"]["id"].as_str().unwrap());
-        assert_eq!(self.0.post(&path, &json!({"state": state}).to_string()).status, 200);
+        let path = format!("/v1/clients/{}", self.body["client"]["id"].as_str().unwrap());
+        assert_eq!(self.node.post(&path, &json!({"state": state}).to_string()).status, 200);
     }
 }
 
@@ -106,10 +107,10 @@ fn a_withdrawn_canary_holds_up_only_the_keys_of_its_type() {
         );
     }
     publish(&node, &["ann", "bob"]);
-    let old = Client(
-        &node,
-        json!({"topics": ["users"], "types": ["a.v1"], "max_events": 9, "wait_ms": 0}),
-    );
+    let old = Client {
+        node: &node,
+        body: json!({"topics": ["users"], "types": ["a.v1"], "max_events": 9, "wait_ms": 0}),
+    };
     let lease = old.lease();
     assert_eq!(column(&lease, "offset"), json!([3]));
     old.report_all(&lease, &ack());
@@ -255,12 +256,12 @@ fn a_client_whose_database_is_down_is_a_problem_and_gets_no_events() {
     let node = served();
     publish(&node, &["ann"]);
     let mut client = Client::new(&node, "a", json!({"workers": 1}));
-    client.1["crash"] = json!({"reason": "pool: connection refused", "is_down": true});
+    client.body["crash"] = json!({"reason": "pool: connection refused", "is_down": true});
     wait_for(&node, "/v1/status", |status| {
         assert_eq!(client.ask()["events"], json!([]));
         status["problems"].to_string().contains("pool: connection refused")
     });
-    client.1["crash"].take();
+    client.body["crash"].take();
     assert_eq!(column(&client.lease(), "attempt"), json!([1]));
     wait_for(&node, "/v1/instances", |all| all[0]["state"] == "ready");
 }
@@ -272,7 +273,7 @@ fn an_event_that_crashes_its_clients_takes_no_other_event_with_it() {
     let node = served();
     let mut client = Client::new(&node, "a", json!({"workers": 1, "retry": {"attempts": 1}}));
     client.warm_up();
-    client.1["lease_ms"] = 1_000.into();
+    client.body["lease_ms"] = 1_000.into();
     publish(&node, &["ann", "poison", "bob"]);
     wait_for(&node, "/v1/groups/mail", |group| {
         let lease = client.ask();

@@ -55,7 +55,7 @@ impl Served {
         let options = NodeOptions { services, observer, ..NodeOptions::new(data.path()) };
         let node = services_runtime.block_on(start(options)).unwrap();
         let admin = Admin::start(&node.handle, recorder);
-        let mut served = Self::on(services_runtime, data, admin, (routes, token));
+        let mut served = Self::on(services_runtime, data, admin, routes, token);
         served.node = Some(node);
         served
     }
@@ -98,7 +98,7 @@ impl Served {
         // All nodes must run before any of them is ready.
         let started: Vec<_> = (1..=n_nodes).map(start).collect();
         let serve = |(services_runtime, data, admin, core)| {
-            let mut served = Self::on(services_runtime, data, admin, (Router::new(), None));
+            let mut served = Self::on(services_runtime, data, admin, Router::new(), None);
             served.core = Some(core);
             served
         };
@@ -109,7 +109,8 @@ impl Served {
         services_runtime: Runtime,
         data: TempDir,
         admin: Arc<Admin>,
-        (routes, token): (Router, Option<&str>),
+        routes: Router,
+        token: Option<&str>,
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();

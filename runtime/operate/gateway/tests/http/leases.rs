@@ -4,6 +4,7 @@ use std::thread;
 
 use axum::Router;
 use serde_json::{Value, json};
+use tidings_types::id::ProcessId;
 use tidings_types::layout::command::Command;
 use tidings_types::name::GroupName;
 
@@ -131,7 +132,7 @@ fn a_node_with_clients_follows_a_group_that_is_created_again() {
     let node = served.admin.node();
     node.core().block_on(async {
         let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
-        let (group, member, incarnation) = membership.unwrap();
+        let (group, ProcessId { node: member, incarnation }) = membership.unwrap();
         // The node joins again soon after each removal.
         let leave = Command::LeaveGroup { group, node: member, incarnation };
         while tokio::join!(node.run(leave.clone()), node.run(Command::RemoveGroup { group }))
@@ -279,7 +280,7 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
     node.core().block_on(async {
         node.catch_up().await.unwrap();
         let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
-        let (group, member, incarnation) = membership.unwrap();
+        let (group, ProcessId { node: member, incarnation }) = membership.unwrap();
         node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();
     });
     assert!(

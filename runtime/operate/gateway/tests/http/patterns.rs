@@ -114,12 +114,16 @@ fn a_pattern_gets_the_later_topics_of_its_credential_at_every_node() {
     assert_eq!(team.post(LEASE, &request).status, 200);
 }
 
+/// The request with which an operator gives up the handler of a canary.
+struct Remedy {
+    method: &'static str,
+    path: &'static str,
+    body: &'static str,
+}
+
 /// A canary with one more `handler` leaves an event of `topic` behind. The remedy must work while the old client runs.
-fn withdraw_canary(
-    handler: &Value,
-    (topic, kind): (&str, &str),
-    (method, path, body): (&str, &str, &str),
-) {
+fn withdraw_canary(handler: &Value, topic: &str, kind: &str, remedy: &Remedy) {
+    let Remedy { method, path, body } = *remedy;
     let node = served();
     let team = Team::new(&node, "team", "*");
     let own = json!({"topic": "users", "type": "a.v1"});
@@ -144,18 +148,22 @@ fn withdraw_canary(
 
 #[test]
 fn the_topic_of_a_withdrawn_canary_waits_until_it_is_given_up() {
-    let remedy = ("DELETE", "/v1/groups/mail/topics/orders", "");
-    withdraw_canary(&json!({"topic": "orders", "type": "a.v1"}), ("orders", "a.v1"), remedy);
+    let remedy = Remedy { method: "DELETE", path: "/v1/groups/mail/topics/orders", body: "" };
+    withdraw_canary(&json!({"topic": "orders", "type": "a.v1"}), "orders", "a.v1", &remedy);
 }
 
 #[test]
 fn the_pattern_of_a_withdrawn_canary_waits_until_it_is_given_up() {
-    let remedy = ("DELETE", "/v1/groups/mail/topics/orders.%2A", "");
-    withdraw_canary(&json!({"topic": "orders.*"}), ("orders.eu", "a.v1"), remedy);
+    let remedy = Remedy { method: "DELETE", path: "/v1/groups/mail/topics/orders.%2A", body: "" };
+    withdraw_canary(&json!({"topic": "orders.*"}), "orders.eu", "a.v1", &remedy);
 }
 
 #[test]
 fn the_catch_all_of_a_withdrawn_canary_waits_until_it_is_given_up() {
-    let remedy = ("POST", "/v1/groups/mail/forget", r#"{"topic":"users","type":"*"}"#);
-    withdraw_canary(&json!({"topic": "users"}), ("users", "b.v1"), remedy);
+    let remedy = Remedy {
+        method: "POST",
+        path: "/v1/groups/mail/forget",
+        body: r#"{"topic":"users","type":"*"}"#,
+    };
+    withdraw_canary(&json!({"topic": "users"}), "users", "b.v1", &remedy);
 }

@@ -80,7 +80,7 @@ fn lookup_ignores_the_times_of_publishers() {
 
     let third = served.get("/v1/topics/users/events/2").json();
     assert_eq!(third["event"]["id"], ids[2]);
-    assert!(time_text(now).as_str() <= third["stored_at"].as_str().unwrap(), "{third}");
+    assert!(third["stored_at"].as_str().unwrap() >= time_text(now).as_str(), "{third}");
     assert_eq!(served.get("/v1/topics/users/events/6").status, 404);
 }
 

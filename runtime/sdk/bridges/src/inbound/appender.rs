@@ -60,14 +60,15 @@ struct Uncommitted {
 /// A message with its content.
 struct Arrival<'a> {
     message: &'a Message,
-    /// Set if another cell has sent it.
+    /// The stamp of the message, if another cell has sent it.
     stamp: Option<Stamp>,
     events: Vec<Received>,
 }
 
 impl<'a> Appender<'a> {
     pub(super) async fn open<R: Reader>(
-        (bridge, node): (&'a Bridge, &'a NodeHandle),
+        bridge: &'a Bridge,
+        node: &'a NodeHandle,
         topic: TopicId,
     ) -> Result<Self, Failure> {
         loop {
@@ -197,7 +198,7 @@ impl<'a> Appender<'a> {
             None => received.duplicate_check(),
         };
         let spans = PublishSpans::start(|| self.bridge.config.topic.clone(), &[event]);
-        self.push(self.topic, (&spans.traced_one(&event), check)).await?;
+        self.push(self.topic, &spans.traced_one(&event), check).await?;
         self.uncommitted.spans.push(spans);
         self.uncommitted.n_events += 1;
         self.uncommitted.position = Some(received.position);
@@ -218,7 +219,7 @@ impl<'a> Appender<'a> {
         let mut id = [0; ID_BYTES];
         let time_ms = self.node.wall_ms();
         match kept_payload(received, self.node.publisher().new_id(time_ms, &mut id), time_ms) {
-            Some(event) => self.push(topic, (&event, DuplicateCheck::Off)).await,
+            Some(event) => self.push(topic, &event, DuplicateCheck::Off).await,
             None => Ok(()),
         }
     }
@@ -236,18 +237,19 @@ impl<'a> Appender<'a> {
         let topic = publisher.topic(&self.bridge.refused_topic()).await?;
         let report = refusal::report(position, reason, fields).to_string();
         let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, fields);
-        self.push(topic, (&event, DuplicateCheck::Off)).await?;
+        self.push(topic, &event, DuplicateCheck::Off).await?;
         Ok(topic)
     }
 
-    /// Commits a full batch first, whose bookmarks have not passed this event.
+    /// Adds an event to the batch. Commits a full batch first, whose bookmarks have not passed this event.
     async fn push(
         &mut self,
         topic: TopicId,
-        event: (&NewEvent<'_>, DuplicateCheck),
+        (event, check): &NewEvent<'_>,
+        check: DuplicateCheck,
     ) -> Result<(), Failure> {
         let destination = Destination { topic, is_scheduled: false };
-        while !self.uncommitted.batch.push(self.n_commits + 1, destination, event) {
+        while !self.uncommitted.batch.push(self.n_commits + 1, destination, event, check) {
             Box::pin(self.commit()).await?;
         }
         Ok(())
@@ -271,8 +273,8 @@ impl<'a> Appender<'a> {
         if taken.n_events > 0 {
             let newest =
                 self.node.read_state(move |state| state.topic(topic)?.end.get().checked_sub(1));
-            let at = (taken.position, newest.await.unwrap_or_default());
-            status.copied(taken.n_events, at, wall_ms());
+            let offset = newest.await.unwrap_or_default();
+            status.copied(taken.n_events, taken.position, offset, wall_ms());
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 
 use crate::broker::Bridge;
-use crate::message::{Message, Received};
+use crate::message::{Defaults, Message, Received};
 use crate::refusal::{self, REFUSED_BYTES_MAX};
 
 /// Event type for the whole payload of a refused message, if its report has only the start.
@@ -24,7 +24,7 @@ pub(super) fn decoder(bridge: &Bridge, binding: Binding) -> impl Fn(&Message) ->
         if message.is_instruction {
             Vec::new()
         } else {
-            Received::all(message, &binding, (&kind, source.as_str()))
+            Received::all(message, &binding, Defaults { kind: &kind, source: source.as_str() })
         }
     }
 }

@@ -24,7 +24,8 @@ use crate::refusal;
 
 /// Publishes the events of these messages in order.
 pub(super) async fn publish<R: Reader>(
-    (bridge, node): (&Bridge, &NodeHandle),
+    bridge: &Bridge,
+    node: &NodeHandle,
     topic: TopicId,
     messages: &[Message],
     broker_keeps_messages: bool,
@@ -48,8 +49,8 @@ pub(super) async fn publish<R: Reader>(
         }
         interrupted(bridge, &failure, &mut backoff).await;
     }
-    let at = (Some(last.position.clone()), batch.offset);
-    bridge.status.copied(batch.n_stored as u64, at, wall_ms());
+    let position = Some(last.position.clone());
+    bridge.status.copied(batch.n_stored as u64, position, batch.offset, wall_ms());
     let n_delivered_before = messages.iter().filter(|it| it.is_repeated).count() as u64;
     if let n_repeated @ 1.. = n_delivered_before.max(batch.n_duplicates) {
         bridge.status.repeated(n_repeated);

@@ -42,7 +42,7 @@ impl Survey {
             // A new cell needs all events of its keys.
             let next = bookmarks.resume(extent, committed.filter(|_| bridge.cell.is_none()));
             let last =
-                bookmarks.last_offset(extent.partition).filter(|&last| extent.oldest <= last);
+                bookmarks.last_offset(extent.partition).filter(|&last| last >= extent.oldest);
             EventPosition::new(extent.partition, last.unwrap_or(next))
         };
         Ok(self.partitions.iter().map(start).collect())

@@ -24,7 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the client reads at that position. Each read can fetch a megabyte.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// These settings override those of the user. The client neither joins the group nor commits for it.
+/// The settings of a [`Probe`], which override those of the user. The client neither joins the group nor commits for
+/// it.
 const PROBE: [(&str, &str); 6] = [
     ("enable.auto.commit", "false"),
     ("enable.auto.offset.store", "false"),
@@ -123,7 +124,8 @@ impl Probe {
         }
     }
 
-    /// Returns `false` only if a reader certainly gets no message with one of these offsets.
+    /// Whether a partition may have a message with one of these offsets. Returns `false` only if a reader certainly
+    /// gets no message with one of these offsets.
     fn may_have_message(&self, partition: i32, offsets: Range<i64>) -> KafkaResult<bool> {
         let mut start = TopicPartitionList::new();
         start.add_partition_offset(&self.topic, partition, Offset::Offset(offsets.start))?;

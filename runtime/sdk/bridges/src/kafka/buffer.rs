@@ -7,11 +7,13 @@ use tidings_types::offset::{EventPosition, Offset};
 
 use super::BATCH_MESSAGES;
 use crate::message::Message;
+use crate::topics::feed::ReadMessage;
+use crate::topics::partitions::PartitionSession;
 
 const BYTES_MAX: usize = 16 << 20;
 
 /// Messages with their offset, by partition and session.
-pub(super) type Batch = BTreeMap<(u32, u64), Vec<(Offset, Message, EventPosition)>>;
+pub(super) type Batch = BTreeMap<PartitionSession, Vec<ReadMessage<EventPosition>>>;
 
 /// Collects the next batch.
 #[derive(Default)]
@@ -45,7 +47,8 @@ impl Buffer {
         }
         self.n_messages += 1;
         self.n_bytes += message.payload.len();
-        self.batch.entry((partition, session.id)).or_default().push((offset, message, at));
+        let session = PartitionSession { partition, session: session.id };
+        self.batch.entry(session).or_default().push(ReadMessage { offset, message, receipt: at });
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -20,8 +20,8 @@ use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, create_topic};
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
-/// Less than `session.timeout.ms`: if this process was suspended for longer, another process has
-/// its messages.
+/// How long messages that were read ahead stay usable. It is less than `session.timeout.ms`: if this process was
+/// suspended for longer, another process has its messages.
 const READ_AHEAD_MAX: Duration = Duration::from_secs(5);
 /// Batches that are read ahead.
 const BATCHES_MAX: usize = 2;
@@ -37,14 +37,15 @@ type Polled = (Result<Batch, BrokerError>, Instant);
 pub(crate) struct KafkaReader {
     batches: async_mpsc::Receiver<Polled>,
     stored: mpsc::Sender<Vec<EventPosition>>,
-    /// The events of a cell never return to Kafka, so they need no header with their timestamp.
+    /// Whether it reads for a cell. The events of a cell never return to Kafka, so they need no header with their
+    /// timestamp.
     is_cell: bool,
     read_ahead_max: Duration,
 }
 
 impl Reader for KafkaReader {
     const BINDING: Binding = Binding::KAFKA;
-    /// Less than `max.poll.interval.ms`.
+    /// A time that is less than `max.poll.interval.ms`.
     const HOLD_TIME: Duration = Duration::from_secs(20);
     type Receipt = EventPosition;
 

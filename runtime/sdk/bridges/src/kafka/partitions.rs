@@ -27,7 +27,8 @@ use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
-/// A process that was suspended for longer may have lost its partitions: the broker waits twice as long.
+/// The longest time between two polls. A process that was suspended for longer may have lost its partitions: the broker
+/// waits twice as long.
 const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 
 /// Size of the unsettled events of all partitions. More are not read.
@@ -95,7 +96,7 @@ struct Poller<'a> {
     is_window_full: bool,
     /// Partitions that another process should get.
     leaving: Option<(TopicPartitionList, HandOver)>,
-    /// The consumer gives all partitions back, and leaves the group.
+    /// Whether the consumer gives all partitions back, and leaves the group.
     is_ending: bool,
     /// When the consumer polled last.
     polled: Instant,
@@ -125,7 +126,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Returns once the feed is not wanted any more and nothing is left to finish.
+    /// Polls the client. Returns once the feed is not wanted any more and nothing is left to finish.
     fn run(&mut self) -> Result<(), BrokerError> {
         // Without its task, another consumer reads the partitions.
         while !self.batches.is_closed() {
@@ -159,7 +160,7 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// This process owns its partitions for a while longer.
+    /// Extends the time for which this process owns its partitions.
     fn extend(&mut self) -> Result<(), BrokerError> {
         let now = Instant::now();
         if now.duration_since(mem::replace(&mut self.polled, now)) > SUSPENDED_MAX {
@@ -353,7 +354,8 @@ impl<'a> Poller<'a> {
         changed.map_err(unreachable)
     }
 
-    /// The client leaves the group when it is dropped. Before that, it waits until every change is answered.
+    /// Answers the remaining changes, and drops the client. The client leaves the group when it is dropped. Before
+    /// that, it waits until every change is answered.
     fn close(self) {
         let changes = self.member.client.context();
         changes.is_closing.store(true, Ordering::Relaxed);

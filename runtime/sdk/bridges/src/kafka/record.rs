@@ -29,7 +29,7 @@ type HeaderTypes<'a> = BTreeMap<String, VecDeque<&'a str>>;
 pub(super) struct Record {
     pub(super) key: Option<Vec<u8>>,
     pub(super) payload: Option<Bytes>,
-    /// A record that is sent without a time gets the time of sending.
+    /// The timestamp in milliseconds since 1970. A record that is sent without a time gets the time of sending.
     pub(super) time_ms: Option<i64>,
     pub(super) headers: Vec<(String, Option<Vec<u8>>)>,
 }

@@ -35,13 +35,13 @@ const ZERO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 /// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
-    /// Empty if the client works. The client recovers by itself from most errors.
+    /// The last error of the client; empty if it works. The client recovers by itself from most errors.
     last_error: Arc<Mutex<String>>,
     /// Messages that were taken from the client, and whose positions are not stored yet.
     pub(super) n_open: Arc<AtomicUsize>,
-    /// In the last statistics, a partition that is read had no broker.
+    /// Whether a partition that is read had no broker in the last statistics.
     was_stalled: Arc<AtomicBool>,
-    /// The topic was created again, or has other partitions. Its reader has to check its bookmarks.
+    /// Whether the topic was created again, or has other partitions. Its reader has to check its bookmarks.
     pub(super) has_topic_changed: Arc<AtomicBool>,
     status: Arc<BridgeStatus>,
 }
@@ -176,7 +176,7 @@ impl ClientContext for Reports {
 }
 
 impl ConsumerContext for Reports {
-    /// Without commits, the next reader repeats everything.
+    /// Reports a commit that has failed. Without commits, the next reader repeats everything.
     fn commit_callback(&self, result: KafkaResult<()>, _: &TopicPartitionList) {
         let Err(error) = result else { return };
         match error.rdkafka_error_code() {

@@ -33,9 +33,9 @@ const ALONE: [(&str, &str); 3] =
     [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
 
 pub(crate) struct KafkaWriter {
-    /// `None` only while it is dropped.
+    /// The client; `None` only while the writer is dropped.
     producer: Option<FutureProducer<Reports>>,
-    /// A new client is needed, which sends the messages that this client has not sent.
+    /// Whether a new client is needed, which sends the messages that this client has not sent.
     has_failed: AtomicBool,
     config: ClientConfig,
     needs_small_batches: Arc<AtomicBool>,
@@ -45,7 +45,7 @@ pub(crate) struct KafkaWriter {
 
 impl Writer for KafkaWriter {
     const BINDING: Binding = Binding::KAFKA;
-    /// A request takes long, but can have thousands of events.
+    /// Many workers, because a request takes long, but can have thousands of events.
     const WORKERS: usize = 32;
     const IS_SHARED: bool = true;
 
@@ -72,8 +72,9 @@ impl Writer for KafkaWriter {
         Self::new(config, reports, topic, needs_small_batches)
     }
 
-    /// Kafka keeps the order by sequence numbers, but checks them only once it has stored a message of this
-    /// producer in the partition. So the first message of each key is confirmed before the rest are sent.
+    /// Sends the messages of each key in order. Kafka keeps the order by sequence numbers, but checks them only once it
+    /// has stored a message of this producer in the partition. So the first message of each key is confirmed before the
+    /// rest are sent.
     async fn send_all(
         &self,
         messages: &[Message],
@@ -104,8 +105,8 @@ impl KafkaWriter {
         Ok(Self { producer, has_failed, config, needs_small_batches, reports, topic })
     }
 
-    /// The broker refuses whole requests, and this producer fills them with the messages of all workers. So another
-    /// producer finds out which of these messages the broker means.
+    /// Sends the messages one at a time. The broker refuses whole requests, and this producer fills them with the
+    /// messages of all workers. So another producer finds out which of these messages the broker means.
     async fn send_alone(&self, messages: &[Message]) -> Vec<Result<Stored, BrokerError>> {
         let mut config = self.config.clone();
         for (name, value) in ALONE {
@@ -252,7 +253,7 @@ async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
 }
 
 impl Drop for KafkaWriter {
-    /// The client waits for its threads, which must not stop the caller's.
+    /// Drops the client on a thread of its own. The client waits for its threads, which must not stop the caller's.
     fn drop(&mut self) {
         let producer = self.producer.take();
         // Without a new thread, the producer is dropped here.

@@ -24,17 +24,19 @@ use tracing::{debug, warn};
 use super::REQUEST_TIMEOUT;
 use crate::broker::{Bridge, BrokerError};
 
-/// The client leaves a server that has been silent for three intervals. Its default interval is a minute.
+/// How often the client pings its server. The client leaves a server that has been silent for three intervals. Its
+/// default interval is a minute.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// Only the leader of the cluster answers this request. A server that is cut off can still answer requests about
-/// streams and consumers, with their last known state.
+/// The subject of the request that probes a server. Only the leader of the cluster answers this request. A server that
+/// is cut off can still answer requests about streams and consumers, with their last known state.
 const PROBE_SUBJECT: &str = "$JS.API.INFO";
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// This many failed probes in a row take longer than most elections of a leader.
+/// The failed probes in a row after which the client leaves its server. They take longer than most elections of a
+/// leader.
 const PROBE_FAILURES_MAX: u32 = 3;
-/// A second request without responders after this time blames the server. Sooner, an election may still go on.
-/// Later, the two have different causes.
+/// The times after a request without responders at which a second such request blames the server. Sooner, an election
+/// may still go on. Later, the two have different causes.
 const NO_RESPONDERS_FOR: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(60);
 
 pub(super) fn unreachable(error: impl ToString) -> BrokerError {
@@ -51,13 +53,13 @@ pub(super) fn is_forbidden(server_error: &str) -> bool {
 pub(super) struct Connection {
     pub(super) context: Context,
     pub(super) incidents: Arc<Incidents>,
-    /// The task ends when the last clone is dropped.
+    /// The task that watches the server. The task ends when the last clone is dropped.
     _watchdog: Arc<JoinSet<()>>,
 }
 
 impl Connection {
-    /// The server knew no receiver for a request to a stream or a consumer. If that lasts, another server of the
-    /// cluster may know one.
+    /// Notes that the server knew no receiver for a request to a stream or a consumer. If that lasts, another server of
+    /// the cluster may know one.
     pub(super) async fn note_no_responders(&self) {
         let client = self.context.client();
         let info = client.server_info();
@@ -74,10 +76,10 @@ impl Connection {
 /// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
-    /// The client reconnects by itself. This counts its reconnections.
+    /// The number of times that the client has reconnected, which it does by itself.
     pub(super) n_interruptions: AtomicU32,
     server_error: Mutex<Option<String>>,
-    /// This user may not send the probe. That is no error of a reader or a writer.
+    /// Whether this user may not send the probe. That is no error of a reader or a writer.
     is_probe_forbidden: AtomicBool,
     no_responders_since: Mutex<Option<Instant>>,
 }

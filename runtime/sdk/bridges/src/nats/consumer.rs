@@ -20,14 +20,14 @@ pub(super) struct Source {
     pub(super) stream: String,
     /// Name of the durable consumer.
     pub(super) consumer: String,
-    /// Empty: all.
+    /// The subjects to read; empty for all.
     pub(super) subjects: Vec<String>,
     pub(super) starts_at_end: bool,
-    /// The server deletes the consumer if no reader has used it for this long; zero: never.
+    /// The time without a reader after which the server deletes the consumer; zero for never.
     pub(super) inactive_max: Duration,
     pub(super) pin_timeout: Duration,
     pub(super) is_out_of_order: bool,
-    /// The server sends no further message while this many are not acknowledged.
+    /// The number of unacknowledged messages at which the server sends no further message.
     pub(super) unacked_max: usize,
 }
 

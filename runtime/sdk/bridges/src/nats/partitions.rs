@@ -26,27 +26,30 @@ use super::streams::{
 use super::{NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
-use crate::topics::feed::{Copier, Rebalancing};
-use crate::topics::partitions::OPEN_EVENTS_MAX;
+use crate::topics::feed::{Copier, ReadMessage, Rebalancing};
+use crate::topics::partitions::{OPEN_EVENTS_MAX, PartitionSession};
 
-/// Handlers may start events for a while after the server was asked. So this is longer than for bridges.
+/// The time without a request after which a reader loses its pin. Handlers may start events for a while after the
+/// server was asked. So this is longer than for bridges.
 const PIN_TIMEOUT: Duration = Duration::from_secs(4);
-/// After giving a partition back: long enough for another process to be pinned.
+/// The pause after giving a partition back, which is long enough for another process to be pinned.
 const REST: Duration = Duration::from_secs(2);
-/// Every reader that waits resets a consumer which has no pinned reader, and such a reset can arrive after
-/// another reader has got the pin. Later resets come from operators, who want events to be handled again.
+/// How long after the start of a session a reset is taken for the late reset of another reader. Every reader that waits
+/// resets a consumer which has no pinned reader, and such a reset can arrive after another reader has got the pin.
+/// Later resets come from operators, who want events to be handled again.
 const LATE_RESET_WITHIN: Duration = PIN_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the server is asked whether a read model has caught up.
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// After this long, the server forgets a process that read all events by itself.
+/// The time after which the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
 /// How often the reader checks the settings of the streams.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Rebalancing for NatsReader {
-    /// A stream can have all subjects that begin with `TOPIC.`, and a subject belongs to one stream.
+    /// A hyphen and no dot, because a stream can have all subjects that begin with `TOPIC.`, and a subject belongs to
+    /// one stream.
     const SEPARATOR: char = '-';
 
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
@@ -143,8 +146,9 @@ async fn watch_dead_letters(bridge: &Bridge) -> Infallible {
     }
 }
 
-/// It has a connection of its own, because a reader stops at each complaint of the server about its connection,
-/// such as a missing permission to create this stream.
+/// Finds or creates the stream for dead letters, and warns if it has too few replicas. It has a connection of its own,
+/// because a reader stops at each complaint of the server about its connection, such as a missing permission to create
+/// this stream.
 async fn check_dead_letters(bridge: &Bridge) -> Result<(), BrokerError> {
     let connection = connect(bridge).await?;
     let stream = create_stream(&connection.context, &bridge.config.write, bridge).await;
@@ -164,7 +168,7 @@ async fn hold_again(
     let mut backoff = Backoff::new();
     while feed.is_wanted() {
         let held =
-            hold(copier, connection.clone(), (partition, n_partitions), backoff.has_failed()).await;
+            hold(copier, connection.clone(), partition, n_partitions, backoff.has_failed()).await;
         feed.partitions().lose(partition.into());
         match held {
             Ok(()) => {
@@ -189,7 +193,8 @@ async fn hold_again(
 async fn hold(
     copier: &Copier<NatsReader>,
     connection: Connection,
-    (number, n_partitions): (u16, u16),
+    number: u16,
+    n_partitions: u16,
     has_failed: bool,
 ) -> Result<(), BrokerError> {
     let feed = &copier.feed;
@@ -260,13 +265,14 @@ async fn copy(
         feed.partitions().extend(partition, until);
         if !read.is_empty() {
             feed.bridge.status.connected(wall_ms());
-            let new = with_offsets(read).into_iter().filter_map(|(offset, message, receipt)| {
-                let receipt =
-                    feed.partitions().take_repeat((partition, session), offset, receipt)?;
-                Some((offset, message, receipt))
+            let session = PartitionSession { partition, session };
+            let new = with_offsets(read).into_iter().filter_map(|read| {
+                let ReadMessage { offset, message, receipt } = read;
+                let receipt = feed.partitions().take_repeat(session, offset, receipt)?;
+                Some(ReadMessage { offset, message, receipt })
             });
             let new = new.collect();
-            copier.store((partition, session), new).await?;
+            copier.store(session, new).await?;
         }
         acknowledge(copier, partition, reader).await?;
         if feed.partitions().is_interrupted(partition) {
@@ -278,10 +284,10 @@ async fn copy(
 
 type Read = Vec<(crate::message::Message, Receipt)>;
 
-fn with_offsets(read: Read) -> Vec<(Offset, crate::message::Message, Receipt)> {
+fn with_offsets(read: Read) -> Vec<ReadMessage<Receipt>> {
     let with_offset = |(message, receipt)| {
         let (Receipt::Read { stream_sequence, .. } | Receipt::Sequence(stream_sequence)) = receipt;
-        (Offset::new(stream_sequence), message, receipt)
+        ReadMessage { offset: Offset::new(stream_sequence), message, receipt }
     };
     read.into_iter().map(with_offset).collect()
 }
@@ -299,8 +305,8 @@ async fn copy_unreadable(
     let expires = || Instant::now() + PIN_TIMEOUT;
     let Some(session) = feed.gain(partition, expires()) else { return Ok(()) };
     let read = with_offsets(read);
-    let n_read = read.iter().map(|(offset, ..)| offset).collect::<BTreeSet<_>>().len();
-    copier.store((partition, session), read).await?;
+    let n_read = read.iter().map(|it| it.offset).collect::<BTreeSet<_>>().len();
+    copier.store(PartitionSession { partition, session }, read).await?;
     while finished.len() < n_read && feed.is_wanted() {
         sleep(POLL_INTERVAL).await;
         feed.partitions().extend(partition, expires());
@@ -336,7 +342,7 @@ fn has_more_than_its_share(
 ) -> bool {
     let n_owned = copier.feed.partitions().owned().count();
     let share = usize::from(n_partitions.max(1)).div_ceil(reader.n_waiting.max(1));
-    reader.pinned_until.is_some() && share < n_owned
+    reader.pinned_until.is_some() && n_owned > share
 }
 
 async fn acknowledge(

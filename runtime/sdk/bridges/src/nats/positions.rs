@@ -28,7 +28,8 @@ pub(super) fn extent_of(Info { config, state, .. }: &Info) -> Extent {
 /// Moves the consumer to the bookmark, and takes it from the previous leader. Returns its new ack floor.
 pub(super) async fn resume(
     context: &Context,
-    (stream, consumer): (&Stream, &mut PullConsumer),
+    stream: &Stream,
+    consumer: &mut PullConsumer,
     bookmarks: &mut Bookmarks,
 ) -> Result<u64, BrokerError> {
     let info = stream.cached_info();
@@ -44,7 +45,7 @@ pub(super) async fn resume(
     }
     // Other streams delete a message when it is acknowledged, but not when a reset skips it.
     let may_skip = info.config.retention == RetentionPolicy::Limits;
-    if next <= floor || (may_skip && floor + 1 < next) {
+    if next <= floor || (may_skip && next > floor + 1) {
         consumer.reset(Some(next)).await.map_err(unreachable)?;
         return Ok(next - 1);
     }
@@ -54,7 +55,8 @@ pub(super) async fn resume(
 /// Narrows a source to the partitions of a cell, if the stream and its other readers agree with the cell.
 pub(super) async fn source_of_cell(
     context: &Context,
-    (bridge, claim): (&Bridge, Claim),
+    bridge: &Bridge,
+    claim: Claim,
     bookmarks: &Bookmarks,
     whole: Source,
 ) -> Result<Source, BrokerError> {

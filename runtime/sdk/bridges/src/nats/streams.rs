@@ -15,7 +15,7 @@ use crate::broker::{Bridge, BrokerError};
 /// The fewest replicas that still have a majority without one of them.
 const REPLICAS_DEFAULT: usize = 3;
 
-/// Names of streams have no dots.
+/// The name of the stream for a topic. Names of streams have no dots.
 pub(super) fn stream_of(name: &str) -> String {
     name.replace('.', "-")
 }

@@ -16,7 +16,7 @@ use crate::broker::{Bridge, BrokerError};
 
 /// How often the settings are read again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The server does not answer a user who may only publish.
+/// How long the settings are waited for. The server does not answer a user who may only publish.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Target {
@@ -24,7 +24,7 @@ pub(super) struct Target {
     subjects: String,
     /// When to read the settings again; `None` if this user may not.
     check_at: Option<Instant>,
-    /// No stream can hold a larger message. `None` if there is no known limit.
+    /// The size above which no stream can hold a message. `None` if there is no known limit.
     bytes_max: Option<usize>,
     /// Whether the settings were read on this connection.
     is_known: bool,
@@ -38,7 +38,8 @@ impl Target {
         Self { subjects, check_at: Some(Instant::now()), bytes_max: None, is_known: false, status }
     }
 
-    /// An event has failed, so an operator may create or change a stream before the next batch.
+    /// Makes the next check read the settings again. An event has failed, so an operator may create or change a stream
+    /// before the next batch.
     pub(super) fn expire(&mut self) {
         self.check_at = self.check_at.map(|_| Instant::now());
     }

@@ -24,9 +24,11 @@ const REQUESTS_MAX: usize = 100;
 /// together.
 pub(super) async fn read_unreadable(
     context: &Context,
-    (bridge, Source { stream, subjects, .. }): (&Bridge, &Source),
+    bridge: &Bridge,
+    source: &Source,
     floor: u64,
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
+    let Source { stream, subjects, .. } = source;
     let mut read = Vec::new();
     let mut n_bytes = 0;
     let mut next = floor + 1;
@@ -84,11 +86,11 @@ pub(super) async fn get(
     };
     let time_ms = parse_time_ms(text("time")).unwrap_or_default();
     let payload = bytes("data")?.into();
-    let message = new_message((stream, sequence), text("subject"), time_ms, headers, payload);
+    let message = new_message(stream, sequence, text("subject"), time_ms, headers, payload);
     Ok(Some((Message { error, ..message }, sequence)))
 }
 
-/// `None` skips the message, so it is returned only for "no message found".
+/// The message in a response of the server. `None` skips the message, so it is returned only for "no message found".
 fn message_of(response: &Value) -> Result<Option<&Value>, BrokerError> {
     let is_deleted =
         response.pointer("/error/err_code") == Some(&json!(ErrorCode::NO_MESSAGE_FOUND));

@@ -26,22 +26,30 @@ use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
 use crate::message::{Message, TOPIC};
 
-/// The server stores the messages with one batch id once the last message says that it is complete.
+/// The header with the id of an atomic batch. The server stores the messages with one batch id once the last message
+/// says that it is complete.
 const BATCH_ID: &str = "Nats-Batch-Id";
 const BATCH_SEQUENCE: &str = "Nats-Batch-Sequence";
 const EVENT_ID: &str = "ce-id";
 const KEY: &str = "ce-partitionkey";
 const BATCH_COMMIT: &str = "Nats-Batch-Commit";
-/// A stream can have lower limits than its server.
+/// The errors for a message that is too large for its stream. A stream can have lower limits than its server.
 const TOO_LARGE: [ErrorCode; 2] =
     [ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM, ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM];
 /// The bytes that a stream counts for a message besides its subject, its header lines and its
 /// payload.
 const MESSAGE_FIXED_BYTES: usize = 46;
-/// The colon, the space and the end of the line.
+/// The bytes of a header besides its name and its value: the colon, the space and the end of the line.
 const HEADER_FIXED_BYTES: usize = 4;
-/// More than the three headers of a batch need.
+/// The room for the three headers of a batch, which is more than they need.
 const BATCH_HEADER_BYTES: usize = 128;
+
+/// A message in the form in which the client publishes it.
+struct NatsMessage {
+    subject: String,
+    headers: HeaderMap,
+    payload: Bytes,
+}
 
 pub(crate) struct NatsWriter {
     connection: Connection,
@@ -49,13 +57,14 @@ pub(crate) struct NatsWriter {
     /// The prefix of the subjects.
     subject: String,
     is_atomic: bool,
-    /// 0: the subjects have no partition.
+    /// The number of partitions; 0 if the subjects have no partition.
     n_partitions: u16,
 }
 
 impl Writer for NatsWriter {
     const BINDING: Binding = Binding::NATS;
-    /// Each worker has only few messages waiting at the same time: one message for each key.
+    /// More workers than by default, because each has only few messages waiting at the same time: one message for each
+    /// key.
     const WORKERS: usize = 8;
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
@@ -121,7 +130,7 @@ impl NatsWriter {
         bytes_max: Option<usize>,
     ) -> Result<Stored, BrokerError> {
         let Connection { context, incidents, .. } = &self.connection;
-        let (subject, headers, payload) = self.parts(message, bytes_max)?;
+        let NatsMessage { subject, headers, payload } = self.encode(message, bytes_max)?;
         let confirmed = match context.publish_with_headers(subject, headers, payload).await {
             Ok(confirmation) => confirmation.await,
             Err(error) => Err(error),
@@ -167,9 +176,9 @@ impl NatsWriter {
         let mut reply = None;
         // The stream also stores the headers of the batch.
         let bytes_max = bytes_max.map(|max| max.saturating_sub(BATCH_HEADER_BYTES));
-        let parts = messages.iter().map(|message| self.parts(message, bytes_max));
-        for (number, (subject, mut headers, payload)) in
-            (1..).zip(parts.collect::<Result<Vec<_>, _>>()?)
+        let encoded = messages.iter().map(|message| self.encode(message, bytes_max));
+        for (number, NatsMessage { subject, mut headers, payload }) in
+            (1..).zip(encoded.collect::<Result<Vec<_>, _>>()?)
         {
             headers.insert(BATCH_ID, batch.as_str());
             headers.insert(BATCH_SEQUENCE, number.to_string());
@@ -205,8 +214,9 @@ impl NatsWriter {
         format!("the stream for {}.>: {error}", self.subject)
     }
 
-    /// The server drops a message whose id it knows. The id of an event is only unique together with its topic and
-    /// its source, and several bridges can write the same event to one stream. None of the four parts has a space.
+    /// The id by which the server recognizes a repeat of this message. The server drops a message whose id it knows.
+    /// The id of an event is only unique together with its topic and its source, and several bridges can write the same
+    /// event to one stream. None of the four parts has a space.
     fn unique_id(&self, message: &Message) -> String {
         let id = message.id.as_deref().unwrap_or_default();
         let [source, id] = [&message.source, id].map(|part| Self::BINDING.encode(part));
@@ -214,7 +224,7 @@ impl NatsWriter {
         format!("{source} {id} {} {topic}", self.subject)
     }
 
-    /// `None` if the stream has no partitions.
+    /// The partition of a message; `None` if the stream has no partitions.
     fn partition_of(&self, message: &Message) -> Option<u32> {
         let id = message.id.as_deref().unwrap_or_default();
         let key = partition_key(message.key.as_bytes(), id);
@@ -224,11 +234,11 @@ impl NatsWriter {
 
     /// Subject, headers and payload of a message. Fails if a stream of `bytes_max` could never hold it: by default,
     /// the server would confirm it, and then delete it together with all other messages.
-    fn parts(
+    fn encode(
         &self,
         message: &Message,
         bytes_max: Option<usize>,
-    ) -> Result<(String, HeaderMap, Bytes), BrokerError> {
+    ) -> Result<NatsMessage, BrokerError> {
         let mut headers = HeaderMap::new();
         let mut n_bytes = MESSAGE_FIXED_BYTES;
         let id = self.unique_id(message);
@@ -264,7 +274,7 @@ impl NatsWriter {
                 format!("message of {n_bytes} bytes exceeds the stream's max_bytes of {max}");
             return Err(BrokerError::Permanent(reason));
         }
-        Ok((subject, headers, message.payload.clone()))
+        Ok(NatsMessage { subject, headers, payload: message.payload.clone() })
     }
 }
 
@@ -286,7 +296,8 @@ fn stored_at(stream: &str, partition: u32, sequence: u64) -> Stored {
     Stored { position: Some(format!("nats:{stream}:{sequence}")), at, is_repeated: false }
 }
 
-/// Without this check, each batch would be refused, and its events would be sent one by one.
+/// Checks that the stream of a subject allows atomic batches. Without this check, each batch would be refused, and its
+/// events would be sent one by one.
 async fn check_atomic(context: &Context, subject: &str) -> Result<(), BrokerError> {
     let name = context.stream_by_subject(format!("{subject}.none")).await;
     let name = name.map_err(|error| unreachable(format!("the stream for {subject}.>: {error}")))?;

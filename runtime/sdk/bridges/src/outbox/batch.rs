@@ -19,8 +19,9 @@ use crate::outbox::row::{Row, position_text};
 use crate::outbox::settings::Outbox;
 use crate::refusal;
 
-/// A service may repeat a request with its id, and a database that falls back to an older copy can collect a published
-/// row again. Ids alone would not do: after such a fallback, a sequence gives out old ids for new rows.
+/// The check by which the log recognizes a repeat of a row. A service may repeat a request with its id, and a database
+/// that falls back to an older copy can collect a published row again. Ids alone would not do: after such a fallback, a
+/// sequence gives out old ids for new rows.
 const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
 /// Adds rows to an empty batch, and removes from `rows` those that do not fit. If the batch is too small, it returns
@@ -43,12 +44,12 @@ pub(super) async fn fill(
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             report_topic.is_none_or(|topic| {
                 let destination = Destination { topic, is_scheduled: false };
-                batch.push(row.position, destination, (&event, DuplicateCheck::Off))
+                batch.push(row.position, destination, &event, DuplicateCheck::Off)
             })
         } else {
             let topic = *topics.get(&row.topic).expect("a row without a topic is refused");
             let destination = Destination { topic, is_scheduled: row.is_scheduled };
-            batch.push(row.position, destination, (&row.event(), DUPLICATE_CHECK))
+            batch.push(row.position, destination, &row.event(), DUPLICATE_CHECK)
         };
         if !fits {
             break;

@@ -19,8 +19,9 @@ use crate::outbox::row::{Columns, Row};
 use crate::outbox::settings::{Outbox, connector};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The server gives up before the relay does, so abandoned requests do not pile up behind a lock. The statistics of a
-/// queue are never right, so the planner must use the indexes. A policy that would hide rows becomes an error.
+/// The statements that begin each transaction. The server gives up before the relay does, so abandoned requests do not
+/// pile up behind a lock. The statistics of a queue are never right, so the planner must use the indexes. A policy that
+/// would hide rows becomes an error.
 const BEGIN: &str = "begin isolation level read committed;
     set local statement_timeout = '15s'; set local enable_seqscan = off; set local jit = off;
     set local row_security = off;";
@@ -86,7 +87,8 @@ type Result<T> = std::result::Result<T, DatabaseError>;
 pub(super) struct Writers(BTreeSet<String>);
 
 impl Writers {
-    /// A transaction gets another id when it is prepared for a two-phase commit, so it stands for any transaction.
+    /// The stand-in for the id of a prepared transaction. A transaction gets another id when it is prepared for a
+    /// two-phase commit, so it stands for any transaction.
     const PREPARED: &str = "prepared";
 
     /// Whether none of them is among the `later` writers.
@@ -195,8 +197,8 @@ impl<'a> Database<'a> {
         format!("select erased_through from tidings.relay where erased_by = {}", self.cluster)
     }
 
-    /// A dump gets its primary keys after its rows, so a table without its key may still lack rows. And some
-    /// migration tools leave out triggers.
+    /// Checks that the tables have their primary keys and their trigger. A dump gets its primary keys after its rows,
+    /// so a table without its key may still lack rows. And some migration tools leave out triggers.
     async fn check_tables(&self) -> Result<()> {
         let keys = "select count(*) from pg_constraint where contype = 'p'
             and conrelid in ('tidings.outbox'::regclass, 'tidings.outbox_log'::regclass, 'tidings.relay'::regclass)";
@@ -499,7 +501,7 @@ impl<'a> Database<'a> {
         }))
     }
 
-    /// A count always has a value, so only a query of `tidings.relay` can lack it.
+    /// Runs a query that selects a number. A count always has a value, so only a query of `tidings.relay` can lack it.
     async fn number(&self, sql: &str) -> Result<u64> {
         self.run(sql).await?.and_then(|it| it.parse().ok()).ok_or(DatabaseError::NoRelayRow)
     }

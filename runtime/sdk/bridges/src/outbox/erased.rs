@@ -11,7 +11,8 @@ use crate::outbox::database::Database;
 use crate::outbox::failure::Failure;
 use crate::outbox::row::Row;
 
-/// With several readings of the clocks, one slow request does not distort their difference.
+/// How often the clocks are read. With several readings of the clocks, one slow request does not distort their
+/// difference.
 const CLOCK_READINGS: usize = 3;
 
 /// The erasures whose rows a database may still have.

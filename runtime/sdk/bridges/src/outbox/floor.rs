@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::outbox::database::{Database, DatabaseError, Writers};
 
 const RAISE_INTERVAL: Duration = Duration::from_secs(1);
-/// Looks from the start of the table take at most this fraction of the time.
+/// The largest fraction of the time that looks from the start of the table take.
 const CHECK_FRACTION: u32 = 200;
 
 #[derive(Debug)]

@@ -30,7 +30,7 @@ pub(super) struct RowQueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Parking {
     bookmark: u32,
-    /// The cluster has the rows of the queue up to this position.
+    /// The position up to which the cluster has the rows of the queue.
     after: u64,
 }
 
@@ -82,12 +82,13 @@ impl Progress {
         self.parked.entry(queue).or_insert(Parking { bookmark, after: self.published });
     }
 
-    /// The rows that are not parked are published up to this position.
+    /// Notes that the rows which are not parked are published up to this position.
     pub(super) fn advance(&mut self, through: u64) {
         self.published = self.published.max(through);
     }
 
-    /// The rows of a parked queue are published up to this position. A queue that has caught up is no longer parked.
+    /// Notes that the rows of a parked queue are published up to this position. A queue that has caught up is no longer
+    /// parked.
     pub(super) fn advance_queue(&mut self, queue: &RowQueue, through: u64) {
         if through >= self.published {
             self.parked.remove(queue);

@@ -27,13 +27,15 @@ use crate::outbox::settings::Outbox;
 
 /// The pause after the last rows. It doubles while the outbox stays empty, up to `poll_interval`.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// After a round with fewer rows, the relay pauses, so that a commit of the relay serves many commits of the writers.
+/// The fewest rows of a round after which the next round follows at once. After a round with fewer rows, the relay
+/// pauses, so that a commit of the relay serves many commits of the writers.
 const BUSY_ROWS_MIN: usize = 200;
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// Counting a large backlog takes at most this fraction of the time.
+/// The largest fraction of the time that counting a large backlog takes.
 const COUNT_FRACTION: u32 = 20;
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The clean-up passes over the deleted rows that an old snapshot keeps. It takes at most this fraction of the time.
+/// The largest fraction of the time that the clean-up takes. It passes over the deleted rows that an old snapshot
+/// keeps.
 const CLEAN_FRACTION: u32 = 50;
 /// The batches of parked rows in each round. With more than one, they catch up with an outbox that is busy.
 const PARKED_BATCHES_MAX: usize = 4;
@@ -49,7 +51,8 @@ pub(super) struct Relay<'a> {
     database: Database<'a>,
     progress: Progress,
     floor: Floor,
-    /// As the database has noted it before the rows of this round were read. Only later erasures can cover them.
+    /// The entry up to which erased rows are deleted, as the database has noted it before the rows of this round were
+    /// read. Only later erasures can cover them.
     erased_through: Option<LogIndex>,
     /// The rows that the rate has let through, but that no batch has stored. The next batch need not count them.
     n_admitted: usize,
@@ -238,7 +241,7 @@ impl<'a> Relay<'a> {
             n_events -= 1;
         }
         self.note_emitters(&rows);
-        status.copied(n_events, (Some(position_text(through)), None), wall_ms());
+        status.copied(n_events, Some(position_text(through)), None, wall_ms());
         Ok(())
     }
 
@@ -286,7 +289,8 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// The cluster is new, or comes from an old backup. A report in the topic for refused rows outlasts the problem.
+    /// Skips and reports the rows that were deleted before this cluster got them. The cluster is new, or comes from an
+    /// old backup. A report in the topic for refused rows outlasts the problem.
     async fn skip_deleted(&mut self, deleted_through: u64) -> Result<(), Failure> {
         let loss = format!(
             "This cluster lacks rows that the outbox has published and deleted already, up to {}. It is new, or was \
@@ -307,7 +311,7 @@ impl<'a> Relay<'a> {
 
     async fn count_lag(&mut self) -> Result<(), Failure> {
         let began = Instant::now();
-        if self.count_at <= began {
+        if began >= self.count_at {
             let lag = self.database.lag(self.floor.seq(), &self.progress).await?;
             self.set_lag(lag);
             self.count_at = began + COUNT_INTERVAL.max(COUNT_FRACTION * began.elapsed());
@@ -323,7 +327,7 @@ impl<'a> Relay<'a> {
     /// Takes one step after each round, until nothing is left to delete. Then it counts the refused rows that stay.
     async fn clean_up(&mut self) -> Result<(), Failure> {
         let began = Instant::now();
-        if self.clean_at <= began {
+        if began >= self.clean_at {
             let log_has_more = self.database.clean_log(self.progress.complete_through()).await?;
             let inbox_has_more = self.database.clean_inbox().await?;
             if !log_has_more && !inbox_has_more {

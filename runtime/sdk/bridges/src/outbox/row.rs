@@ -42,7 +42,7 @@ pub(super) struct Row {
     pub(super) is_scheduled: bool,
     /// Why the row cannot become an event.
     pub(super) refusal: Option<String>,
-    /// The database notes an earlier refusal, whose report this cluster does not have.
+    /// Whether the database notes an earlier refusal, whose report this cluster does not have.
     pub(super) was_refused: bool,
     pub(super) n_bytes: usize,
     /// Milliseconds since 1970, by the clock of the database.
@@ -50,7 +50,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// `source` is for an event whose headers name no source.
+    /// The row with these columns. `source` is for an event whose headers name no source.
     pub(super) fn new(columns: &Columns<'_>, source: &str) -> Self {
         let &Columns {
             position, n_bytes, time_ms, is_scheduled, was_refused, committed_ms, ..

@@ -25,7 +25,7 @@ use crate::outbox::settings::Outbox;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leader looks whether the database has fallen back to a copy from before the last sweep.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// After each step, a sweep pauses for this multiple of the time that the step has taken.
+/// The pause after each step of a sweep, as a multiple of the time that the step has taken.
 const PAUSE_FACTOR: u32 = 4;
 const FAILED_WARNING: &str = "sweep";
 pub(super) const FORGOTTEN_WARNING: &str = "forgotten";

@@ -41,20 +41,21 @@ const TEXT_PROPERTIES: [TextProperty; 8] = [
 ];
 const PRIORITY: &str = "amqp-priority";
 const TIMESTAMP: &str = "amqp-timestamp";
-/// It stays a header on the way out, because the broker refuses any user but the bridge's own.
+/// The header for the property `user_id`. It stays a header on the way out, because the broker refuses any user but the
+/// bridge's own.
 const USER_ID: &str = "amqp-user-id";
 /// The type of each header that is not text, as a JSON object.
 const HEADER_TYPES: &str = "amqp-header-types";
-/// With this `type`, the broker says that the body is encoded as in AMQP 1.0. It is no event type.
+/// The `type` with which the broker says that the body is encoded as in AMQP 1.0. It is no event type.
 const AMQP_1_BODY: &str = "amqp-1.0";
-/// The broker adds these headers to one delivery. They are no part of the message.
+/// The headers that the broker adds to one delivery. They are no part of the message.
 const OF_DELIVERY: [&str; 3] = ["x-delivery-count", "x-acquired-count", "x-stream-offset"];
-/// For the broker, these headers list more routing keys, and it refuses text in them. So they travel under
-/// other names.
+/// The headers that are renamed, each with its new name. For the broker, these headers list more routing keys, and it
+/// refuses text in them. So they travel under other names.
 const RENAMED: [(&str, &str); 2] = [("CC", "tidings-CC"), ("BCC", "tidings-BCC")];
 /// A frame with properties, without their texts and their table of headers.
 const FRAME_FIXED_BYTES: usize = 41;
-/// Messages survive a restart of the broker.
+/// The delivery mode with which messages survive a restart of the broker.
 const PERSISTENT: u8 = 2;
 
 pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
@@ -85,7 +86,8 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
     }
 }
 
-/// A timestamp counts seconds, but some senders write milliseconds.
+/// A timestamp in milliseconds since 1970, if it is in range. A timestamp counts seconds, but some senders write
+/// milliseconds.
 fn timestamp_ms(timestamp: u64) -> Option<u64> {
     [timestamp.saturating_mul(1_000), timestamp].into_iter().find(|ms| *ms <= TIME_MS_MAX)
 }
@@ -129,8 +131,9 @@ pub(super) fn routing_key_of(message: &Message) -> ShortString {
     ShortString::truncated(key.replace('\0', "%00"))
 }
 
-/// Fails with the reason if the broker cannot take them. They must fit into one frame of `frame_max` bytes; 0 means
-/// that there is no limit. A header whose value does not suit its property or its type stays text.
+/// The properties of a message. Fails with the reason if the broker cannot take them. They must fit into one frame of
+/// `frame_max` bytes; 0 means that there is no limit. A header whose value does not suit its property or its type stays
+/// text.
 pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicProperties, String> {
     let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
     let mut n_bytes = FRAME_FIXED_BYTES;
@@ -169,7 +172,7 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
     }
     let encoded = gen_field_table(&table)(Vec::<u8>::new().into());
     n_bytes += encoded.map_err(|error| format!("headers cannot be encoded: {error}"))?.write.len();
-    if frame_max > 0 && (frame_max as usize) < n_bytes {
+    if frame_max > 0 && n_bytes > frame_max as usize {
         return Err(format!(
             "headers of {n_bytes} bytes exceed the broker's frame_max of {frame_max} bytes"
         ));
@@ -188,7 +191,7 @@ mod tests {
     use proptest::{num, option};
 
     use super::*;
-    use crate::message::{Received, pass};
+    use crate::message::{Defaults, Received, pass};
 
     fn delivered(key: &str, properties: BasicProperties) -> Message {
         let mut delivery = Delivery::mock(1, "mail".into(), key.into(), false, vec![1, 2]);
@@ -236,7 +239,11 @@ mod tests {
             BasicProperties::default().with_timestamp(seconds),
             BasicProperties::default().with_timestamp(ms),
         ] {
-            let received = Received::one(&delivered("k", properties), &BINDING, ("a", "b"));
+            let received = Received::one(
+                &delivered("k", properties),
+                &BINDING,
+                Defaults { kind: "a", source: "b" },
+            );
             assert_eq!(received.event().time_ms, ms, "{received:?}");
         }
     }
@@ -247,7 +254,10 @@ mod tests {
             [("order.placed", "order.placed"), (AMQP_1_BODY, "a"), ("", "a")]
         {
             let message = delivered("k", BasicProperties::default().with_type(property.into()));
-            assert_eq!(Received::one(&message, &BINDING, ("a", "b")).event().kind, expected);
+            assert_eq!(
+                Received::one(&message, &BINDING, Defaults { kind: "a", source: "b" }).event().kind,
+                expected
+            );
         }
     }
 

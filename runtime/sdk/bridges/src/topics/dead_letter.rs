@@ -42,7 +42,7 @@ pub(super) fn add_to(
     let target = publisher.topic_name(*topic).as_ref().and_then(topic_of);
     if let Some(target) = target.and_then(|name| publisher.known_topic(&name)) {
         let n_bytes = emitted_bytes(&sections) + event.encoded_bytes();
-        sections.push(encode(target, event, (attempt - 1, given_up.as_deref()), n_bytes));
+        sections.push(encode(target, event, attempt - 1, given_up.as_deref(), n_bytes));
     }
     DeliveryResult::Reacted(sections)
 }
@@ -50,7 +50,7 @@ pub(super) fn add_to(
 /// The dead letter for the broker of a copy that an operator gives up.
 pub(super) fn forced(event: &Event, forced: &DeadLetter) -> Event {
     let error = FinalError::new(forced.reason, forced.message.clone());
-    let section = encode(forced.topic, event, (forced.attempts, Some(&error)), 0);
+    let section = encode(forced.topic, event, forced.attempts, Some(&error), 0);
     only_event(section).expect("it was just encoded")
 }
 
@@ -59,7 +59,8 @@ pub(super) fn forced(event: &Event, forced: &DeadLetter) -> Event {
 fn encode(
     topic: TopicId,
     event: &Event,
-    (n_attempts, error): (u32, Option<&FinalError>),
+    n_attempts: u32,
+    error: Option<&FinalError>,
     n_bytes: usize,
 ) -> Bytes {
     let EventPosition { partition, offset } = event.origin().expect("it is a copy").position;

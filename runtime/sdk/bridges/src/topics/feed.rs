@@ -28,10 +28,10 @@ use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::publishing::{first_request, refuse};
-use crate::message::{Message, Received};
+use crate::message::{Defaults, Message, Received};
 use crate::topics::copies::Copies;
 use crate::topics::hand_over::HandOver;
-use crate::topics::partitions::Partitions;
+use crate::topics::partitions::{PartitionSession, Partitions};
 
 /// How often the broker is told which events are handled.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,17 +39,17 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
 /// Commit interval while another process waits.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
-/// This many uncommitted events are a backlog.
+/// The number of uncommitted events that count as a backlog.
 const BACKLOG_EVENTS: usize = 5_000;
 /// How often the feed says that it waits for another bridge.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
+/// How long the window must be used up before operators are told. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
 /// How often the feed looks at the read models of its process.
 const READ_MODELS_INTERVAL: Duration = Duration::from_millis(50);
-/// A feed that has not run for this long was suspended.
+/// The time after which a feed that has not run counts as suspended.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(3);
-/// A service that waits for a read model keeps its partitions this long. A rebalance would outlast a shorter wait.
+/// How long a service that waits for a read model keeps its partitions. A rebalance would outlast a shorter wait.
 const KEEP_PARTITIONS_FOR: Duration = Duration::from_secs(5);
 
 /// A reader whose broker can move the partitions of a topic between processes.
@@ -93,7 +93,7 @@ pub(crate) struct Feed<P: Rebalancing> {
     pub(crate) replay: Option<AtomicU32>,
     /// Topic in the log that its events are copied to.
     pub(crate) copy: TopicName,
-    /// Shared by the feeds of the group.
+    /// The copies of the group, which its feeds share.
     copies: Arc<Copies>,
     /// Groups and topics through which events that handlers emit reach the broker.
     emitted: Vec<(GroupName, TopicName)>,
@@ -101,9 +101,9 @@ pub(crate) struct Feed<P: Rebalancing> {
     /// The setting `node.drain_timeout`, which limits each hand-over.
     drain_timeout: Duration,
     phase: watch::Sender<Phase>,
-    /// The group was left since the copier began. Even if it is joined again, only a new copier can go on.
+    /// Whether the group was left since the copier began. Even if it is joined again, only a new copier can go on.
     must_restart: AtomicBool,
-    /// Reading has failed since the last look at the read models.
+    /// Whether reading has failed since the last look at the read models.
     was_interrupted: AtomicBool,
 }
 
@@ -122,7 +122,8 @@ impl<P: Rebalancing> Feed<P> {
     pub(crate) fn new(
         bridge: Bridge,
         spec: &ServiceSpec,
-        (copy, copies): (TopicName, Arc<Copies>),
+        copy: TopicName,
+        copies: Arc<Copies>,
         dead_letters: Arc<Bridge>,
         emitted: Vec<(GroupName, TopicName)>,
         drain_timeout: Duration,
@@ -237,7 +238,7 @@ impl<P: Rebalancing> Feed<P> {
         env.handle.read_models_behind_for().filter(|_| self.uses_read_models)
     }
 
-    /// The feed has lost partitions without handing them over, so events may gather at the broker.
+    /// Notes that the feed has lost partitions without handing them over, so events may gather at the broker.
     pub(crate) fn note_interruption(&self) {
         self.was_interrupted.store(true, Ordering::Relaxed);
     }
@@ -467,6 +468,13 @@ fn group_on(group: &GroupName, is_broadcast: bool, node: NodeId) -> GroupName {
     }
 }
 
+/// A message that was read from a partition, with the receipt that acknowledges it at the broker.
+pub(crate) struct ReadMessage<R> {
+    pub(crate) offset: Offset,
+    pub(crate) message: Message,
+    pub(crate) receipt: R,
+}
+
 /// Puts the events of a feed into the log.
 pub(crate) struct Copier<P: Rebalancing> {
     pub(crate) feed: Arc<Feed<P>>,
@@ -492,16 +500,19 @@ impl<P: Rebalancing> Copier<P> {
     /// Copies messages of a partition in order. Does nothing if the session in which they were read is over.
     pub(crate) async fn store(
         &self,
-        (partition, session): (u32, u64),
-        messages: Vec<(Offset, Message, P::Receipt)>,
+        session: PartitionSession,
+        messages: Vec<ReadMessage<P::Receipt>>,
     ) -> Result<(), BrokerError> {
         let feed = &self.feed;
         let publisher = &self.env.publisher;
-        let split = |(offset, message, receipt)| ((offset, receipt), (offset, message));
+        let split =
+            |ReadMessage { offset, message, receipt }| ((offset, receipt), (offset, message));
         let (read, received): (Vec<_>, BTreeMap<_, _>) = messages.into_iter().map(split).unzip();
-        let since_ms = feed.partitions().read((partition, session), read.into_iter());
+        let since_ms = feed.partitions().read(session, read.into_iter());
         let Some(fence) = since_ms else { return Ok(()) };
+        let PartitionSession { partition, session } = session;
         let kind = format!("{}.v1", feed.copy.shown());
+        let defaults = Defaults { kind: &kind, source: feed.copy.shown() };
         let mut copies = Vec::new();
         let mut from = Vec::new();
         for (offset, message) in received {
@@ -510,7 +521,7 @@ impl<P: Rebalancing> Copier<P> {
                 feed.partitions().refuse(origin);
                 continue;
             }
-            let mut received = Received::one(&message, &P::BINDING, (&kind, feed.copy.shown()));
+            let mut received = Received::one(&message, &P::BINDING, defaults);
             received.fields.headers = origin.before(&received.fields.headers);
             match received.check() {
                 Ok(()) => {
@@ -539,7 +550,7 @@ impl<P: Rebalancing> Copier<P> {
             n_stored += stored.len();
         }
         let at = from.last().map(|last| format!("{partition}:{}", last.position.offset));
-        feed.bridge.status.copied(n_stored as u64, (at, None), wall_ms());
+        feed.bridge.status.copied(n_stored as u64, at, None, wall_ms());
         Ok(())
     }
 }

@@ -6,9 +6,10 @@
 
 use std::time::{Duration, Instant};
 
-/// A hand-over is abandoned if no event is finished for this long, as during the back-off of a retry.
+/// The time without a finished event after which a hand-over is abandoned, as during the back-off of a retry.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// Kafka excludes a member from a rebalance after `max.poll.interval.ms`, which is 30 s.
+/// The longest time of a hand-over. Kafka excludes a member from a rebalance after `max.poll.interval.ms`, which is 30
+/// s.
 const DURATION_MAX: Duration = Duration::from_secs(25);
 
 /// The hand-over of one or several partitions.
@@ -21,14 +22,14 @@ pub(crate) struct HandOver {
 }
 
 impl HandOver {
-    /// A hand-over ends shortly before `drain_timeout`, so that a process which shuts down can still
-    /// release its partitions.
+    /// Begins a hand-over. It ends shortly before `drain_timeout`, so that a process which shuts down can still release
+    /// its partitions.
     pub(crate) fn begin(now: Instant, drain_timeout: Duration) -> Self {
         let deadline = now + DURATION_MAX.min(drain_timeout / 10 * 9);
         Self { deadline, n_unfinished: usize::MAX, progressed: now }
     }
 
-    /// Further partitions are handed over, by the same deadline.
+    /// The hand-over with further partitions, and with the same deadline.
     #[cfg(feature = "kafka")]
     pub(crate) const fn include_more(self) -> Self {
         Self { n_unfinished: usize::MAX, ..self }
@@ -40,7 +41,7 @@ impl HandOver {
             self.n_unfinished = n_unfinished;
             self.progressed = now;
         }
-        self.deadline.min(self.progressed + STALL_MAX) <= now
+        now >= self.deadline.min(self.progressed + STALL_MAX)
     }
 }
 

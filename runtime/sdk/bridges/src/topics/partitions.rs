@@ -40,7 +40,7 @@ pub(crate) struct Partitions<R> {
     copy_bytes: usize,
     /// The window of a partition, unless the broker has a lower limit.
     open_events_max: usize,
-    /// No further event is read while the copies have this size.
+    /// The size of the copies at which no further event is read.
     copy_bytes_max: usize,
     /// Events that are settled without a copy: they are instructions to the broker, or were repeated.
     refused: Vec<(Origin, R)>,
@@ -52,7 +52,7 @@ struct Partition<R> {
     /// When the session began, as wall time.
     since_ms: u64,
     state: State,
-    /// This process may start events until then.
+    /// The time until which this process may start events.
     expires: Instant,
     /// Events that were read and are not settled.
     open: BTreeMap<Offset, R>,
@@ -64,7 +64,7 @@ struct Partition<R> {
     left_out: BTreeSet<Offset>,
     /// The receipts that acknowledge the events which can be committed.
     confirmed: Vec<R>,
-    /// All events below this position are confirmed.
+    /// The position below which all events are confirmed.
     position: Option<Offset>,
 }
 
@@ -76,6 +76,14 @@ enum State {
     Leaving,
     /// An event was left out although this process still owns the partition. It has to be read again.
     Interrupted,
+}
+
+/// One session of this process in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartitionSession {
+    pub(crate) partition: u32,
+    /// The number that [`Partitions::gain`] has returned.
+    pub(crate) session: u64,
 }
 
 /// Settled events whose emitted events may still be on their way to the broker.
@@ -108,11 +116,11 @@ impl<R> Partitions<R> {
     pub(crate) fn window_used(&self, percent: usize) -> Option<String> {
         let events_max = self.open_events_max;
         let bytes_max = self.copy_bytes_max;
-        let is_full = |partition: &u32| events_max * percent <= self.n_open(*partition) * 100;
+        let is_full = |partition: &u32| self.n_open(*partition) * 100 >= events_max * percent;
         if let Some(partition) = self.owned().find(is_full) {
             return Some(format!("{events_max} unsettled events of partition {partition}"));
         }
-        (bytes_max / 100 * percent <= self.copy_bytes)
+        (self.copy_bytes >= bytes_max / 100 * percent)
             .then(|| format!("{} MiB of unsettled events", bytes_max >> 20))
     }
 
@@ -137,7 +145,7 @@ impl<R> Partitions<R> {
         session
     }
 
-    /// This process surely owns the partition until then.
+    /// Notes until when this process surely owns the partition.
     pub(crate) fn extend(&mut self, partition: u32, expires: Instant) {
         if let Some(owned) = self.owned.get_mut(&partition) {
             owned.expires = expires;
@@ -151,7 +159,7 @@ impl<R> Partitions<R> {
         }
     }
 
-    /// Another process may have the partition.
+    /// Forgets a partition, because another process may have it.
     pub(crate) fn lose(&mut self, partition: u32) {
         self.owned.remove(&partition);
     }
@@ -169,7 +177,7 @@ impl<R> Partitions<R> {
     /// process, or come again.
     pub(crate) fn read(
         &mut self,
-        (partition, session): (u32, u64),
+        PartitionSession { partition, session }: PartitionSession,
         events: impl Iterator<Item = (Offset, R)>,
     ) -> Option<u64> {
         let owned = self.owned.get_mut(&partition);
@@ -182,16 +190,16 @@ impl<R> Partitions<R> {
         Some(owned.since_ms)
     }
 
-    /// The broker has sent an event of this session again, because it has forgotten that it had sent it.
-    /// Takes the new receipt, so that the event is acknowledged and not handled twice. Returns the receipt if the
-    /// event is new to the session.
+    /// Handles an event of this session that the broker has sent again, because it has forgotten that it had sent it.
+    /// Takes the new receipt, so that the event is acknowledged and not handled twice. Returns the receipt if the event
+    /// is new to the session.
     #[cfg_attr(
         not(feature = "nats"),
         allow(dead_code, reason = "only NATS repeats events within a session")
     )]
     pub(crate) fn take_repeat(
         &mut self,
-        (partition, session): (u32, u64),
+        PartitionSession { partition, session }: PartitionSession,
         offset: Offset,
         receipt: R,
     ) -> Option<R> {
@@ -242,8 +250,8 @@ impl<R> Partitions<R> {
         self.confirm(Settled(settled));
     }
 
-    /// The event becomes a dead letter. If an operator redrives it, it may start here even if
-    /// another process owns its partition by then.
+    /// Notes that the event becomes a dead letter. If an operator redrives it, it may start here even if another
+    /// process owns its partition by then.
     pub(crate) fn dead_lettered(&mut self, event: Origin) {
         if self.is_own(event) {
             self.dead.insert(event);
@@ -261,7 +269,7 @@ impl<R> Partitions<R> {
         let is_redriven = self.dead.contains(&event) || !self.is_own(event);
         let owned = self.owned.get_mut(&partition).filter(|owned| owned.session == session);
         let Some(owned) = owned.filter(|_| !is_redriven) else { return is_redriven };
-        if owned.state == State::Owned && owned.expires <= now {
+        if owned.state == State::Owned && now >= owned.expires {
             owned.state = State::Interrupted;
         }
         let may_start = match owned.state {
@@ -316,7 +324,7 @@ impl<R> Partitions<R> {
         Some((from, owned.open.remove(&offset)?))
     }
 
-    /// The broker has everything that the handlers of these events emitted.
+    /// Confirms these events, because the broker has everything that their handlers emitted.
     pub(crate) fn confirm(&mut self, Settled(settled): Settled<R>) {
         let mut changed = BTreeSet::new();
         for (Origin { session, position, .. }, receipt) in settled {
@@ -341,7 +349,7 @@ impl<R> Partitions<R> {
         self.owned.get_mut(&partition).map_or_else(Vec::new, |it| mem::take(&mut it.confirmed))
     }
 
-    /// All events below this position are confirmed.
+    /// The position below which all events of the partition are confirmed.
     #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "NATS acknowledges each event"))]
     pub(crate) fn position(&self, partition: u32) -> Option<Offset> {
         self.owned.get(&partition)?.position

@@ -20,7 +20,7 @@ use crate::outbound::{Connection, Sender};
 
 /// Events that are sent together.
 const EVENTS_MAX: usize = 2_000;
-/// After this time, publishers get an error.
+/// How long events are retried before their publishers get an error.
 const RETRY_MAX: Duration = PUBLISH_TIMEOUT.saturating_sub(Duration::from_secs(1));
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -36,8 +36,8 @@ struct Batch {
 }
 
 impl TopicPublisher {
-    /// The future resolves when the broker has confirmed the events, or after [`PUBLISH_TIMEOUT`]. Then
-    /// the events may still be published.
+    /// Queues events for the broker. The future resolves when the broker has confirmed the events, or after
+    /// [`PUBLISH_TIMEOUT`]. Then the events may still be published.
     pub(super) fn publish(
         &self,
         events: &[NewEvent<'_>],

@@ -23,10 +23,12 @@ use crate::webhook::redaction::Redaction;
 use crate::webhook::request::Request;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The status decides about the event. The body is read only for an excerpt, and to use the connection again.
+/// The most bytes that are read of an answer's body. The status decides about the event. The body is read only for an
+/// excerpt, and to use the connection again.
 const BODY_BYTES_MAX: usize = 16 << 10;
 const BODY_TIME_MAX: Duration = Duration::from_secs(1);
-/// Node.js and uvicorn close an idle connection after 5 s, and a request in that moment would fail.
+/// How long an idle connection is kept. Node.js and uvicorn close an idle connection after 5 s, and a request in that
+/// moment would fail.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
 /// The headers that the settings cannot replace.
 const OWN_HEADERS: [&str; 6] = [
@@ -140,7 +142,8 @@ async fn read(mut response: Response, body: &mut Vec<u8>) -> bool {
     false
 }
 
-/// The header has seconds or a date. A date is measured against the receiver's own clock, if the answer shows it.
+/// The delay that the header `retry-after` asks for. The header has seconds or a date. A date is measured against the
+/// receiver's own clock, if the answer shows it.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name: HeaderName| headers.get(name)?.to_str().ok();
     let date = |name| parse_http_date(text(name)?).ok();

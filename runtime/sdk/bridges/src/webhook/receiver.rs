@@ -6,7 +6,7 @@ use reqwest::StatusCode;
 
 use crate::webhook::request::Request;
 
-/// No text that it returns contains a credential.
+/// The endpoint to which a webhook sends its requests. No text that it returns contains a credential.
 pub(super) trait Receiver: Send + Sync + 'static {
     /// Names the receiver for operators.
     fn address(&self) -> String;

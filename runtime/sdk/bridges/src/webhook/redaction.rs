@@ -1,7 +1,8 @@
 //! Removes credentials from the answers of a receiver, whose error pages often repeat the path or a header.
 
 const EXCERPT_CHARS_MAX: usize = 200;
-/// A shorter word is hidden only where it stands alone, because it is a part of many other words.
+/// The shortest word that is hidden wherever it appears. A shorter word is hidden only where it stands alone, because
+/// it is a part of many other words.
 const DISTINCTIVE_BYTES_MIN: usize = 4;
 const HIDDEN: &str = "***";
 

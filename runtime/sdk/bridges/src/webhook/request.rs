@@ -16,7 +16,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
+    /// The signed request for an event. `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
     pub(super) fn new(event: &NewEvent<'_>, topic: &str, keys: &[Key], now_secs: u64) -> Self {
         let mut event = CloudEvent::of(event, topic);
         let mut headers = HeaderMap::new();
@@ -39,9 +39,9 @@ impl Request {
     }
 }
 
-/// The signature vouches for the body, so a publisher must not make its event look like one of another topic. Many
-/// receivers route by `source`, and recognize a repeat by `source` and `id`, so the source begins with the topic too.
-/// No name of a topic has a slash.
+/// Names the topic in the attributes of an event. The signature vouches for the body, so a publisher must not make its
+/// event look like one of another topic. Many receivers route by `source`, and recognize a repeat by `source` and `id`,
+/// so the source begins with the topic too. No name of a topic has a slash.
 fn name_topic(event: &mut CloudEvent, topic: &str) {
     let source = match event.attribute(SOURCE) {
         Some(own) if own != topic => format!("{topic}/{own}"),
@@ -51,8 +51,8 @@ fn name_topic(event: &mut CloudEvent, topic: &str) {
     event.set(TOPIC, topic);
 }
 
-/// Receivers drop a request whose id they know. The id of an event is unique only within its topic and its source,
-/// and it can contain dots, which separate the signed parts.
+/// The id of the request for an event. Receivers drop a request whose id they know. The id of an event is unique only
+/// within its topic and its source, and it can contain dots, which separate the signed parts.
 fn message_id(event: &CloudEvent, topic: &str) -> String {
     let [source, id] = [SOURCE, ID].map(|name| event.attribute(name).unwrap_or_default());
     let mut hash = digest::Context::new(&SHA256);

@@ -11,13 +11,13 @@ use tidings_config::config::WebhookConfig;
 const PREFIX: &str = "whsec_";
 /// The sizes that Standard Webhooks allows.
 const KEY_BYTES: RangeInclusive<usize> = 24..=64;
-/// Each secret adds a signature to a header, and receivers limit the size of headers.
+/// The most secrets of a webhook. Each secret adds a signature to a header, and receivers limit the size of headers.
 const SECRETS_MAX: usize = 8;
 
 /// One secret, or the new and the old secret during a rotation.
 pub(super) enum Secrets {
     Fixed(Vec<Key>),
-    /// It is read for each request, which costs little beside the request.
+    /// A file with the secrets. It is read for each request, which costs little beside the request.
     File(PathBuf),
 }
 
@@ -44,7 +44,7 @@ fn parse_file(file: &Path, content: io::Result<String>) -> Result<Vec<Key>, Stri
     keys.map_err(|why| format!("secret_file {}: {why}", file.display()))
 }
 
-/// The error quotes no part of the text.
+/// Parses secrets that are separated by commas or white space. The error quotes no part of the text.
 fn parse(text: &str) -> Result<Vec<Key>, String> {
     let secrets = text.split(',').flat_map(str::split_whitespace);
     let Some(keys) = secrets.map(key_of).collect::<Option<Vec<_>>>() else {

@@ -33,12 +33,13 @@ const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// The longest time for which `retry-after` also holds back the events of other keys.
 const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
-/// It does so once this many new events in a row were deferred. Beside successes, it may concern only one tenant.
+/// The number of new events in a row that must be deferred before `retry-after` holds back other keys. Beside
+/// successes, it may concern only one tenant.
 const QUIET_AFTER_EVENTS: u64 = 5;
-/// These answers concern the event itself, so they hardly change within minutes.
+/// The statuses that concern the event itself, so that they hardly change within minutes.
 const REJECTIONS: [u16; 4] = [400, 409, 413, 422];
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(3_600);
-/// A worker that may not send returns its event after this time, so that it delays no shutdown or seek.
+/// The time after which a worker that may not send returns its event, so that it delays no shutdown or seek.
 const RETURN_AFTER: Duration = Duration::from_millis(250);
 /// The time between two log lines about failed requests.
 const LOG_INTERVAL_MS: u64 = 60_000;
@@ -52,7 +53,7 @@ pub(super) struct Webhook<R> {
     retry_for: Option<Duration>,
     /// First attempts that were answered with `retry-after` since the last success.
     n_deferred: AtomicU64,
-    /// The receiver has asked for no requests until then.
+    /// The time until which the receiver has asked for no requests.
     quiet_until_ms: AtomicU64,
     next_log_ms: AtomicU64,
 }
@@ -113,7 +114,7 @@ impl<R: Receiver> Sender<R> {
         }
         match self.send(delivery, &topic).await {
             Ok(answer) if answer.status.is_success() => {
-                self.webhook.status.copied(1, (None, None), events.wall_ms());
+                self.webhook.status.copied(1, None, None, events.wall_ms());
                 self.webhook.n_deferred.store(0, Ordering::Relaxed);
                 DeliveryResult::Done
             }
@@ -131,7 +132,7 @@ impl<R: Receiver> Sender<R> {
 
     fn may_send(&self) -> bool {
         let Webhook { status, quiet_until_ms, .. } = &*self.webhook;
-        !status.is_paused() && quiet_until_ms.load(Ordering::Relaxed) <= self.now_ms()
+        !status.is_paused() && self.now_ms() >= quiet_until_ms.load(Ordering::Relaxed)
     }
 
     async fn send(&self, delivery: &Delivery, topic: &str) -> Result<Answer, NoAnswer> {
@@ -174,7 +175,8 @@ impl<R: Receiver> Sender<R> {
         }
     }
 
-    /// The delay grows with the time since the first failure, which makes about a hundred attempts in three days.
+    /// The result for an event that the receiver has rejected. The delay grows with the time since the first failure,
+    /// which makes about a hundred attempts in three days.
     fn rejected(&self, delivery: &Delivery, message: String) -> DeliveryResult {
         if self.webhook.retry_for.is_some_and(|limit| delivery.failing_for >= limit) {
             return DeliveryResult::DeadLetter { reason: DeadReason::AttemptsExhausted, message };
@@ -193,13 +195,13 @@ impl<R: Receiver> Sender<R> {
         Ok(())
     }
 
-    /// Only the status gets the excerpt of the answer, on a second line. The log gets the results of attempts, and
-    /// the first line of a problem's error.
+    /// Reports a failed request. Only the status gets the excerpt of the answer, on a second line. The log gets the
+    /// results of attempts, and the first line of a problem's error.
     fn report(&self, reason: &str, excerpt: &str) {
         let Webhook { status, next_log_ms, .. } = &*self.webhook;
         let shown = if excerpt.is_empty() { reason } else { &format!("{reason}\n{excerpt}") };
         status.event_failed(shown, self.env.handle.wall_ms());
-        if next_log_ms.load(Ordering::Relaxed) <= self.now_ms() {
+        if self.now_ms() >= next_log_ms.load(Ordering::Relaxed) {
             next_log_ms.store(self.now_ms() + LOG_INTERVAL_MS, Ordering::Relaxed);
             warn!(group = %self.env.group, reason, "a request of the webhook has failed");
         }

@@ -63,7 +63,7 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
     // The mock cluster keeps only 5 MiB of a partition, so it would delete events before a slow reader has them.
     let publish_waiting = async |numbers: Range<usize>| {
         for n_before in numbers.step_by(5_000) {
-            let has_all = |bridge: &BridgeInfo| n_before as u64 <= bridge.copied;
+            let has_all = |bridge: &BridgeInfo| bridge.copied >= n_before as u64;
             wait_for_bridge(&running, "broker.orders.shop", has_all).await;
             publish_ids(&running, std::iter::repeat_n("waits".to_owned(), 5_000)).await;
         }

@@ -182,7 +182,7 @@ async fn a_service_reads_from_the_broker_again_after_an_outage() {
     let up_at = Instant::now() + Duration::from_secs(3);
     let connect = move |_| {
         let payments = Payments::<false> { calls: calls.clone(), has_failed: false };
-        async move { if up_at <= Instant::now() { Ok(payments) } else { Err("down".into()) } }
+        async move { if Instant::now() >= up_at { Ok(payments) } else { Err("down".into()) } }
     };
     let running = start(node(&dir, &brokers).service_with(connect)).await;
     next_call(&mut received).await;

@@ -259,7 +259,7 @@ impl<S: ser::SerializeMap> ser::SerializeMap for Checked<'_, S> {
     type Ok = S::Ok;
     type Error = S::Error;
 
-    /// serde_json itself refuses the keys that JSON cannot carry.
+    /// Passes a key on unchecked, because serde_json itself refuses the keys that JSON cannot carry.
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), S::Error> {
         self.inner.serialize_key(key)
     }

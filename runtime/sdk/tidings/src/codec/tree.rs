@@ -34,7 +34,7 @@ pub(crate) enum Tree {
 /// A field of an object.
 #[derive(Clone, Debug)]
 pub(crate) struct Field {
-    /// Fields are written in the order of their ranks.
+    /// Its place in the order in which the fields are written.
     rank: usize,
     value: Tree,
 }

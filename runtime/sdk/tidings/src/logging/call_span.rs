@@ -32,7 +32,7 @@ pub(crate) struct CallFields {
 }
 
 impl CallFields {
-    /// The span has the highest level, so that every log line of a handler is within it.
+    /// Opens the span of the call. The span has the highest level, so that every log line of a handler is within it.
     fn open(self) -> Span {
         error_span!(
             target: "tidings::event",
@@ -41,14 +41,14 @@ impl CallFields {
             event_id = self.first.id(),
             key = &*String::from_utf8_lossy(self.first.key()),
             attempt = self.attempt,
-            n_events = (1 < self.n_events).then_some(self.n_events),
+            n_events = (self.n_events > 1).then_some(self.n_events),
         )
     }
 }
 
 /// The span of one call of a handler.
 pub(crate) enum CallSpan {
-    /// During a poll, the thread has the fields.
+    /// The span is not opened yet. During a poll, the thread has the fields.
     Waiting(Option<CallFields>),
     Open(Span),
 }

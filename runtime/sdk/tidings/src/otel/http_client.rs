@@ -14,7 +14,7 @@ use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tracing::warn;
 
-/// The default of OTLP.
+/// The timeout of an export, which is the default of OTLP.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
@@ -23,7 +23,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct CollectorClient(Client);
 
 impl CollectorClient {
-    /// With TLS, it trusts the authorities of the system, or the authorities in the file `SSL_CERT_FILE`.
+    /// Creates a client. With TLS, it trusts the authorities of the system, or the authorities in the file
+    /// `SSL_CERT_FILE`.
     pub(super) fn new(has_tls: bool) -> Result<Self, HttpError> {
         let builder = Client::builder()
             .tls_backend_preconfigured(tls(has_tls)?)
@@ -48,8 +49,8 @@ impl CollectorClient {
 
 #[async_trait]
 impl HttpClient for CollectorClient {
-    /// The SDK calls this on a thread of its own, which has no runtime and may block. So spans are also exported
-    /// while handlers block their threads.
+    /// Sends one request to the collector. The SDK calls this on a thread of its own, which has no runtime and may
+    /// block. So spans are also exported while handlers block their threads.
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(self.post(request));

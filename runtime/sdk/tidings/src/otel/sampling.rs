@@ -12,7 +12,7 @@ use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SamplingDecision,
 use tidings_node::telemetry::spans::EarlySampler;
 
 thread_local! {
-    /// The sampler has chosen this trace, and the tracer is about to start its first span.
+    /// The trace that the sampler has chosen, and whose first span the tracer is about to start.
     static CHOSEN: Cell<Option<TraceId>> = const { Cell::new(None) };
 }
 

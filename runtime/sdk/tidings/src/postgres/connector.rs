@@ -12,7 +12,8 @@ use tracing::debug;
 use super::error::{Error, describe};
 use super::tls::Tls;
 
-/// The parameters of the URL replace these. A server that vanishes is noticed after about 30 seconds.
+/// The default parameters of a connection, which those of the URL replace. A server that vanishes is noticed after
+/// about 30 seconds.
 const DEFAULT_PARAMETERS: [&str; 6] = [
     "application_name=tidings",
     "connect_timeout=5",
@@ -99,7 +100,7 @@ impl Connector {
         Ok(client)
     }
 
-    /// As `host:port/database`, for messages. It has neither the user nor the password.
+    /// The address as `host:port/database`, for messages. It has neither the user nor the password.
     pub fn address(&self) -> String {
         let ports = self.config.get_ports();
         let hosts = self.config.get_hosts().iter().enumerate().map(|(idx, host)| {
@@ -114,7 +115,8 @@ impl Connector {
         format!("{}/{database}", hosts.collect::<Vec<_>>().join(","))
     }
 
-    /// The driver applies `connect_timeout` only to TCP. This allows it once for each host, and once for the login.
+    /// The longest time that opening a connection may take. The driver applies `connect_timeout` only to TCP. This
+    /// allows it once for each host, and once for the login.
     pub(super) fn timeout(&self) -> Duration {
         let n_steps = u32::try_from(self.config.get_hosts().len() + 1).unwrap_or(u32::MAX);
         self.config.get_connect_timeout().expect("it has a default").saturating_mul(n_steps)

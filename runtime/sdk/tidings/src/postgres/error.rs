@@ -16,9 +16,9 @@ pub enum Error {
     /// The server has refused the connection, or has not answered in time.
     #[error("cannot connect to PostgreSQL at {address}: {reason}")]
     Connect {
-        /// As `host:port/database`.
+        /// The address of the database, as `host:port/database`.
         address: String,
-        /// With the message of the server, if there is one.
+        /// Why the connection has failed, with the message of the server if there is one.
         reason: String,
     },
     /// The event cannot be encoded, or exceeds a limit.

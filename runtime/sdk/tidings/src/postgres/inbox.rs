@@ -16,15 +16,17 @@ use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::publish::Publisher;
 
-/// It waits for another transaction that has inserted the same row, whereas a `select` would not see that row.
-/// It names the key, so that it fails while `pg_restore` has not created the key yet.
+/// The statement that inserts the row of an event. It waits for another transaction that has inserted the same row,
+/// whereas a `select` would not see that row. It names the key, so that it fails while `pg_restore` has not created the
+/// key yet.
 const INSERT: &str = "insert into tidings.inbox (consumer_group, topic, source, id) values ($1, $2, $3, $4) \
     on conflict (consumer_group, topic, source, id) do nothing returning true";
 const SELECT_REPLY: &str = "select reply::text from tidings.inbox \
     where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
 const UPDATE_REPLY: &str = "update tidings.inbox set reply = $5::text::json \
     where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
-/// Without this limit, a handler with a long timeout would hide an outage for a long time.
+/// How long the start of a transaction is waited for. Without this limit, a handler with a long timeout would hide an
+/// outage for a long time.
 const BEGIN_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The row of one event in the inbox of one group.
@@ -90,10 +92,11 @@ impl InboxRow<'_> {
         self,
         transaction: Transaction,
         handled: Handled,
-        effects: (&mut Emitted, &Publisher),
+        emitted: &mut Emitted,
+        publisher: &Publisher,
     ) -> Handled {
         let written = match handled {
-            Ok(()) => self.write(&transaction, effects).await,
+            Ok(()) => self.write(&transaction, emitted, publisher).await,
             failed => failed,
         };
         match written {
@@ -129,7 +132,8 @@ impl InboxRow<'_> {
     async fn write(
         self,
         transaction: &Transaction,
-        (emitted, publisher): (&mut Emitted, &Publisher),
+        emitted: &mut Emitted,
+        publisher: &Publisher,
     ) -> Handled {
         transaction.close_guard().await?;
         let client = transaction.client();

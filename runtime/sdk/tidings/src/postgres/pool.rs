@@ -9,7 +9,7 @@ use deadpool_postgres::{Manager, Pool, Runtime};
 use super::connector::Connector;
 use super::error::Error;
 
-/// For routes and tasks.
+/// The connections of the pool that are for routes and tasks.
 const SPARE_CONNECTIONS: usize = 8;
 /// How long `Pool::get` waits for a free connection.
 const WAIT_MAX: Duration = Duration::from_secs(30);

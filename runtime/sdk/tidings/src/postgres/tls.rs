@@ -58,7 +58,7 @@ impl FromStr for Mode {
 }
 
 impl Tls {
-    /// The driver decides only whether there is TLS.
+    /// The mode for the driver. The driver decides only whether there is TLS.
     pub(super) fn mode_of_driver(&self) -> SslMode {
         match self.mode() {
             Mode::Disable => SslMode::Disable,
@@ -138,7 +138,8 @@ fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String>
         .map_err(|error| format!("cannot read the certificates in {path}: {error}"))
 }
 
-/// The verifier of rustls always checks both the authority and the name, which only `verify-full` asks for.
+/// Checks the certificate of the server as far as the mode asks for. The verifier of rustls always checks both the
+/// authority and the name, which only `verify-full` asks for.
 #[derive(Debug)]
 struct Verifier {
     roots: Option<RootCertStore>,

@@ -10,17 +10,19 @@ use super::error::{describe, describe_own, is_unprepared};
 use super::pool::{Isolation, Postgres};
 use crate::failure::{Failure, Handled};
 
-/// A commit evaluates every open cursor `with hold`, and this one then fails. Its random part keeps the planner from
-/// evaluating it earlier. So nobody can commit before the cursor is closed.
+/// The statement that declares the guard, which is a cursor. A commit evaluates every open cursor `with hold`, and this
+/// one then fails. Its random part keeps the planner from evaluating it earlier. So nobody can commit before the cursor
+/// is closed.
 const DECLARE_GUARD: &str = "declare tidings_guard cursor with hold for \
     select ('a handler must not commit; tidings does that' || left(random()::text, 0))::int";
-/// The timeouts of the server only clean up, so the timeout of the worker comes first.
+/// How much longer the timeouts of the server are than the timeout of the handler. The timeouts of the server only
+/// clean up, so the timeout of the worker comes first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Transaction {
     database: Postgres,
-    /// Only `drop` takes it.
+    /// The connection, which only `drop` takes.
     connection: Option<Object>,
     has_ended: bool,
 }
@@ -101,8 +103,8 @@ impl Transaction {
     }
 }
 
-/// After a timeout or a panic, closing the connection rolls the transaction back. `statement_timeout` ends a statement
-/// that still runs.
+/// Closes the connection of a transaction that has not ended. After a timeout or a panic, closing the connection rolls
+/// the transaction back. `statement_timeout` ends a statement that still runs.
 impl Drop for Transaction {
     fn drop(&mut self) {
         if !self.has_ended
@@ -113,8 +115,8 @@ impl Drop for Transaction {
     }
 }
 
-/// All settings are local, so PgBouncer can give the connection to another client afterwards. An ack follows the
-/// commit, so the commit must be durable.
+/// The statements that begin the transaction of a handler. All settings are local, so PgBouncer can give the connection
+/// to another client afterwards. An ack follows the commit, so the commit must be durable.
 fn begin_sql(isolation: Option<Isolation>, timeout: Duration) -> String {
     let begin = match isolation {
         None => "begin",
@@ -134,7 +136,8 @@ fn begin_sql(isolation: Option<Isolation>, timeout: Duration) -> String {
     )
 }
 
-/// A lost connection, a full disk, too many clients, a shutdown, an error of the disk, or a server that only reads.
+/// Whether the SQLSTATE means an outage: a lost connection, a full disk, too many clients, a shutdown, an error of the
+/// disk, or a server that only reads.
 fn is_outage(state: &SqlState) -> bool {
     ["080", "53100", "53300", "57P", "58030", "25006"]
         .iter()

@@ -18,7 +18,7 @@ use super::{EncodedEvent, PublishError, Publisher, topic_name};
 use crate::codec::{DecodeError, Json};
 use crate::event::{Event, EventId, EventType, WithHeaders, WithId};
 
-/// A service that starts for the first time gets this long to create its group.
+/// How long a service that starts for the first time gets to create its group.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -39,7 +39,7 @@ const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
     note = "add `impl Request for {Self} {{ type Reply = …; }}`"
 )]
 pub trait Request: Event {
-    /// The caller decodes the JSON of the reply as this type.
+    /// The type as which the caller decodes the JSON of the reply.
     type Reply: DeserializeOwned;
 }
 
@@ -241,7 +241,7 @@ impl Publisher {
         self.reply_to(request, group.to_owned(), EventId::chosen(id), timeout).await
     }
 
-    /// `group` and `id` are for the errors.
+    /// Waits for the reply to a stored request, and decodes it. `group` and `id` are for the errors.
     async fn reply_to<Reply: DeserializeOwned>(
         &self,
         request: StoredRequest<'_>,

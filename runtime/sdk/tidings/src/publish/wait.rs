@@ -107,7 +107,7 @@ impl Publisher {
         else {
             return Err(not_subscribed());
         };
-        let settled = self.handle.wait_until_settled(&group_name, (topic_name, offset), timeout);
+        let settled = self.handle.wait_until_settled(&group_name, topic_name, offset, timeout);
         settled.await.map_err(|error| match error {
             NotSettled::Timeout => {
                 WaitError::Timeout { group: group.into(), topic: topic.into(), offset, timeout }

@@ -52,7 +52,7 @@ use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 #[derive(Debug)]
 pub struct TestCluster {
     network: TestNetwork,
-    /// For nodes without a version of their own.
+    /// The services of the nodes without a version of their own.
     services: TestNodeBuilder,
     /// The services of the nodes to which another version was deployed.
     versions: BTreeMap<u16, TestNodeBuilder>,

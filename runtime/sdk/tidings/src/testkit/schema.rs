@@ -150,7 +150,7 @@ fn decode_all<E: Event>(path: &Path, versions: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// `None` if the file does not exist.
+/// The text of a file; `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, String> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

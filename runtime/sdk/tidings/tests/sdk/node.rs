@@ -70,8 +70,7 @@ fn node(dir: &Path) -> (Node, UnboundedReceiver<String>) {
 
 /// Sends one HTTP request on a new connection. Blocks, because some tests have no free runtime
 /// thread.
-fn ask(addr: SocketAddr, method: &str, path: &str, content: (&str, &str)) -> String {
-    let (content_type, body) = content;
+fn ask(addr: SocketAddr, method: &str, path: &str, content_type: &str, body: &str) -> String {
     let exchange = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(addr)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -89,7 +88,7 @@ fn ask(addr: SocketAddr, method: &str, path: &str, content: (&str, &str)) -> Str
 }
 
 async fn greet(addr: SocketAddr, to: &'static str) -> String {
-    let exchange = move || ask(addr, "POST", "/greet", ("text/plain", to));
+    let exchange = move || ask(addr, "POST", "/greet", "text/plain", to);
     spawn_blocking(exchange).await.expect("the node responds")
 }
 
@@ -140,7 +139,7 @@ async fn removed_topic_is_created_again() {
         let published = publisher.publish(&Greeting { to: "ann".to_owned() }).await;
         assert_eq!(published.expect("the topic exists").offset.get(), 0);
         let addr = running.addr();
-        let remove = move || ask(addr, "DELETE", "/v1/topics/greetings", ("", ""));
+        let remove = move || ask(addr, "DELETE", "/v1/topics/greetings", "", "");
         let answer = spawn_blocking(remove).await.expect("it does not panic");
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
@@ -180,12 +179,19 @@ impl Counter {
     }
 }
 
-fn counting(dir: &Path, n_permits: usize) -> (Node, UnboundedReceiver<Number>, Arc<Semaphore>) {
+/// A node with a [`Counter`], and the means by which a test observes it and holds it back.
+struct CountingNode {
+    node: Node,
+    receiver: UnboundedReceiver<Number>,
+    permits: Arc<Semaphore>,
+}
+
+fn counting(dir: &Path, n_permits: usize) -> CountingNode {
     let (sender, receiver) = unbounded_channel();
     let permits = Arc::new(Semaphore::new(n_permits));
     let for_workers = Arc::clone(&permits);
     let counter = move || Counter { received: sender.clone(), permits: Arc::clone(&for_workers) };
-    (Node::with(config(dir)).service(counter), receiver, permits)
+    CountingNode { node: Node::with(config(dir)).service(counter), receiver, permits }
 }
 
 /// What another program has made reaches the service, and with the same id both times.
@@ -208,7 +214,7 @@ async fn events_without_a_type_reach_services() {
     }
     let again = publisher.publish_raw("greetings", &event).await.expect("it is valid");
     assert_eq!((again.offset.get(), again.is_duplicate), (1, true));
-    let answer = ask(running.addr(), "GET", "/v1/topics/greetings/events?from=1", ("", ""));
+    let answer = ask(running.addr(), "GET", "/v1/topics/greetings/events?from=1", "", "");
     assert!(answer.contains("import-7") && answer.contains("origin"), "{answer}");
     let refused = publisher.publish_raw("No Topic", &event).await.expect_err("it is no name");
     assert!(matches!(refused, PublishError::TopicName { .. }), "{refused}");
@@ -223,19 +229,29 @@ fn is_unknown(error: &PublishError) -> bool {
     error.retry() == tidings_types::retry::RetryClass::Unknown
 }
 
-/// Publishes 0, 1, 2 … until the node stops. Returns the number of acknowledged events and the
-/// largest number that may be stored.
+/// How far one publisher has come before the node stopped.
+struct PublisherProgress {
+    by: u64,
+    n_acked: u64,
+    /// The number of its events that may be stored.
+    n_stored_max: u64,
+}
+
+/// Publishes 0, 1, 2 … until the node stops.
 async fn publish_all(
     by: u64,
     publisher: Publisher,
     acked: UnboundedSender<u64>,
-) -> (u64, u64, u64) {
+) -> PublisherProgress {
     let mut n = 0;
     loop {
         match publisher.publish(&Number { by, n }).await {
             // Sending fails once the test no longer counts acks.
             Ok(_) => drop(acked.send(by)),
-            Err(error) => return (by, n, n + u64::from(is_unknown(&error))),
+            Err(error) => {
+                let n_stored_max = n + u64::from(is_unknown(&error));
+                return PublisherProgress { by, n_acked: n, n_stored_max };
+            }
         }
         n += 1;
     }
@@ -251,7 +267,7 @@ async fn shutdown_under_load_loses_and_redelivers_nothing() {
     const N_ACKED: usize = 3_000;
     const LAST: u64 = u64::MAX;
     let dir = TempDir::new().expect("a temporary directory can be created");
-    let (first, mut receiver, permits) = counting(dir.path(), N_HANDLED);
+    let CountingNode { node: first, mut receiver, permits } = counting(dir.path(), N_HANDLED);
     let running = first.start().await.expect("the directory is new");
     let (acked, mut acks) = unbounded_channel();
     let mut publishers = JoinSet::new();
@@ -277,7 +293,7 @@ async fn shutdown_under_load_loses_and_redelivers_nothing() {
     let ended = timeout(TIMEOUT, publishers.join_all()).await;
     let published = ended.expect("each publisher gets an error from the stopped node");
 
-    let (second, mut receiver, permits) = counting(dir.path(), 0);
+    let CountingNode { node: second, mut receiver, permits } = counting(dir.path(), 0);
     permits.close();
     let running = second.start().await.expect("the directory is free again");
     for by in 0..N_PUBLISHERS {
@@ -294,7 +310,7 @@ async fn shutdown_under_load_loses_and_redelivers_nothing() {
     running.stop().await;
     assert!(n_remaining > 0, "there was no load: {n_late} events were handled during the shutdown");
     assert!(receiver.try_recv().is_err(), "an event arrived after the last one of its key");
-    for (by, n_acked, n_stored_max) in published {
+    for PublisherProgress { by, n_acked, n_stored_max } in published {
         let received = received.remove(&by).expect("its last event was received");
         let n_received = received.len() as u64 - 1;
         let expected: Vec<_> = (0..n_received).chain([LAST]).collect();
@@ -378,19 +394,19 @@ impl Stubborn {
 }
 
 fn is_ready(addr: SocketAddr) -> bool {
-    ask(addr, "GET", "/readyz", ("text/plain", "")).starts_with("HTTP/1.1 200")
+    ask(addr, "GET", "/readyz", "text/plain", "").starts_with("HTTP/1.1 200")
 }
 
 fn publish(addr: SocketAddr, n: usize) {
     let event =
         format!("{{\"type\":\"{}\",\"key\":\"{n}\",\"data\":{{\"to\":\"{n}\"}}}}", Greeting::TYPE);
-    let answer = ask(addr, "POST", "/v1/topics/greetings/events", ("application/json", &event));
+    let answer = ask(addr, "POST", "/v1/topics/greetings/events", "application/json", &event);
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
 }
 
 /// Term and commit index of the replica.
 fn progress(addr: SocketAddr) -> (u64, u64) {
-    let response = ask(addr, "GET", "/v1/status", ("text/plain", ""));
+    let response = ask(addr, "GET", "/v1/status", "text/plain", "");
     let (_, body) = response.split_once("\r\n\r\n").expect("a response has a body");
     let status: Value = serde_json::from_str(body).expect("a status is JSON");
     let of =
@@ -434,7 +450,7 @@ fn blocked_handlers_do_not_block_the_node() {
         publish(addr, n_published);
         n_published += 1;
         let (term_now, commit_now) = progress(addr);
-        assert!(term_now == term && commit < commit_now, "{commit} and then {commit_now}");
+        assert!(term_now == term && commit_now > commit, "{commit} and then {commit_now}");
         commit = commit_now;
         pause();
     }
@@ -500,7 +516,7 @@ async fn an_escalated_task_fails_the_process() {
     let running = node.start().await.unwrap();
     let error = timeout(TIMEOUT, running.failed()).await.unwrap().to_string();
     assert!(error.ends_with("task poll: no such host"), "{error}");
-    let response = ask(running.addr(), "GET", "/livez", ("text/plain", ""));
+    let response = ask(running.addr(), "GET", "/livez", "text/plain", "");
     assert!(response.starts_with("HTTP/1.1 503") && response.contains(&error), "{response}");
     running.stop().await;
 }

@@ -98,7 +98,7 @@ impl Accounts {
                 Step::Delete => cx.delete_state(),
                 Step::Sleep(time) => sleep(time).await,
                 Step::FailBefore(attempt) if cx.attempt() < attempt => Err("not yet")?,
-                Step::PanicBefore(attempt) => assert!(attempt <= cx.attempt(), "not yet"),
+                Step::PanicBefore(attempt) => assert!(cx.attempt() >= attempt, "not yet"),
                 Step::FailBefore(_) => {}
                 Step::Fatal => return Err(Failure::fatal("never")),
                 Step::Skip => return Err(Failure::skip("not needed")),

@@ -28,7 +28,7 @@ pub struct RealDisk {
     is_read_only: bool,
     /// Directories that stay open, so that the sync after a rename or removal is always possible.
     dirs: Mutex<BTreeMap<String, Arc<RealFile>>>,
-    /// Locked as long as it is open.
+    /// The lock file, which is locked as long as it is open.
     _lock: Option<fs::File>,
 }
 
@@ -37,7 +37,7 @@ fn make_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
-/// On macOS, `fsync` leaves the data in the drive's cache. The syncs of the standard library use
+/// Syncs a directory. On macOS, `fsync` leaves the data in the drive's cache. The syncs of the standard library use
 /// `F_FULLFSYNC` there, so all syncs of this file go through them.
 fn fsync_dir(path: &Path) -> io::Result<()> {
     RealFile::open(OpenOptions::new().read(true), path)?.sync_as_dir()
@@ -243,7 +243,7 @@ impl Disk for RealDisk {
 #[derive(Debug)]
 struct RealFile {
     file: fs::File,
-    /// Dropped after the file.
+    /// The guard that refills the spare file descriptors. It is dropped after the file.
     _refill: Refill,
 }
 

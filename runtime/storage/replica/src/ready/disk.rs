@@ -78,8 +78,8 @@ impl Consensus {
         DiskHealth { buffer, ..last_needed(|it| (it.space as u8, u64::MAX - it.spare_bytes)) }
     }
 
-    /// A follower that no commit needs still has clients, which wait while it takes no entries. So it slows the
-    /// writers of many rows down too, unless its flush takes too long.
+    /// The level of the buffers of the followers that no commit needs. Such a follower still has clients, which wait
+    /// while it takes no entries. So it slows the writers of many rows down too, unless its flush takes too long.
     fn minority_buffer(&self) -> BufferLevel {
         let is_flushing = |(&node, &(health, low_at)): (&u64, &(DiskHealth, Duration))| {
             health.buffer != BufferLevel::Low

@@ -8,9 +8,9 @@ use tidings_types::offset::LogIndex;
 
 use crate::fork_check;
 use crate::interface::{Damage, Output};
-use crate::message_check::{self, LocalState, MessageRejection};
+use crate::message_check::{self, Heartbeat, LocalState, MessageRejection};
 use crate::ready::Consensus;
-use crate::wire::{self, Lineage};
+use crate::wire::{self, Leadership, Lineage};
 
 impl Consensus {
     /// Takes a message from another replica, unless it is impossible.
@@ -82,7 +82,7 @@ impl Consensus {
         }
     }
 
-    /// A peer has committed the entry at this index, and this log does not have that entry.
+    /// Records a fork: a peer has committed the entry at this index, and this log does not have that entry.
     fn fork_found(&mut self, peer: NodeId, index: u64, out: &mut Vec<Output>) {
         if self.forks.insert(peer, LogIndex::new(index)).is_none() {
             tracing::error!(%peer, index, "the peer's log has another history than this one");
@@ -112,12 +112,13 @@ impl Consensus {
             return;
         }
         if self.is_leader() && self.term().get() == term {
-            self.followers.answered((term, from), sent, self.now);
+            self.followers.answered(self.term(), from, sent, self.now);
         }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => {
                 if let Some(sent) = sent.filter(|_| self.raft.raft.term <= term) {
-                    self.last_heartbeat = Some((from, term, sent));
+                    let leader = Leadership { node: from, term };
+                    self.last_heartbeat = Some(Heartbeat { leader, sent });
                 }
             }
             MessageType::MsgAppend if !self.has_space_for(&message) => return,
@@ -137,8 +138,8 @@ impl Consensus {
         self.step(message);
     }
 
-    /// A pre-vote can commit entries without changing the term. They may have been committed in the
-    /// candidate's term, and the leader of an earlier term would take them for a fork.
+    /// Passes a request for a pre-vote to raft-rs. A pre-vote can commit entries without changing the term. They may
+    /// have been committed in the candidate's term, and the leader of an earlier term would take them for a fork.
     fn step_pre_vote(&mut self, request: Message) {
         let committed = self.committed();
         let candidate_term = request.term - 1;

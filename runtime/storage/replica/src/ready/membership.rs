@@ -7,18 +7,19 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft::{INVALID_ID, Progress};
 use tidings_types::id::NodeId;
 use tidings_types::limits::LEADER_LEASE;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex};
 
-use crate::followers::MemberStatus;
+use crate::followers::{MemberStatus, Replication};
 use crate::membership::{MembershipChange, MembershipStep, is_majority, is_member};
 use crate::membership_plan::Nodes;
 use crate::ready::Consensus;
+use crate::wire::Leadership;
 use crate::{storage, wire};
 
 impl Consensus {
     /// Appends a membership change to the leader's log. raft-rs replaces a change that it refuses
     /// by an entry without data.
-    pub(crate) fn propose_change(&mut self, change: &MembershipChange) -> Option<(LogIndex, Term)> {
+    pub(crate) fn propose_change(&mut self, change: &MembershipChange) -> Option<EntryId> {
         let mut entry = Entry::default();
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         let change = change.with_members(&self.raft.store().conf);
@@ -81,8 +82,8 @@ impl Consensus {
         &self.raft.store().removed
     }
 
-    /// A new node learns the other members, one after the other: raft-rs refuses several changes of
-    /// a membership without voters.
+    /// Lets a new node learn the other members, one after the other: raft-rs refuses several changes of a membership
+    /// without voters.
     fn learn_members(&mut self, members: &ConfState) {
         let voters = members.voters.iter().map(|node| (MembershipStep::Voter, *node));
         let learners = members.learners.iter().map(|node| (MembershipStep::Learner, *node));
@@ -131,8 +132,9 @@ impl Consensus {
         if node == self.node {
             return Some(MemberStatus { is_full, is_damaged, ..MemberStatus::healthy(node) });
         }
-        let log = (progress.matched, raft.raft_log.committed);
-        let status = self.followers.status((raft.term, node), log, self.now);
+        let replication =
+            Replication { matched: progress.matched, commit: raft.raft_log.committed };
+        let status = self.followers.status(self.term(), node, replication, self.now);
         let is_caught_up = status.is_caught_up && self.has_log(progress);
         Some(MemberStatus { is_full, is_damaged, is_caught_up, ..status })
     }
@@ -143,14 +145,15 @@ impl Consensus {
             return;
         }
         for (&node, progress) in raft.prs().iter().filter(|(node, _)| **node != raft.id) {
-            let log = (progress.matched, raft.raft_log.committed);
-            self.followers.tick((raft.term, node), log, self.now);
+            let replication =
+                Replication { matched: progress.matched, commit: raft.raft_log.committed };
+            self.followers.tick(self.term(), node, replication, self.now);
         }
     }
 
-    /// A follower has received this many bytes of a snapshot.
+    /// Records that a follower has received this many bytes of a snapshot.
     pub(crate) fn snapshot_received(&mut self, node: u64, n_bytes: u64) {
-        self.followers.snapshot_received((self.raft.raft.term, node), n_bytes, self.now);
+        self.followers.snapshot_received(self.term(), node, n_bytes, self.now);
     }
 
     /// Whether a node has replied to a recent heartbeat of this leader.
@@ -202,6 +205,11 @@ impl Consensus {
         let lease = LEADER_LEASE * self.timeouts.factor();
         self.is_leader()
             && raft.lead_transferee.is_none()
-            && self.leader_lease.is_valid((raft.id, raft.term), conf, now, lease)
+            && self.leader_lease.is_valid(
+                Leadership { node: raft.id, term: raft.term },
+                conf,
+                now,
+                lease,
+            )
     }
 }

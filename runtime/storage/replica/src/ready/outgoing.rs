@@ -102,8 +102,8 @@ impl Consensus {
         self.acked.get(&node).copied().unwrap_or_default()
     }
 
-    /// A committed entry that a follower has acknowledged never leaves its log again, whichever
-    /// node leads.
+    /// Remembers the committed entries that each follower has acknowledged. Such an entry never leaves its log again,
+    /// whichever node leads.
     pub(super) fn remember_acks(&mut self) {
         if !self.is_leader() {
             return;

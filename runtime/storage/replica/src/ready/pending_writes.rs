@@ -55,6 +55,10 @@ impl PendingWrites {
     }
 
     pub(super) fn push(&mut self, pending: PendingWrite) {
+        assert!(
+            self.pending.back().is_none_or(|last| pending.job > last.job),
+            "jobs are pending in the order in which they are written"
+        );
         self.pending.push_back(pending);
     }
 
@@ -77,8 +81,8 @@ impl PendingWrites {
         self.pending.iter().any(|pending| pending.entries.is_some() || pending.restored.is_some())
     }
 
-    /// All jobs up to the given job are synced. Returns the messages of the oldest job; to be
-    /// called until `None`.
+    /// Records that all jobs up to the given job are synced. Returns the messages of the oldest job; to be called until
+    /// `None`.
     pub(super) fn written(&mut self, job: u64) -> Option<Vec<Message>> {
         self.pending.front().filter(|pending| pending.job <= job)?;
         let pending = self.pending.pop_front()?;
@@ -94,7 +98,7 @@ impl PendingWrites {
         Some(pending.messages)
     }
 
-    /// Up to here, a restart finds the entries committed.
+    /// The index up to which a restart finds the entries committed.
     pub(super) fn stored_commit(&self) -> LogIndex {
         self.stored_commit
     }

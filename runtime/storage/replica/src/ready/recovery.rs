@@ -54,8 +54,8 @@ impl Consensus {
     /// Whether this replica may help to elect a candidate whose log ends here.
     fn may_elect(&self, end: LogEnd) -> bool {
         match &self.recovery {
-            Some(recovery) => recovery.target().is_some_and(|target| target <= end),
-            None => !self.is_starting() || self.newest_reported <= end,
+            Some(recovery) => recovery.target().is_some_and(|target| end >= target),
+            None => !self.is_starting() || end >= self.newest_reported,
         }
     }
 
@@ -67,7 +67,7 @@ impl Consensus {
     pub(super) fn must_abstain(&self, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                !self.may_elect((message.log_term, message.index))
+                !self.may_elect(LogEnd { term: message.log_term, index: message.index })
             }
             MessageType::MsgTimeoutNow => self.recovery.is_some(),
             _ => false,
@@ -163,7 +163,7 @@ impl Consensus {
     /// the entries are written before the record of that.
     pub(crate) fn settle_recovery(&mut self, out: &mut Vec<Output>) {
         let target = self.recovery.as_ref().and_then(TailRecovery::target);
-        if target.is_some_and(|target| target <= self.log_end()) {
+        if target.is_some_and(|target| self.log_end() >= target) {
             self.recovery = None;
             tracing::info!("the end of the log is recovered; this replica votes again");
             let job = self.log_mut().tail_recovered();
@@ -183,7 +183,7 @@ impl Consensus {
 
     fn log_end(&self) -> LogEnd {
         let log = &self.raft.raft.raft_log;
-        (log.last_term(), log.last_index())
+        LogEnd { term: log.last_term(), index: log.last_index() }
     }
 
     fn report(&self) -> ReplicaReport {

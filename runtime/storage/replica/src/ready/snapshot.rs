@@ -5,24 +5,26 @@ use raft::SnapshotStatus;
 use raft::eraftpb::{ConfState, Message, MessageType, Snapshot};
 use raft::{INVALID_ID, ProgressState};
 use tidings_types::id::NodeId;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::interface::{Damage, Output};
 use crate::message_check::check_snapshot;
 use crate::ready::Consensus;
 use crate::storage::ConsensusState;
+use crate::wire::Leadership;
 use crate::{membership, wire};
 
 impl Consensus {
-    /// raft-rs wants to send a snapshot to a follower. It knows only the position of the snapshot.
+    /// Records that raft-rs wants to send a snapshot to a follower. It knows only the position of the snapshot.
     pub(super) fn want_snapshot(&mut self, message: &Message) {
         let metadata = message.get_snapshot().get_metadata();
-        let position = (LogIndex::new(metadata.index), Term::new(metadata.term));
+        let position =
+            EntryId { index: LogIndex::new(metadata.index), term: Term::new(metadata.term) };
         self.wanted_snapshot = Some((message.to, position));
     }
 
     /// Takes the follower that needs a snapshot, and the position of that snapshot.
-    pub(crate) fn take_wanted_snapshot(&mut self) -> Option<(u64, (LogIndex, Term))> {
+    pub(crate) fn take_wanted_snapshot(&mut self) -> Option<(u64, EntryId)> {
         self.wanted_snapshot.take()
     }
 
@@ -35,7 +37,7 @@ impl Consensus {
     /// Whether a purge up to this entry would cost a follower a snapshot, although it is catching up from the log.
     /// After a long snapshot, that would be the rule.
     pub(crate) fn is_needed_by_follower(&self, index: LogIndex) -> bool {
-        let needed = self.log().purged().0.get()..index.get();
+        let needed = self.log().purged().index.get()..index.get();
         let mut behind = self.raft.raft.prs().iter().filter(|(_, it)| needed.contains(&it.matched));
         self.is_leader()
             && behind.any(|(&id, _)| {
@@ -43,8 +45,7 @@ impl Consensus {
             })
     }
 
-    /// No snapshot is being sent any more. raft-rs must learn of a failure, otherwise it waits
-    /// forever.
+    /// Records that no snapshot is being sent any more. raft-rs must learn of a failure, otherwise it waits forever.
     pub(crate) fn snapshot_ended(&mut self, failed: Option<u64>) {
         if let Some(to) = failed.filter(|&to| self.awaits_snapshot(to)) {
             self.raft.report_snapshot(to, SnapshotStatus::Failure);
@@ -52,15 +53,16 @@ impl Consensus {
         self.raft.mut_store().sending.set(None);
     }
 
-    /// Checks whether a part of a snapshot proves that this replica has lost data. `known` is
-    /// whether the leader counts it as a voter, and the last entry that it has acknowledged.
+    /// Checks whether a part of a snapshot proves that this replica has lost data. `is_to_voter` is
+    /// whether the leader counts it as a voter, and `acked` is the last entry that it has acknowledged.
     pub(crate) fn check_snapshot_from(
         &self,
         from: NodeId,
         term: u64,
-        known: (bool, u64),
+        is_to_voter: bool,
+        acked: u64,
     ) -> Result<(), Damage> {
-        check_snapshot(&self.local_state(), from, term, known)
+        check_snapshot(&self.local_state(), from, term, is_to_voter, acked)
     }
 
     /// Checks that a snapshot contains the committed entries of this log, which it would replace.
@@ -76,15 +78,15 @@ impl Consensus {
     }
 
     /// Whether the log has this entry, or has had it.
-    pub(crate) fn has_entry(&self, (index, term): (LogIndex, Term)) -> bool {
+    pub(crate) fn has_entry(&self, EntryId { index, term }: EntryId) -> bool {
         let log = &self.raft.raft.raft_log;
         index.get() <= log.committed || log.match_term(index.get(), term.get())
     }
 
-    /// The log already has the entry of the snapshot, so the replica only learns that it is
-    /// committed. raft-rs then tells the leader how far the log goes. It requires this node among
-    /// the members, and ignores the other members.
-    pub(crate) fn commit_known_snapshot(&mut self, leader: (u64, u64), position: (LogIndex, Term)) {
+    /// Commits a snapshot without installing it. The log already has the entry of the snapshot, so the replica only
+    /// learns that it is committed. raft-rs then tells the leader how far the log goes. It requires this node among the
+    /// members, and ignores the other members.
+    pub(crate) fn commit_known_snapshot(&mut self, leader: Leadership, position: EntryId) {
         let conf = membership::with_learner(&ConfState::default(), self.node);
         self.step_snapshot(leader, position, conf, Bytes::new());
     }
@@ -93,8 +95,8 @@ impl Consensus {
     /// resets the log.
     pub(crate) fn restore(
         &mut self,
-        leader: (u64, u64),
-        position: (LogIndex, Term),
+        leader: Leadership,
+        position: EntryId,
         ConsensusState { conf, removed, history, .. }: &ConsensusState,
         digest: u64,
     ) -> bool {
@@ -103,7 +105,7 @@ impl Consensus {
         // raft-rs refuses a snapshot without this node among its members. A node that was added
         // since is a learner. It also needs a voter: the leader stands in until the first change.
         let stand_in =
-            known.voters.is_empty().then(|| membership::of_voters(&[wire::node(leader.0)]));
+            known.voters.is_empty().then(|| membership::of_voters(&[wire::node(leader.node)]));
         let conf = membership::with_learner(stand_in.as_ref().unwrap_or(&known), self.node);
         let stored = if stand_in.is_some() { known } else { conf.clone() };
         let digest = Bytes::copy_from_slice(&digest.to_le_bytes());
@@ -119,21 +121,21 @@ impl Consensus {
 
     fn step_snapshot(
         &mut self,
-        (from, term): (u64, u64),
-        (index, snapshot_term): (LogIndex, Term),
+        leader: Leadership,
+        position: EntryId,
         conf: ConfState,
         digest: Bytes,
     ) {
         let mut snapshot = Snapshot { data: digest, ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
-        metadata.index = index.get();
-        metadata.term = snapshot_term.get();
+        metadata.index = position.index.get();
+        metadata.term = position.term.get();
         metadata.set_conf_state(conf);
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
-        message.from = from;
+        message.from = leader.node;
         message.to = self.raft.raft.id;
-        message.term = term;
+        message.term = leader.term;
         message.set_snapshot(snapshot);
         self.step(message);
     }
@@ -143,12 +145,13 @@ impl Consensus {
         &mut self,
         snapshot: &Snapshot,
         out: &mut Vec<Output>,
-    ) -> Option<(LogIndex, Term)> {
+    ) -> Option<EntryId> {
         let metadata = snapshot.get_metadata();
         if metadata.index == INVALID_ID {
             return None;
         }
-        let position = (LogIndex::new(metadata.index), Term::new(metadata.term));
+        let position =
+            EntryId { index: LogIndex::new(metadata.index), term: Term::new(metadata.term) };
         let digest = snapshot.data.as_ref().try_into().expect("`restore` has set the digest");
         let store = self.raft.mut_store();
         let job = store.reset(position, u64::from_le_bytes(digest));

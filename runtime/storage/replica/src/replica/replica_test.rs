@@ -571,7 +571,7 @@ impl World {
 
     fn run_until(&mut self, end_us: u64) {
         while let Some(Reverse((at, ..))) = self.queue.peek() {
-            if end_us < *at {
+            if *at > end_us {
                 break;
             }
             let Some(Reverse((at, _, event))) = self.queue.pop() else { break };
@@ -700,8 +700,16 @@ fn batch_of(token: Token, producer: ProducerId, sequence: u64, payload: &[u8]) -
     Proposal { token, kind: SectionKind::Records, body, may_wait: false }
 }
 
+/// A batch of a producer, and the offsets that it has got.
+#[derive(Debug, PartialEq)]
+struct StoredBatch {
+    producer: ProducerId,
+    sequence: u64,
+    offset_range: OffsetRange,
+}
+
 /// All batches of the topic, as a reader of this replica sees them.
-fn stored(replica: &Replica) -> Vec<(ProducerId, u64, OffsetRange)> {
+fn stored(replica: &Replica) -> Vec<StoredBatch> {
     let reader = replica.reader();
     let start = replica.state().topics().find(|topic| topic.id == TOPIC);
     let mut from = start.map_or(0, |topic| topic.start.get());
@@ -719,7 +727,7 @@ fn stored(replica: &Replica) -> Vec<(ProducerId, u64, OffsetRange)> {
             from += u64::from(block.offset_range.n_events);
             let producer = block.records.producer;
             let sequence = block.records.sequence.get();
-            batches.push((producer, sequence, block.offset_range));
+            batches.push(StoredBatch { producer, sequence, offset_range: block.offset_range });
         }
     }
 }
@@ -747,7 +755,7 @@ fn check(world: &World, nodes: &[usize]) {
         let topic = states[0].topics().find(|topic| topic.id == TOPIC);
         let start = topic.map_or(Offset::ZERO, |topic| topic.start);
         let mut batches = BTreeMap::new();
-        for (producer, sequence, offset_range) in stored(world.replica(idx)) {
+        for StoredBatch { producer, sequence, offset_range } in stored(world.replica(idx)) {
             let earlier = batches.insert((producer, sequence), offset_range);
             assert_eq!(earlier, None, "seed {seed}: a batch is in the log twice");
         }

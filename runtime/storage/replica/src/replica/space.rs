@@ -11,13 +11,14 @@ use super::Replica;
 use crate::admission::{has_disk_space, is_growing_command};
 use crate::interface::{Proposal, ProposeRefused, StepTime};
 
-/// On a full disk, a checkpoint is proposed after this many bytes of log.
+/// The bytes of log after which a checkpoint is proposed on a full disk.
 const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
-/// The shares are checked after this time, and after this many bytes of log.
+/// The time, and the bytes of log, after which the shares are checked.
 const SHARES_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SHARES_CHECK_BYTES: u64 = 1 << 20;
-/// Rows take several times their size in the log and the store, and the spare space does not show them before they
-/// are applied. So commands that add rows wait while this fraction of the spare space is not committed.
+/// The fraction of the spare space that may be uncommitted. Rows take several times their size in the log and the
+/// store, and the spare space does not show them before they are applied. So commands that add rows wait while this
+/// fraction of the spare space is not committed.
 const UNCOMMITTED_FRACTION: u64 = 16;
 /// The time between two commands with archived sizes, if many topics have shrunk.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +50,7 @@ impl Replica {
             return Err(if is_full { ProposeRefused::StorageFull } else { ProposeRefused::Busy });
         }
         let is_ahead =
-            self.majority.spare_bytes / UNCOMMITTED_FRACTION < self.proposals.n_bytes() as u64;
+            self.proposals.n_bytes() as u64 > self.majority.spare_bytes / UNCOMMITTED_FRACTION;
         let buffer = self.consensus.buffer_level().max(self.majority.buffer);
         if is_ahead && is_growing_command(&proposal) || !self.buffer_shares.admit(&proposal, buffer)
         {
@@ -65,7 +66,7 @@ impl Replica {
         // A purge needs a checkpoint, and room for the events that it copies from the entries before it.
         let early_bytes = FULL_DISK_CHECKPOINT_BYTES.max(self.spare_bytes() / 4);
         let n_bytes = self.consensus.log().bytes_since_checkpoint();
-        let n_bytes = if early_bytes <= n_bytes { u64::MAX } else { n_bytes };
+        let n_bytes = if n_bytes >= early_bytes { u64::MAX } else { n_bytes };
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
         }

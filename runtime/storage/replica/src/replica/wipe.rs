@@ -12,7 +12,7 @@ use crate::wipe_schedule::{LogProgress, WipeStep};
 use crate::wipe_task::WipeTask;
 
 impl Replica {
-    /// The files of this replica have no bytes of the erasures up to this entry.
+    /// The entry up to which the files of this replica have no bytes of erasures.
     pub const fn wiped(&self) -> LogIndex {
         self.wipes.wiped()
     }
@@ -63,7 +63,7 @@ impl Replica {
             applied: self.state().applied(),
             checkpoint: self.checkpoints.newest(),
             can_checkpoint: self.checkpoints.is_idle(),
-            purged: self.consensus.log().purged().0,
+            purged: self.consensus.log().purged().index,
         };
         match self.wipes.next_step(log, now.mono) {
             Some(WipeStep::Roll) => {

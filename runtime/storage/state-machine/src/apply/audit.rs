@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::TopicId;
+use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::name::TopicName;
 use tidings_types::retention::TopicRetention;
@@ -13,7 +13,8 @@ use tidings_types::retention::TopicRetention;
 use super::{append_records, check_records};
 use crate::state::StateMachine;
 
-/// Long enough for a yearly review. With an age of its own, the topic is exempt from the retention of the cluster.
+/// The time for which audit records are kept, which is long enough for a yearly review. With an age of its own, the
+/// topic is exempt from the retention of the cluster.
 const AGE: Duration = Duration::from_secs(400 * 24 * 3_600);
 
 pub(super) fn create_topic(
@@ -33,19 +34,19 @@ pub(super) fn create_topic(
     Ok(CommandReply::Topic { topic, is_new: true })
 }
 
-/// Appends a section that starts at `at` in the entry's data.
+/// Appends a section to the audit topic.
 pub(super) fn append(
     state: &mut StateMachine,
-    (at, section): (u32, Bytes),
+    section: Section,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let records = Records::parse(section).map_err(|_| Refused::Malformed)?;
+    let records = Records::parse(section.body).map_err(|_| Refused::Malformed)?;
     check_records(&records)?;
     let is_audit = state.topic_name(records.topic).is_some_and(TopicName::is_audit);
     if !is_audit || records.is_scheduled() || records.check().is_err() {
         return Err(Refused::Malformed);
     }
-    append_records(state, at, (&records, None), effects);
+    append_records(state, section.at, &records, None, effects);
     Ok(CommandReply::Done)
 }
 

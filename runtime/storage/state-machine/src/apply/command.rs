@@ -9,12 +9,13 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::dead_letter::DeadLetterCount;
+use tidings_types::layout::entry::{Section, SectionKind};
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
@@ -32,7 +33,8 @@ use crate::totals::StateTotals;
 /// command changes nothing.
 pub(super) fn apply(
     state: &mut StateMachine,
-    (at, body): (u32, &Bytes),
+    at: u32,
+    body: &Bytes,
     stored_ms: u64,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
@@ -49,10 +51,10 @@ pub(super) fn apply(
             | Command::ResetState { .. }
     );
     let command = patterns::expand(state, command, None)?;
-    let reply = execute(state, command, (at, body), effects)?;
+    let reply = execute(state, command, at, body, effects)?;
     if changes_scope_or_room || state.groups.len() < n_groups {
         patterns::follow(state, last_topic, |_| true, effects);
-    } else if last_topic < state.topics.last_id() || matches!(reply, CommandReply::Group(_)) {
+    } else if state.topics.last_id() > last_topic || matches!(reply, CommandReply::Group(_)) {
         patterns::follow(state, last_topic, |group| reply == CommandReply::Group(group), effects);
     }
     losses.into_iter().for_each(|loss| state.losses.add(loss, state.ts_ms, stored_ms));
@@ -69,48 +71,47 @@ pub(super) fn parse(state: &StateMachine, bytes: &[u8]) -> Result<Command, Refus
 fn execute(
     state: &mut StateMachine,
     command: Command,
-    (at, body): (u32, &Bytes),
+    at: u32,
+    body: &Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
         Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, (name, None), (topics, start), &types, effects)
-                .map(CommandReply::Group)
+            create_group(state, name, None, topics, start, &types, effects).map(CommandReply::Group)
         }
         Command::ForgetType { group, filters, .. } => {
             purge::forget_type(state, group, &filters, effects)
         }
         Command::JoinGroup { group, node, incarnation } => {
-            join(state, group, (node, incarnation, 0), effects).map(|()| CommandReply::Done)
+            join(state, group, node, incarnation, 0, effects).map(|()| CommandReply::Done)
         }
         Command::RejoinGroup { group, node, incarnation, n_removals } => {
-            join(state, group, (node, incarnation, n_removals), effects)
-                .map(|()| CommandReply::Done)
+            join(state, group, node, incarnation, n_removals, effects).map(|()| CommandReply::Done)
         }
         Command::LeaveGroup { group, node, incarnation } => {
             leave(state, group, node, incarnation, effects).map(|()| CommandReply::Done)
         }
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
-            apply_dead_letter(state, (dead_letter, wall_ms), is_forced, effects)
+            apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)
         }
         Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
             let sections = last_sections(at, body, &emitted);
-            apply_reaction(state, (dead_letter, wall_ms), sections, effects)
+            apply_reaction(state, dead_letter, wall_ms, sections, effects)
         }
         Command::ReportCrash { events } => Ok(count_crashes(state, &events, false, effects)),
         Command::RetractCrash { events } => Ok(count_crashes(state, &events, true, effects)),
         Command::Redrive { group, read_at, dead_letters } => {
-            dead_letters::redrive(state, (group, read_at), dead_letters, effects)
+            dead_letters::redrive(state, group, read_at, dead_letters, effects)
         }
         Command::RetryNow { group, events } => {
             retry_now(state, group, &events, effects).map(CommandReply::Retried)
         }
         Command::DiscardDeadLetters { group, read_at, dead_letters } => {
-            dead_letters::discard(state, (group, read_at), &dead_letters, effects)
+            dead_letters::discard(state, group, read_at, &dead_letters, effects)
         }
         Command::EditDeadLetter { group, read_at, n_bytes_before, edited } => {
-            dead_letters::edit(state, (group, read_at), (n_bytes_before, &edited), effects)
+            dead_letters::edit(state, group, read_at, n_bytes_before, &edited, effects)
         }
         Command::SetDeadLetterQuota { group, n_bytes } => {
             group_mut(&mut state.groups, group)?.dead_letters.bytes_max = n_bytes;
@@ -137,9 +138,10 @@ fn execute(
         }
         Command::Seek { group, topic, to, dead_letters, keeps_state } => {
             if !keeps_state {
-                keyed_state::check_seek(state, group, (topic, to))?;
+                keyed_state::check_seek(state, group, TopicOffset::new(topic, to))?;
             }
-            seek(state, group, (topic, to), dead_letters, effects).map(|()| CommandReply::Done)
+            seek(state, group, TopicOffset::new(topic, to), dead_letters, effects)
+                .map(|()| CommandReply::Done)
         }
         Command::SetPaused { group, is_paused } => {
             let found = group_mut(&mut state.groups, group)?;
@@ -162,7 +164,7 @@ fn execute(
             Ok(CommandReply::Done)
         }
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
-        Command::Unsubscribe { group, topic } => purge::unsubscribe(state, (group, topic), effects),
+        Command::Unsubscribe { group, topic } => purge::unsubscribe(state, group, topic, effects),
         Command::RemoveTopic { topic } => {
             audit::check_changeable(state, topic)?;
             purge::remove_topic(state, topic, effects)
@@ -178,7 +180,7 @@ fn execute(
         Command::Schedule { records } => scheduled::add(state, records.into(), effects),
         Command::RemoveScheduled { read_at, events, released } => {
             let released = last_sections(at, body, &released);
-            scheduled::remove(state, (read_at, &events), released, effects)
+            scheduled::remove(state, read_at, &events, released, effects)
         }
         // The leader proposes a `RemoveScheduled` instead.
         Command::CancelScheduled { .. } => Err(Refused::Malformed),
@@ -208,23 +210,23 @@ fn execute(
         }
         Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
             let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            cron::tick(state, (&name, advance), section, effects).map(|()| CommandReply::Done)
+            cron::tick(state, &name, advance, section, effects).map(|()| CommandReply::Done)
         }
         Command::OpenInstance { credential, nonce, host } => {
             state.open_instance(credential, nonce, host)
         }
         Command::CloseInstance { instance, incarnation } => {
-            state.close_instance((instance, incarnation), effects);
+            state.close_instance(ProcessId { node: instance, incarnation }, effects);
             Ok(CommandReply::Done)
         }
         Command::FireTimers { group, index_keys, records } => {
             let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            keyed_state::fire_timers(state, (group, index_keys), section, effects)
+            keyed_state::fire_timers(state, group, index_keys, section, effects)
         }
         Command::AppendFromSource { source, after, through, bookmarks, sections } => {
             let sections = last_sections(at, body, &sections);
             let new = Source { position: through, bookmarks };
-            sources::append(state, (source, after, new), sections, effects)
+            sources::append(state, source, after, new, sections, effects)
         }
         Command::JoinCells { settings, seed } => {
             state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
@@ -277,7 +279,7 @@ fn apply_on_behalf_of(
     let reply = match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
         Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, (name, Some(credential)), (topics, start), &types, effects)
+            create_group(state, name, Some(credential), topics, start, &types, effects)
                 .map(CommandReply::Group)
         }
         Command::RegisterSchema { topic, schema } => {
@@ -340,8 +342,10 @@ fn create_topic_for_outbox(
 /// Creates the group and its topics, or adds topics and changes the event types. Repeating it changes nothing.
 fn create_group(
     state: &mut StateMachine,
-    (name, credential): (GroupName, Option<&CredentialName>),
-    (topics, start): (Vec<TopicName>, GroupStart),
+    name: GroupName,
+    credential: Option<&CredentialName>,
+    topics: Vec<TopicName>,
+    start: GroupStart,
     types: &DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
@@ -377,22 +381,24 @@ fn create_group(
     if start == GroupStart::Now && !filters.patterns().is_subset(&found.filters.patterns()) {
         // An earlier pattern is still owed the history of its later topics.
         let matched = found.filters.patterns().into_iter().flat_map(|it| state.topics.matching(it));
-        let later = matched.filter(|&(topic, _)| found.last_old_topic < topic);
+        let later = matched.filter(|&(topic, _)| topic > found.last_old_topic);
         if later.map(|(topic, _)| topic).all(|topic| found.subscriptions.contains_key(&topic)) {
             found.last_old_topic = state.topics.last_id();
         }
     }
     let has_changed = known.is_none() || *found.filters != filters;
     found.filters = Arc::new(filters);
-    subscribe(state, (group, has_changed), (topics, start), effects)?;
+    subscribe(state, group, has_changed, topics, start, effects)?;
     Ok(group)
 }
 
 /// Creates the missing topics of a group, subscribes to them, and announces all changes of the group.
 fn subscribe(
     state: &mut StateMachine,
-    (group, mut has_changed): (GroupId, bool),
-    (topics, start): (Vec<TopicName>, GroupStart),
+    group: GroupId,
+    mut has_changed: bool,
+    topics: Vec<TopicName>,
+    start: GroupStart,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let mut is_replayed = false;
@@ -422,10 +428,10 @@ fn subscribe(
             missed.push(Effect::Missed { group, topic, n_events });
         }
         if start == GroupStart::Replay && (was_left || !is_new) {
-            found.seek((topic, floor), &state.topics, &mut state.quota)?;
+            found.seek(TopicOffset::new(topic, floor), &state.topics, &mut state.quota)?;
             // The proposer has not counted the dead letters, so only all of them can be deleted.
-            let rows = (group, &mut found.dead_letters);
-            effects.extend(dead_letters::forget_topic(rows, topic, state.applied));
+            let rows = &mut found.dead_letters;
+            effects.extend(dead_letters::forget_topic(group, rows, topic, state.applied));
             is_replayed = true;
         }
     }
@@ -440,7 +446,7 @@ fn subscribe(
     Ok(())
 }
 
-/// Nothing would delete the group of a closed instance.
+/// Checks that an instance which owns the group is open. Nothing would delete the group of a closed instance.
 fn check_owner(state: &StateMachine, name: &GroupName) -> Result<(), Refused> {
     if let Some(GroupOwner::Process(owner)) = name.owner()
         && owner.is_instance()
@@ -523,15 +529,17 @@ fn filters_after(
     Ok(filters)
 }
 
-/// A node's newest incarnation is remembered for all groups, because commands of older incarnations
-/// may arrive late. An instance must be open.
+/// Makes a node or an instance a member of a group. A node's newest incarnation is remembered for all groups, because
+/// commands of older incarnations may arrive late. An instance must be open.
 fn join(
     state: &mut StateMachine,
     group: GroupId,
-    (node, incarnation, n_removals): (NodeId, Incarnation, u32),
+    node: NodeId,
+    incarnation: Incarnation,
+    n_removals: u32,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    if node.is_instance() && !state.is_open((node, incarnation)) {
+    if node.is_instance() && !state.is_open(ProcessId { node, incarnation }) {
         return Err(Refused::InstanceClosed);
     }
     let found = group_mut(&mut state.groups, group)?;
@@ -594,12 +602,12 @@ fn count_crashes(
 fn retry_now(
     state: &mut StateMachine,
     group: GroupId,
-    events: &[(TopicId, Offset)],
+    events: &[TopicOffset],
     effects: &mut Vec<Effect>,
 ) -> Result<u32, Refused> {
     let found = group_mut(&mut state.groups, group)?;
     let mut n_retried = 0;
-    for &(topic, offset) in events {
+    for &TopicOffset { topic, offset } in events {
         if found.retry_now(topic, offset) {
             effects.push(Effect::RetryNow { group, topic, offset });
             n_retried += 1;
@@ -611,17 +619,17 @@ fn retry_now(
 fn seek(
     state: &mut StateMachine,
     group: GroupId,
-    event_ref: (TopicId, Offset),
+    to: TopicOffset,
     count: DeadLetterCount,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let StateMachine { groups, topics, quota, applied, ts_ms, .. } = state;
     let found = group_mut(groups, group)?;
-    let totals = found.dead_letters.check_count(event_ref, count)?;
-    found.seek(event_ref, topics, quota)?;
+    let totals = found.dead_letters.check_count(to, count)?;
+    found.seek(to, topics, quota)?;
     found.idle_since_ms = *ts_ms;
-    let rows = (group, &mut found.dead_letters);
-    effects.extend(dead_letters::forget_from(rows, event_ref, totals, *applied));
+    let rows = &mut found.dead_letters;
+    effects.extend(dead_letters::forget_from(group, rows, to, totals, *applied));
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     Ok(())
 }
@@ -631,13 +639,17 @@ const LENGTH_BYTES: usize = 8;
 
 /// The records sections at the end of a command that starts at `at`, each with its own start. They
 /// share the memory of the command.
-fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<(u32, Bytes)> {
+fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<Section> {
     let lengths = sections.iter().map(|section| section.as_ref().len());
     let mut start = body.len() - lengths.clone().map(|len| LENGTH_BYTES + len).sum::<usize>();
     let place = |len: usize| {
         let first = start + LENGTH_BYTES;
         start = first + len;
-        (at + first as u32, body.slice(first..start))
+        Section {
+            kind: SectionKind::Records,
+            at: at + first as u32,
+            body: body.slice(first..start),
+        }
     };
     lengths.map(place).collect()
 }

@@ -1,12 +1,12 @@
 //! Applies the changes of cron schedules, and appends their ticks.
 
-use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::{Advance, Definition, ScheduleRefused};
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::EventTiming;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
+use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::{GROUP_SCHEDULES_MAX, SCHEDULES_MAX};
 use tidings_types::name::ScheduleName;
@@ -39,7 +39,7 @@ pub(super) fn store(
         check_room_of_group(state, group, n_new, effects)?;
     }
     for (name, definition, first_ms) in schedules {
-        state.cron.store(name, definition, (wall_ms, first_ms));
+        state.cron.store(name, definition, wall_ms, first_ms);
     }
     Ok(())
 }
@@ -104,15 +104,16 @@ pub(super) fn remove(
     Ok(())
 }
 
-/// Appends the section of a tick, which starts at `at` in its entry's data.
+/// Appends the section of a tick.
 pub(super) fn tick(
     state: &mut StateMachine,
-    (name, advance): (&ScheduleName, Option<Advance>),
-    (at, section): (u32, Bytes),
+    name: &ScheduleName,
+    advance: Option<Advance>,
+    section: Section,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let schedule = state.cron_schedule(name)?;
-    let records = Records::parse(section).ok().filter(|it| {
+    let records = Records::parse(section.body).ok().filter(|it| {
         let is_plain = !it.is_scheduled() && !it.is_reply() && !it.has_duplicate_checks();
         is_plain && it.n_events == 1 && it.check().is_ok()
     });
@@ -126,7 +127,7 @@ pub(super) fn tick(
         return Err(Refused::Malformed);
     }
     state.disk_shares.check_topic(topic, EventTiming::Immediate)?;
-    let (offsets, _) = append_records(state, at, (&records, None), effects);
+    let (offsets, _) = append_records(state, section.at, &records, None, effects);
     let last = LastTick { due_ms, topic, offset: offsets.first };
     state.cron.note_tick(name, last, advance.map(|it| it.next_ms));
     Ok(())

@@ -11,7 +11,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, DeadLetterTotals};
 use tidings_types::layout::records::Records;
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::dead_letters::DeadLetters;
@@ -21,7 +21,8 @@ use crate::state::StateMachine;
 /// Redrives the first rows, as far as the window of redriven events has room.
 pub(super) fn redrive(
     state: &mut StateMachine,
-    (group, read_at): (GroupId, LogIndex),
+    group: GroupId,
+    read_at: LogIndex,
     mut rows: Vec<DeadLetterRow>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
@@ -32,7 +33,7 @@ pub(super) fn redrive(
     }
     let dead_letters = &mut found.dead_letters;
     dead_letters.check_read(read_at)?;
-    check_rows(dead_letters, rows.iter().map(|row| (row.topic, row.offset)))?;
+    check_rows(dead_letters, rows.iter().map(|row| TopicOffset::new(row.topic, row.offset)))?;
     rows.truncate(dead_letters.redrive_room(&state.quota).n_fitting(&rows));
     let n_redriven = rows.len() as u32;
     for row in rows {
@@ -47,13 +48,14 @@ pub(super) fn redrive(
 /// Deletes rows, each with the quota that it holds.
 pub(super) fn discard(
     state: &mut StateMachine,
-    (group, read_at): (GroupId, LogIndex),
+    group: GroupId,
+    read_at: LogIndex,
     rows: &[(DeadLetterKey, u64)],
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
     dead_letters.check_read(read_at)?;
-    check_rows(dead_letters, rows.iter().map(|(key, _)| (key.topic, key.offset)))?;
+    check_rows(dead_letters, rows.iter().map(|(key, _)| TopicOffset::new(key.topic, key.offset)))?;
     for &(key, n_bytes) in rows {
         dead_letters.remove(key.topic, DeadLetterTotals::one(n_bytes), state.applied);
         effects.push(delete(group, key));
@@ -65,13 +67,15 @@ pub(super) fn discard(
 /// Replaces a row that held `n_bytes_before` of the quota.
 pub(super) fn edit(
     state: &mut StateMachine,
-    (group, read_at): (GroupId, LogIndex),
-    (n_bytes_before, row): (u64, &DeadLetterRow),
+    group: GroupId,
+    read_at: LogIndex,
+    n_bytes_before: u64,
+    row: &DeadLetterRow,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
     dead_letters.check_read(read_at)?;
-    check_rows(dead_letters, [(row.topic, row.offset)].into_iter())?;
+    check_rows(dead_letters, [TopicOffset::new(row.topic, row.offset)].into_iter())?;
     if !is_same_event(row.original.as_ref().unwrap_or(&row.records), &row.records) {
         return Err(Refused::NotOnlyPayload);
     }
@@ -87,28 +91,30 @@ pub(super) fn edit(
     Ok(CommandReply::Done)
 }
 
-/// The entry `index` deletes the rows of a topic from an offset on, which have these totals.
+/// Deletes, in the entry `index`, the rows of a topic from an offset on, which have these totals.
 pub(super) fn forget_from(
-    (group, dead_letters): (GroupId, &mut DeadLetters),
-    (topic, from): (TopicId, Offset),
+    group: GroupId,
+    dead_letters: &mut DeadLetters,
+    from: TopicOffset,
     totals: DeadLetterTotals,
     index: LogIndex,
 ) -> Option<Effect> {
     (totals.n_rows > 0).then(|| {
-        dead_letters.remove(topic, totals, index);
-        let keys = DeadLetterKey::range_from(topic, from);
+        dead_letters.remove(from.topic, totals, index);
+        let keys = DeadLetterKey::range_from(from.topic, from.offset);
         Effect::Write(StoreWrite::DeleteRange { table: Table::DeadLetters(group), keys })
     })
 }
 
-/// The entry `index` deletes all rows of a topic.
+/// Deletes, in the entry `index`, all rows of a topic.
 pub(super) fn forget_topic(
-    (group, dead_letters): (GroupId, &mut DeadLetters),
+    group: GroupId,
+    dead_letters: &mut DeadLetters,
     topic: TopicId,
     index: LogIndex,
 ) -> Option<Effect> {
     let totals = dead_letters.stored_of(topic);
-    forget_from((group, dead_letters), (topic, Offset::ZERO), totals, index)
+    forget_from(group, dead_letters, TopicOffset::new(topic, Offset::ZERO), totals, index)
 }
 
 pub(super) fn put(group: GroupId, row: &DeadLetterRow) -> Effect {
@@ -124,13 +130,13 @@ fn delete(group: GroupId, key: DeadLetterKey) -> Effect {
 /// Checks that these events can be different rows, as far as the state knows.
 fn check_rows(
     dead_letters: &DeadLetters,
-    events: impl Iterator<Item = (TopicId, Offset)>,
+    events: impl Iterator<Item = TopicOffset>,
 ) -> Result<(), Refused> {
     let mut seen = BTreeSet::new();
-    for (topic, offset) in events {
+    for TopicOffset { topic, offset } in events {
         let can_be_row = dead_letters.stored_of(topic).n_rows > 0
             && !dead_letters.is_redriven(topic, offset)
-            && seen.insert((topic, offset));
+            && seen.insert(TopicOffset { topic, offset });
         if !can_be_row {
             return Err(Refused::NoSuchDeadLetter { topic, offset });
         }

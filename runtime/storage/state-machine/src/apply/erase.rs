@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
-use tidings_types::id::{GroupId, TopicId};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::id::GroupId;
+use tidings_types::offset::{LogIndex, TopicOffset};
 
 use super::settled;
 use crate::group::group_mut;
@@ -13,29 +13,29 @@ use crate::state::StateMachine;
 
 impl StateMachine {
     /// The redriven events of these keys and topics that are not settled.
-    pub fn redriven_in(&self, scope: &ErasureScope) -> Vec<(GroupId, TopicId, Offset)> {
+    pub fn redriven_in(&self, scope: &ErasureScope) -> Vec<(GroupId, TopicOffset)> {
         let events = self.groups.iter().flat_map(|(&id, group)| {
-            group.dead_letters.redriven_in(scope).map(move |(topic, offset)| (id, topic, offset))
+            group.dead_letters.redriven_in(scope).map(move |event| (id, event))
         });
         events.collect()
     }
 
     /// The open and the answered requests of these keys and topics.
-    pub fn requests_in(&self, scope: &ErasureScope) -> Vec<(GroupId, TopicId, Offset)> {
+    pub fn requests_in(&self, scope: &ErasureScope) -> Vec<(GroupId, TopicOffset)> {
         let requests = self.requests.in_scope(scope);
-        requests.map(|((topic, offset), request)| (request.group, topic, offset)).collect()
+        requests.map(|(event, request)| (request.group, event)).collect()
     }
 }
 
 /// Settles events in all groups that have not settled them.
 pub(super) fn skip(
     state: &mut StateMachine,
-    events: &[(TopicId, Offset)],
+    events: &[TopicOffset],
     effects: &mut Vec<Effect>,
 ) -> CommandReply {
     let StateMachine { groups, topics, quota, requests, .. } = state;
     for (&id, group) in groups {
-        for &(topic, offset) in events {
+        for &TopicOffset { topic, offset } in events {
             if group.check_open(topic, offset, topics).is_ok() {
                 Arc::make_mut(group).settle(topic, offset..offset.next(), quota);
                 effects.push(settled(id, topic, offset, false));
@@ -75,7 +75,7 @@ pub(super) fn drop_redriven(
     effects: &mut Vec<Effect>,
 ) -> usize {
     let redriven = state.redriven_in(scope);
-    for &(group, topic, offset) in &redriven {
+    for &(group, TopicOffset { topic, offset }) in &redriven {
         let found = group_mut(&mut state.groups, group).expect("it has the event");
         found.drop_redriven(topic, offset, &mut state.quota);
         effects.push(settled(group, topic, offset, false));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidings_types::credential::Credential;
 use tidings_types::effect::{CommandReply, Effect, Refused};
-use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
+use tidings_types::id::{Incarnation, InstanceNonce, NodeId, ProcessId};
 use tidings_types::layout::command::{CredentialChange, InstanceHost};
 use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, INSTANCES_MAX, PERMISSIONS_MAX,
@@ -20,8 +20,8 @@ use crate::instances::Instance;
 use crate::state::StateMachine;
 
 impl StateMachine {
-    /// The instances of a revoked credential stay open until they are silent: their member leases must expire
-    /// before other members get their events.
+    /// Creates, changes or revokes a credential. The instances of a revoked credential stay open until they are silent:
+    /// their member leases must expire before other members get their events.
     pub(super) fn change_credential(
         &mut self,
         name: CredentialName,
@@ -65,13 +65,13 @@ impl StateMachine {
         let n_removed = self.schemas.remove_all(|topic, schema| {
             schema.credential.as_ref() == Some(name)
                 && permissions.zip(self.topics.get(topic)).is_none_or(|(permissions, topic)| {
-                    schema.owner.check_permission((name, permissions), &topic.name).is_err()
+                    schema.owner.check_permission(name, permissions, &topic.name).is_err()
                 })
         });
         effects.extend((n_removed > 0).then_some(Effect::SchemasChanged));
     }
 
-    /// A repeat gets the same reply.
+    /// Opens an instance with the lowest free id. A repeat gets the same reply.
     pub(super) fn open_instance(
         &mut self,
         credential: Option<CredentialName>,
@@ -100,14 +100,11 @@ impl StateMachine {
 
     /// Takes the instance out of all groups, and deletes the groups of its broadcast services. A repeat
     /// changes nothing.
-    pub(super) fn close_instance(
-        &mut self,
-        (instance, incarnation): (NodeId, Incarnation),
-        effects: &mut Vec<Effect>,
-    ) {
-        if !self.is_open((instance, incarnation)) {
+    pub(super) fn close_instance(&mut self, process: ProcessId, effects: &mut Vec<Effect>) {
+        if !self.is_open(process) {
             return;
         }
+        let instance = process.node;
         Arc::make_mut(&mut self.instances).remove(&instance);
         let mut own_groups = Vec::new();
         for (&id, group) in &mut self.groups {

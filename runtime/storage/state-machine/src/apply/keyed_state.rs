@@ -10,12 +10,13 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::ack_ranges;
+use tidings_types::layout::entry::Section;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
 };
 use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use super::dead_letters::forget_topic;
@@ -52,13 +53,13 @@ pub(super) fn apply_key_transactions(
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
             handles_own_events = handles_own_events || handles_any(state, group, records);
-            emit_records(state, at, (records, group), effects);
+            emit_records(state, at, records, group, effects);
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
-            write_row((group, key), write, &timers, effects);
+            write_row(group, key, write, &timers, effects);
         }
-        for (topic, offset) in events {
+        for TopicOffset { topic, offset } in events {
             settled.entry(topic).or_default().push(offset);
         }
     }
@@ -82,7 +83,7 @@ fn check(
     transaction: &KeyTransaction,
 ) -> Option<(Vec<RowTimer>, Vec<Records>)> {
     let found = state.groups.get(&group)?;
-    for &(topic, offset) in &transaction.events {
+    for &TopicOffset { topic, offset } in &transaction.events {
         found.check(topic, offset, found.epoch, &state.topics).ok()?;
     }
     let timers = transaction.write.as_ref().map(|write| Row::timers_in(write.row.clone()));
@@ -106,7 +107,8 @@ fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool 
 
 /// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
 pub(super) fn write_row(
-    (group, key): (GroupId, Bytes),
+    group: GroupId,
+    key: Bytes,
     RowWrite { old_timers, row, .. }: RowWrite,
     timers: &[RowTimer],
     effects: &mut Vec<Effect>,
@@ -128,24 +130,24 @@ pub(super) fn write_row(
     }));
 }
 
-/// Takes timers out of the index, and appends their events: a records section, with its start in the entry's
-/// data.
+/// Takes timers out of the index, and appends the section with their events.
 ///
 /// # Errors
 /// If the group does not exist, or the section is malformed or belongs to another topic than its timer topic.
 pub(super) fn fire_timers(
     state: &mut StateMachine,
-    (group, index_keys): (GroupId, Vec<Vec<u8>>),
-    (at, section): (u32, Bytes),
+    group: GroupId,
+    index_keys: Vec<Vec<u8>>,
+    section: Section,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    let records = Records::parse(section).map_err(|_| Refused::Malformed)?;
+    let records = Records::parse(section.body).map_err(|_| Refused::Malformed)?;
     check_records(&records)?;
     if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
         return Err(Refused::Malformed);
     }
-    append_records(state, at, (&records, None), effects);
+    append_records(state, section.at, &records, None, effects);
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
     effects.extend(index_keys.into_iter().map(delete));
@@ -157,7 +159,7 @@ pub(super) fn fire_timers(
 pub(super) fn check_seek(
     state: &StateMachine,
     group: GroupId,
-    (topic, to): (TopicId, Offset),
+    TopicOffset { topic, offset: to }: TopicOffset,
 ) -> Result<(), Refused> {
     let is_stateful = state.groups.get(&group).is_some_and(|found| found.state.is_some());
     let end = state.topics.end(topic);
@@ -183,18 +185,18 @@ pub(super) fn reset_state(
         return Err(Refused::AppliesTwice);
     }
     for topic in std::mem::take(&mut found.left_topics).into_keys() {
-        effects.extend(forget_topic((group, &mut found.dead_letters), topic, *applied));
+        effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
     }
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic { retained.end } else { retained.start };
-        found.seek((topic, to), topics, quota).expect("the offset exists");
+        found.seek(TopicOffset::new(topic, to), topics, quota).expect("the offset exists");
         if topic != timer_topic && to > Offset::ZERO {
             found.missing_mut(topic).n_deleted = to.get();
             effects.push(Effect::Missed { group, topic, n_events: to.get() });
         }
-        effects.extend(forget_topic((group, &mut found.dead_letters), topic, *applied));
+        effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
     }
     found.state = Some(StateTotals::default());
     delete_state(group, effects);

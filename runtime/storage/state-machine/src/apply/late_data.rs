@@ -16,9 +16,10 @@ use tidings_types::layout::records::Records;
 use super::command;
 use crate::state::StateMachine;
 
-/// For this time after an erasure, sections that store nothing are searched for its keys.
+/// The time after an erasure for which sections that store nothing are searched for its keys.
 const KEYS_WATCHED_MS: u64 = 600_000;
-/// An outcome does not name its key. So for this time after an erasure, every refused outcome of its topics counts.
+/// The time after an erasure for which every refused outcome of its topics counts, because an outcome does not name its
+/// key.
 const OUTCOMES_WATCHED_MS: u64 = 60_000;
 
 /// Whether an erasure is so new that [`find`] must see each section.
@@ -27,7 +28,7 @@ pub(super) fn is_watching(state: &StateMachine) -> bool {
         && state.ts_ms.saturating_sub(state.erasures.newest_ms) < KEYS_WATCHED_MS
 }
 
-/// Looks at a section that was applied with these effects.
+/// Notes the erasures whose data may be in a section that was applied with these effects.
 pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, effects: &[Effect]) {
     let mut keys = dropped_keys(state, kind, body.clone(), effects).unwrap_or_default();
     let mut refused_topics = BTreeSet::new();

@@ -8,7 +8,7 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{ScheduleName, TopicSource};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::retention::Retention;
 
 use crate::group::Group;
@@ -23,9 +23,11 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
     };
     let mut losses = match *command {
         Command::Trim { ref retention } => of_trim(state, retention),
-        Command::Seek { group, topic, to, .. } => below(group, (topic, to), LossCause::Seek),
+        Command::Seek { group, topic, to, .. } => {
+            below(group, TopicOffset::new(topic, to), LossCause::Seek)
+        }
         Command::Unsubscribe { group, topic } => {
-            below(group, (topic, state.topics.end(topic)), LossCause::Unsubscribed)
+            below(group, TopicOffset::new(topic, state.topics.end(topic)), LossCause::Unsubscribed)
         }
         Command::RemoveGroup { group } => {
             found(group).map(|it| of_group(state, it)).unwrap_or_default()
@@ -37,7 +39,7 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
             n_events: n_unsettled,
         }],
         Command::RemoveTopic { topic } => {
-            let place = (topic, state.topics.end(topic));
+            let place = TopicOffset::new(topic, state.topics.end(topic));
             let left = state
                 .groups
                 .values()
@@ -64,10 +66,10 @@ fn of_trim(state: &StateMachine, retention: &Retention) -> Vec<Loss> {
     let expired = state.expired(retention, state.ts_ms);
     let mut losses = Vec::new();
     for group in state.groups.values() {
-        for (topic, start) in group.behind(|topic| Some(expired.get(&topic)?.end)) {
-            let drops = state.topics.get(topic).is_some_and(|it| it.retention.drops);
+        for start in group.behind(|topic| Some(expired.get(&topic)?.end)) {
+            let drops = state.topics.get(start.topic).is_some_and(|it| it.retention.drops);
             let cause = if drops { LossCause::Overrun } else { LossCause::IdleGroup };
-            losses.extend(unsettled(state, group, (topic, start), cause));
+            losses.extend(unsettled(state, group, start, cause));
         }
     }
     losses
@@ -75,8 +77,8 @@ fn of_trim(state: &StateMachine, retention: &Retention) -> Vec<Loss> {
 
 fn of_group(state: &StateMachine, group: &Group) -> Vec<Loss> {
     let of_topic = |&topic: &TopicId| {
-        let mut loss =
-            unsettled(state, group, (topic, state.topics.end(topic)), LossCause::GroupRemoved)?;
+        let end = TopicOffset::new(topic, state.topics.end(topic));
+        let mut loss = unsettled(state, group, end, LossCause::GroupRemoved)?;
         loss.n_events += group.dead_letters.stored_of(topic).n_rows;
         loss.n_events += group.dead_letters.n_redriven_from(topic, Offset::ZERO) as u64;
         Some(loss)
@@ -88,7 +90,7 @@ fn of_group(state: &StateMachine, group: &Group) -> Vec<Loss> {
 fn unsettled(
     state: &StateMachine,
     group: &Group,
-    (topic, end): (TopicId, Offset),
+    TopicOffset { topic, offset: end }: TopicOffset,
     cause: LossCause,
 ) -> Option<Loss> {
     let found = state.topics.get(topic).filter(|it| it.name.source() == TopicSource::Publishers)?;

@@ -8,6 +8,8 @@ use tidings_types::offset::GroupEpoch;
 use super::purge::remove_group;
 use crate::ancestry::{Ancestry, KnownUntil, first_epoch};
 use crate::erased_keys::ErasedKeys;
+use crate::producers::Producers;
+use crate::purge_points::PurgePoints;
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -18,11 +20,7 @@ impl StateMachine {
     ///
     /// `lost` is the id of the cluster that had this state, and `wall_ms` the time in milliseconds since 1970.
     #[must_use]
-    pub fn for_new_cluster(
-        mut self,
-        (lost, wall_ms): (&str, u64),
-        effects: &mut Vec<Effect>,
-    ) -> Self {
+    pub fn for_new_cluster(mut self, lost: &str, wall_ms: u64, effects: &mut Vec<Effect>) -> Self {
         let highest =
             self.groups.values().map(|it| it.epoch).fold(self.first_epoch(), GroupEpoch::max);
         let first_epoch = first_epoch(highest, wall_ms);
@@ -35,11 +33,15 @@ impl StateMachine {
             known_until: KnownUntil::default(),
             erased_keys: ErasedKeys::default(),
         }));
-        (self.nodes, self.instances, self.producers, self.purge_points) = Default::default();
+        self.nodes.clear();
+        self.instances = Arc::default();
+        self.producers = Producers::default();
+        self.purge_points = PurgePoints::default();
         self.topics.fork_lineages(wall_ms);
         self.erasures.by_node.clear();
         for group in self.groups.values_mut().map(Arc::make_mut) {
-            (group.members, group.removals) = Default::default();
+            group.members.clear();
+            group.removals.clear();
             group.idle_since_ms = self.ts_ms;
             group.epoch = first_epoch;
         }

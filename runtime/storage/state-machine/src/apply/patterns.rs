@@ -39,7 +39,7 @@ pub(super) fn expand(
     let known = state.group_ids.get(name).and_then(|group| state.groups.get(group));
     let mut credentials = known.map(|it| state.credentials_of(it)).unwrap_or_default();
     if let Some((name, found)) = credential.and_then(|it| state.credentials.get_key_value(it)) {
-        known.map_or(Ok(()), |group| check_newcomer(state, group, (name, &found.permissions)))?;
+        known.map_or(Ok(()), |group| check_newcomer(state, group, name, &found.permissions))?;
         credentials.insert(name, &found.permissions);
     }
     let earlier = known.map(|it| it.filters.patterns()).unwrap_or_default();
@@ -109,12 +109,13 @@ pub(super) fn places_after<'a>(
     Some(places)
 }
 
-/// A further credential must not take topics from the members of a group. It may narrow the patterns only of a group
-/// that has neither members nor another credential.
+/// Checks that a further credential does not take topics from the members of a group. It may narrow the patterns only
+/// of a group that has neither members nor another credential.
 fn check_newcomer(
     state: &StateMachine,
     group: &Group,
-    (credential, permissions): (&CredentialName, &Permissions),
+    credential: &CredentialName,
+    permissions: &Permissions,
 ) -> Result<(), Forbidden> {
     let credentials = state.credentials_of(group);
     let may_narrow = credentials.contains_key(credential)
@@ -128,7 +129,7 @@ fn check_newcomer(
     })
 }
 
-/// The service of a group has started, with or without a credential.
+/// Notes that the service of a group has started, with or without a credential.
 pub(super) fn note_credential(
     state: &mut StateMachine,
     group: GroupId,

@@ -6,7 +6,7 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::{TopicName, service_of};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::retention::Retention;
 use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
@@ -21,8 +21,8 @@ pub(super) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
     let expired = state.expired(retention, state.ts_ms);
     let StateMachine { groups, topics, quota, .. } = state;
     for (&group, found) in groups.iter_mut() {
-        for (topic, start) in found.behind(|topic| Some(expired.get(&topic)?.end)) {
-            lose_events(Arc::make_mut(found), (group, topic, start), quota, effects);
+        for start in found.behind(|topic| Some(expired.get(&topic)?.end)) {
+            lose_events(Arc::make_mut(found), group, start, quota, effects);
         }
     }
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
@@ -39,6 +39,7 @@ pub(super) fn purge(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     state.purge_points.get(index).ok_or(Refused::NotACheckpoint { index })?;
+    assert!(index >= state.purged, "no purge point lies before the last purge");
     state.purged = index;
     state.purge_points.drop_before(index);
     effects.push(Effect::Purge { index });
@@ -48,7 +49,8 @@ pub(super) fn purge(
 /// Settles the events of a group below the new start of their topic.
 fn lose_events(
     found: &mut Group,
-    (group, topic, start): (GroupId, TopicId, Offset),
+    group: GroupId,
+    TopicOffset { topic, offset: start }: TopicOffset,
     quota: &mut Quota,
     effects: &mut Vec<Effect>,
 ) {
@@ -116,7 +118,8 @@ pub(super) fn forget_type(
 
 pub(super) fn unsubscribe(
     state: &mut StateMachine,
-    (group, topic): (GroupId, TopicId),
+    group: GroupId,
+    topic: TopicId,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     if state.topic_name(topic).is_some_and(TopicName::is_internal) {
@@ -137,7 +140,8 @@ pub(super) fn unsubscribe(
     if found.has_dead_letters_of(topic) {
         return Err(Refused::HasDeadLetters);
     }
-    found.seek((topic, state.topics.end(topic)), &state.topics, &mut state.quota)?;
+    let end = TopicOffset::new(topic, state.topics.end(topic));
+    found.seek(end, &state.topics, &mut state.quota)?;
     found.leave_topic(topic, &mut state.quota);
     state.readers.remove(topic, group);
     if found.state.is_none() {

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::data_kind::DataKind;
 use tidings_types::effect::{Effect, Refused};
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::name::CredentialName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::TopicOffset;
 use tidings_types::store::Table;
 
 use super::{cron, dead_letters, erase, keyed_state, patterns, scheduled};
@@ -28,11 +28,12 @@ use crate::state::StateMachine;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations {
     pub revoked: Vec<CredentialName>,
-    /// Only their later secrets are valid. Each has the wall time of its last rotation, in milliseconds since 1970.
+    /// The credentials that were rotated. Only their later secrets are valid. Each has the wall time of its last
+    /// rotation, in milliseconds since 1970.
     pub rotated: BTreeMap<CredentialName, u64>,
-    /// They have lost permissions.
+    /// The credentials that have lost permissions.
     pub narrowed: Vec<CredentialName>,
-    /// Their later expiry applies, whether it is earlier, later or lifted.
+    /// The credentials whose expiry has changed. Their later expiry applies, whether it is earlier, later or lifted.
     pub expiries: BTreeMap<CredentialName, Option<Expiry>>,
 }
 
@@ -112,7 +113,7 @@ impl StateMachine {
     }
 
     /// Settles erased events in all groups, which deletes the errors of their attempts.
-    pub fn skip_erased(&mut self, events: &[(TopicId, Offset)]) {
+    pub fn skip_erased(&mut self, events: &[TopicOffset]) {
         erase::skip(self, events, &mut Vec::new());
     }
 
@@ -145,18 +146,18 @@ impl StateMachine {
                     missed.erasures_of(row.topic, event.key()).any(|it| row.added_at <= it.through);
                 if is_erased {
                     let rows = [(row.key(), row.n_bytes())];
-                    dead_letters::discard(self, (group, read_at), &rows, effects)?;
+                    dead_letters::discard(self, group, read_at, &rows, effects)?;
                 }
                 Ok(is_erased)
             }
             Table::Scheduled(topic) => {
                 let (row, event) =
-                    ScheduledRef::parse_row(topic, (key, value)).map_err(|_| Refused::Malformed)?;
+                    ScheduledRef::parse_row(topic, &key, value).map_err(|_| Refused::Malformed)?;
                 let is_erased = missed
                     .erasures_of(topic, event.key())
                     .any(|it| row.key.sequence <= it.cut.last_scheduled);
                 if is_erased {
-                    scheduled::remove(self, (read_at, &[row]), Vec::new(), effects)?;
+                    scheduled::remove(self, read_at, &[row], Vec::new(), effects)?;
                 }
                 Ok(is_erased)
             }
@@ -165,7 +166,8 @@ impl StateMachine {
         }
     }
 
-    /// A key is on hold until its erasure is recorded, so a state that has missed that record has no newer row.
+    /// Deletes the row and the timers of a key if an erasure covers it, and returns whether that is so. A key is on
+    /// hold until its erasure is recorded, so a state that has missed that record has no newer row.
     fn erase_state(
         &mut self,
         missed: &Missed,
@@ -183,7 +185,7 @@ impl StateMachine {
         if let Some(totals) = &mut group_mut(&mut self.groups, group)?.state {
             totals.count(&key, &write, 0);
         }
-        keyed_state::write_row((group, key), write, &[], effects);
+        keyed_state::write_row(group, key, write, &[], effects);
         Ok(true)
     }
 

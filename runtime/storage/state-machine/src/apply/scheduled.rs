@@ -7,6 +7,7 @@ use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::EventTiming;
 use tidings_types::id::GroupId;
+use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::offset::{LogIndex, Offset};
@@ -29,42 +30,43 @@ pub(super) fn add(
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
     state.disk_shares.check_topic(records.topic, EventTiming::Scheduled)?;
-    Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), effects)))
+    Ok(CommandReply::Scheduled(add_without_duplicates(state, &records, None, effects)))
 }
 
 /// Stores the events of a checked section, and returns the duplicates among them.
 pub(super) fn add_without_duplicates(
     state: &mut StateMachine,
-    (records, emitter): (&Records, Option<GroupId>),
+    records: &Records,
+    emitter: Option<GroupId>,
     effects: &mut Vec<Effect>,
 ) -> Vec<Duplicate> {
     let first = Offset::new(state.schedule.last_sequence()).next();
-    let duplicates = admit_ids(state, (records, emitter), first);
+    let duplicates = admit_ids(state, records, emitter, first);
     for run in runs(records, &duplicates) {
         state.schedule.add(&run.records, effects);
     }
     duplicates
 }
 
-/// Removes events that the store had after the entry `read_at`, and appends the sections with the due events,
-/// each with its start in the entry's data.
+/// Removes events that the store had after the entry `read_at`, and appends the sections with the due events.
 ///
 /// # Errors
 /// If scheduled events were removed since that entry, or the command is invalid.
 pub(super) fn remove(
     state: &mut StateMachine,
-    (read_at, events): (LogIndex, &[ScheduledRef]),
-    released: Vec<(u32, Bytes)>,
+    read_at: LogIndex,
+    events: &[ScheduledRef],
+    released: Vec<Section>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let mut checked = Vec::with_capacity(released.len());
-    for (at, section) in released {
-        let records = Records::parse(section).ok().filter(|it| !it.is_scheduled());
+    for Section { at, body, .. } in released {
+        let records = Records::parse(body).ok().filter(|it| !it.is_scheduled());
         let records = records.ok_or(Refused::Malformed)?;
         check_topic_records(state, &records)?;
         checked.push((at, records));
     }
-    state.schedule.remove(events, (read_at, state.applied), effects)?;
+    state.schedule.remove(events, read_at, state.applied, effects)?;
     let mut due = BTreeSet::new();
     for (_, records) in &checked {
         let events = records.events().flatten();
@@ -75,7 +77,7 @@ pub(super) fn remove(
         state.recent_ids.end_wait(event, !is_due);
     }
     for (at, records) in checked {
-        append_records(state, at, (&records, None), effects);
+        append_records(state, at, &records, None, effects);
     }
     Ok(CommandReply::Done)
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::ID_BYTES_MAX;
 
@@ -9,15 +10,16 @@ use super::{append_records, check_topic_records, scheduled};
 use crate::sources::Source;
 use crate::state::StateMachine;
 
-/// Moves a source from the position `after` to its `new` position, and appends or schedules the sections, each
-/// with its start in the entry's data.
+/// Moves a source from the position `after` to its `new` position, and appends or schedules the sections.
 ///
 /// # Errors
 /// If the source has another position, or one of the sections cannot be stored. Nothing is changed.
 pub(super) fn append(
     state: &mut StateMachine,
-    (source, after, new): (String, u64, Source),
-    sections: Vec<(u32, Bytes)>,
+    source: String,
+    after: u64,
+    new: Source,
+    sections: Vec<Section>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let position = state.source_position(&source);
@@ -26,15 +28,15 @@ pub(super) fn append(
     } else if position != after {
         return Err(Refused::SourceMoved { position });
     }
-    let checked = sections.iter().map(|(_, section)| check(state, section));
+    let checked = sections.iter().map(|section| check(state, &section.body));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
     state.sources.advance(source, new)?;
     let mut n_duplicates = 0;
-    for (records, (at, _)) in checked.iter().zip(sections) {
+    for (records, section) in checked.iter().zip(sections) {
         let duplicates = if records.is_scheduled() {
-            scheduled::add_without_duplicates(state, (records, None), effects)
+            scheduled::add_without_duplicates(state, records, None, effects)
         } else {
-            append_records(state, at, (records, None), effects).1
+            append_records(state, section.at, records, None, effects).1
         };
         n_duplicates += duplicates.len() as u64;
     }

@@ -1,6 +1,7 @@
 //! Second pass: links calls with results, offsets with events, and groups with subscriptions.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::facts::dense_ids::DenseIds;
 use crate::facts::late_starts::LateStarts;
@@ -38,7 +39,7 @@ pub(crate) struct Builder<'a> {
     pub(crate) late_starts: LateStarts,
     /// Events read from a log that is not completely read yet, by node and topic.
     reads: BTreeMap<(u32, usize), Vec<(usize, usize)>>,
-    /// By node and topic.
+    /// The idx of each log in the facts, by node and topic.
     log_of: BTreeMap<(u32, usize), usize>,
     n_slots: usize,
 }
@@ -116,7 +117,7 @@ impl<'a> Builder<'a> {
                 self.reads.entry((*node, topic)).or_default().extend(held);
             }
             HistoryEvent::ReadThrough { node, topic, start, end } => {
-                self.read_through(at, *node, *topic, (*start, *end));
+                self.read_through(at, *node, *topic, *start..*end);
             }
             HistoryEvent::DiskLost { .. } => {
                 let is_lone = self.facts.run.is_some_and(|run| run.n_voters <= 1);
@@ -256,10 +257,10 @@ impl<'a> Builder<'a> {
         Some((idx, event))
     }
 
-    fn read_through(&mut self, at: usize, node: u32, topic: u32, range: (u64, u64)) {
+    fn read_through(&mut self, at: usize, node: u32, topic: u32, offsets: Range<u64>) {
         let topic = self.facts.topic(topic).unwrap_or_default();
         let reads = self.reads.remove(&(node, topic)).unwrap_or_default();
-        let (start, end) = range;
+        let Range { start, end } = offsets;
         let log = NodeLog { node, topic, start, end, line: at, reads };
         match self.log_of.get(&(node, topic)).and_then(|idx| self.facts.logs.get_mut(*idx)) {
             Some(older) => *older = log,
@@ -327,7 +328,7 @@ impl<'a> Builder<'a> {
 fn link_keys(topic_idx: usize, topic: &mut Topic, sent: &mut [Sent]) {
     let Topic { offset_facts, offsets, read, .. } = topic;
     let is_in_log = |idx: usize, facts: &OffsetFacts| {
-        let was_read = read.is_some_and(|(start, _)| start <= offsets.number(idx));
+        let was_read = read.is_some_and(|(start, _)| offsets.number(idx) >= start);
         facts.source == Source::Log || !was_read
     };
     let mut keys = Vec::with_capacity(offset_facts.len());

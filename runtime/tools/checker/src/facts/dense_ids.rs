@@ -21,7 +21,7 @@ impl DenseIds {
             return Self::default();
         };
         let n_table = (seen.len() as u64).saturating_mul(SPREAD_MAX).min(u64::from(NONE));
-        if n_table < last - first {
+        if last - first > n_table {
             seen.sort_unstable();
             seen.dedup();
             return Self { numbers: seen, table: Vec::new() };

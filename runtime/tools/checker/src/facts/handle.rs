@@ -1,55 +1,56 @@
 //! Second pass, for groups: the calls of their handlers and the settled events.
 
 use crate::facts::build::Builder;
-use crate::facts::{EventFacts, Handling, Interruption, Source};
+use crate::facts::{EventFacts, GroupEvent, Handling, Interruption, Source};
 use crate::history::{HandlerOutcome, HistoryEvent};
 
 impl Builder<'_> {
     /// Processes a line about a group, a worker or a node's start and stop.
     pub(crate) fn of_group(&mut self, at: usize, seen: &HistoryEvent) {
-        match seen {
+        match *seen {
             HistoryEvent::Started { .. } => self.started(at, seen),
             HistoryEvent::Ended { .. } => self.ended(at, seen),
             HistoryEvent::Ignored { group, topic, offset } => {
-                self.done(at, (*group, *topic, *offset), false);
-                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                let event = GroupEvent { group, topic, offset };
+                self.done(at, event, false);
+                if let Some(event_facts) = self.event_facts(event) {
                     event_facts.is_ignored = true;
                 }
             }
             HistoryEvent::WorkerGone { group, node, worker } => {
-                let lines = self.facts.cuts.gone.entry((*group, *node, *worker));
+                let lines = self.facts.cuts.gone.entry((group, node, worker));
                 lines.or_default().push(at);
-                self.interruption(at, Interruption::Gone, Some(*group), *node, Some(*worker));
+                self.interruption(at, Interruption::Gone, Some(group), node, Some(worker));
             }
-            HistoryEvent::Resumed { node } => self.late_starts.resume(*node),
+            HistoryEvent::Resumed { node } => self.late_starts.resume(node),
             HistoryEvent::Down { node, .. } => {
-                self.late_starts.end_process(*node);
-                self.facts.cuts.down.entry(*node).or_default().push(at);
-                self.interruption(at, Interruption::Gone, None, *node, None);
+                self.late_starts.end_process(node);
+                self.facts.cuts.down.entry(node).or_default().push(at);
+                self.interruption(at, Interruption::Gone, None, node, None);
             }
             HistoryEvent::Removed { group, node } => {
-                self.facts.cuts.removed.entry((*group, *node)).or_default().push(at);
-                self.interruption(at, Interruption::Removed, Some(*group), *node, None);
+                self.facts.cuts.removed.entry((group, node)).or_default().push(at);
+                self.interruption(at, Interruption::Removed, Some(group), node, None);
             }
             HistoryEvent::Settled { .. } => self.settled(at, seen),
             HistoryEvent::Uncounted { group, topic, offset, attempt } => {
-                self.facts.uncounted.insert((*group, *topic, *offset, *attempt));
+                self.facts.uncounted.insert((GroupEvent { group, topic, offset }, attempt));
             }
             HistoryEvent::ForcedDeadLetter { group, topic, offset } => {
-                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
                     event_facts.forced.get_or_insert(at);
                 }
             }
             HistoryEvent::Invalidated { group, topic, offset } => {
-                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
                     event_facts.invalidated.get_or_insert(at);
                 }
             }
             HistoryEvent::Floor { group, topic, .. } => {
-                self.subscription(*group, *topic);
+                self.subscription(group, topic);
             }
             HistoryEvent::DeadLetter { group, topic, offset, .. } => {
-                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
                     event_facts.dead_letter.get_or_insert(at);
                 }
             }
@@ -57,10 +58,10 @@ impl Builder<'_> {
         }
     }
 
-    fn event_facts(&mut self, group: u32, topic: u32, offset: u64) -> Option<&mut EventFacts> {
-        let subscription = self.subscription(group, topic)?;
+    fn event_facts(&mut self, event: GroupEvent) -> Option<&mut EventFacts> {
+        let subscription = self.subscription(event.group, event.topic)?;
         let subscription = self.facts.subscriptions.get_mut(subscription)?;
-        let place = self.facts.topics.get(subscription.topic)?.offsets.idx(offset)?;
+        let place = self.facts.topics.get(subscription.topic)?.offsets.idx(event.offset)?;
         subscription.event_facts.get_mut(place)
     }
 
@@ -100,17 +101,17 @@ impl Builder<'_> {
             interruption: None,
             prev: None,
         };
+        let about = GroupEvent { group: *group, topic: self.number_of(topic), offset: *offset };
         if self.facts.run.is_some_and(|run| run.shows_removals_by_epoch) {
             let queue = self.facts.key_queue(&handling);
-            let place = (self.number_of(topic), *offset);
-            if self.late_starts.start(&handling, queue, place, self.facts.is_client(*node)) {
+            if self.late_starts.start(&handling, queue, about, self.facts.is_client(*node)) {
                 self.facts.n_late_starts += 1;
                 return;
             }
             self.void_removed(&handling);
         }
         let idx = self.facts.handlings.len();
-        if let Some(event_facts) = self.event_facts(*group, self.number_of(topic), *offset) {
+        if let Some(event_facts) = self.event_facts(about) {
             handling.prev = event_facts.last.replace(idx);
         }
         self.facts.handlings.push(handling);
@@ -143,11 +144,11 @@ impl Builder<'_> {
         let HistoryEvent::Ended { group, node, worker, topic, offset, outcome } = seen else {
             return;
         };
-        if self.late_starts.end(*node, *worker, (*topic, *offset)) {
+        let event = GroupEvent { group: *group, topic: *topic, offset: *offset };
+        if self.late_starts.end(*node, *worker, event) {
             return;
         }
-        let last =
-            self.event_facts(*group, *topic, *offset).and_then(|event_facts| event_facts.last);
+        let last = self.event_facts(event).and_then(|event_facts| event_facts.last);
         let mut next = last;
         while let Some(handling) = next.and_then(|idx| self.facts.handlings.get_mut(idx)) {
             if handling.node == *node && handling.worker == *worker && handling.end.is_none() {
@@ -156,7 +157,7 @@ impl Builder<'_> {
                 // A member that returns keeps an event that nobody else has started.
                 let is_fenced = handling.is_fenced() && next != last;
                 if *outcome == HandlerOutcome::Done {
-                    self.done(at, (*group, *topic, *offset), is_fenced);
+                    self.done(at, event, is_fenced);
                 }
                 return;
             }
@@ -165,15 +166,15 @@ impl Builder<'_> {
         self.stray(at, "ends a handling that had not begun");
     }
 
-    fn done(&mut self, at: usize, (group, topic, offset): (u32, u32, u64), is_fenced: bool) {
-        let Some(event_facts) = self.event_facts(group, topic, offset) else { return };
+    fn done(&mut self, at: usize, event: GroupEvent, is_fenced: bool) {
+        let Some(event_facts) = self.event_facts(event) else { return };
         event_facts.done.get_or_insert(at);
         if !is_fenced {
             event_facts.done_in_force.get_or_insert(at);
         }
     }
 
-    /// Work is taken from a node, member or worker: handlings that still run are void.
+    /// Voids the running handlings of a node, member or worker whose work is taken away.
     fn interruption(
         &mut self,
         at: usize,
@@ -228,7 +229,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Nothing says when an ignorable event was passed over, so it never holds up another event.
+    /// Marks the ignorable events that no handler has got as ignored. Nothing says when an ignorable event was passed
+    /// over, so it never holds up another event.
     pub(crate) fn infer_ignored(&mut self) {
         for line in self.facts.lines {
             let HistoryEvent::Ignorable { group, events } = &line.seen else { continue };
@@ -247,11 +249,12 @@ impl Builder<'_> {
         let sent = self.facts.sent.get(self.facts.event(event)?)?;
         let topic = self.number_of(sent.topic);
         let offset = self.facts.offset(sent.topic, sent.place?);
-        self.event_facts(group, topic, offset)
+        self.event_facts(GroupEvent { group, topic, offset })
     }
 
-    /// Without an explicit line, an event counts as dead-lettered from the end of its last attempt;
-    /// without a listed dead letter, from the attempt that dead-lettered it.
+    /// Finds the line from which each event counts as given up. Without an explicit line, an event counts as
+    /// dead-lettered from the end of its last attempt; without a listed dead letter, from the attempt that
+    /// dead-lettered it.
     pub(crate) fn give_up(&mut self) {
         let has_settled = self.facts.line_kinds.settled;
         let has_broker = self.facts.has_broker();

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::facts::{Handling, KeyQueue};
+use crate::facts::{GroupEvent, Handling, KeyQueue};
 
 #[derive(Debug, Default)]
 pub(crate) struct LateStarts {
@@ -31,7 +31,7 @@ impl LateStarts {
         &mut self,
         handling: &Handling,
         queue: KeyQueue,
-        (topic, offset): (u32, u64),
+        event: GroupEvent,
         is_client: bool,
     ) -> bool {
         let Handling { node, worker, epoch: Some(epoch), .. } = *handling else { return false };
@@ -40,14 +40,14 @@ impl LateStarts {
         let was_suspended = self.resumed.get(&node).is_some_and(|asked| !asked.contains(&worker));
         epoch < *newest
             && (is_client || was_suspended)
-            && self.running.insert((node, worker, topic, offset))
+            && self.running.insert((node, worker, event.topic, event.offset))
     }
 
     /// Returns whether this handler was late.
-    pub(crate) fn end(&mut self, node: u32, worker: u64, (topic, offset): (u32, u64)) -> bool {
+    pub(crate) fn end(&mut self, node: u32, worker: u64, event: GroupEvent) -> bool {
         if let Some(asked) = self.resumed.get_mut(&node) {
             asked.insert(worker);
         }
-        self.running.remove(&(node, worker, topic, offset))
+        self.running.remove(&(node, worker, event.topic, event.offset))
     }
 }

@@ -11,7 +11,7 @@ use crate::history::{HistoryEvent, Key};
 /// The lines between which each event got its position in the log.
 #[derive(Debug, Default)]
 pub(crate) struct LogOrder {
-    /// By event idx: the event was not in the log before this line.
+    /// The line before which each event was not in the log, by event idx.
     earliest: Vec<usize>,
     /// By topic idx and key, in the order of offsets: a line at which the event was in the log, and
     /// the idx of its offset.

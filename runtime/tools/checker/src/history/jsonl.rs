@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use crate::history::Line;
 
-/// Longer lines are refused before they are read completely.
+/// The length of the longest line. Longer lines are refused before they are read completely.
 pub const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a line cannot be read. Lines are counted from 1.

@@ -13,8 +13,15 @@ use crate::facts::{EventFacts, Facts, NodeLog, Sent, Topic};
 use crate::findings::{Breaks, Findings, Point};
 use crate::violation::Invariant;
 
-/// An acknowledged event: its offset, idx, and the line of the acknowledgement.
-type Acked = (u64, usize, usize);
+/// An acknowledged event. Events are ordered by their offsets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Acked {
+    offset: u64,
+    /// The idx of the event.
+    event: usize,
+    /// The line of the acknowledgement.
+    line: usize,
+}
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut search = Search { facts, breaks: Breaks::default(), is_missing: Vec::new() };
@@ -55,7 +62,7 @@ fn acked_by_topic(facts: &Facts<'_>) -> Vec<Vec<Acked>> {
     for (event, sent) in facts.sent.iter().enumerate() {
         let Some((line, offset)) = promise(facts, sent) else { continue };
         if let Some(acked) = by_topic.get_mut(sent.topic) {
-            acked.push((offset, event, line));
+            acked.push(Acked { offset, event, line });
         }
     }
     for acked in &mut by_topic {
@@ -78,7 +85,7 @@ impl Search<'_> {
                 *has = true;
             }
         }
-        let promised = |(offset, _, line): &&Acked| log.start <= *offset && *line < log.line;
+        let promised = |it: &&Acked| it.offset >= log.start && it.line < log.line;
         let promised: Vec<_> = acked.iter().filter(promised).copied().collect();
         let is_there = |event: usize| has.get(event).copied().unwrap_or_default();
         let whose = || format!("the log of node {}", log.node);
@@ -111,14 +118,14 @@ impl Search<'_> {
         line: usize,
         whose: impl Fn() -> String,
     ) {
-        let missing = |(_, (_, event, _)): &(usize, &Acked)| !is_there(*event);
+        let missing = |(_, acked): &(usize, &Acked)| !is_there(acked.event);
         let missing: Vec<_> = promised.iter().enumerate().filter(missing).collect();
         let (Some((first_idx, first)), Some((last_idx, _))) = (missing.first(), missing.last())
         else {
             return;
         };
-        for (_, (_, event, _)) in &missing {
-            if let Some(is_missing) = self.is_missing.get_mut(*event) {
+        for (_, acked) in &missing {
+            if let Some(is_missing) = self.is_missing.get_mut(acked.event) {
                 *is_missing = true;
             }
         }
@@ -132,7 +139,7 @@ impl Search<'_> {
         };
         let n = missing.len();
         let of = promised.len();
-        let (offset, event, acked) = **first;
+        let Acked { offset, event, line: acked } = **first;
         self.breaks.add(line, || {
             let number = self.facts.number(event);
             let what = format!(

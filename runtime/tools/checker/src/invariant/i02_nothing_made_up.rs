@@ -13,19 +13,17 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     for (at, line) in facts.lines.iter().enumerate() {
         match &line.seen {
             HistoryEvent::Started { topic, offset, event, key, is_whole, .. } => {
-                let place = (*topic, *offset);
-                let key = Some(*key);
-                look(facts, &mut breaks, at, place, *event, key, *is_whole);
+                look(facts, &mut breaks, at, *topic, *offset, *event, Some(*key), *is_whole);
             }
             HistoryEvent::Read { topic, offset, event, is_whole, .. } => {
-                look(facts, &mut breaks, at, (*topic, *offset), *event, None, *is_whole);
+                look(facts, &mut breaks, at, *topic, *offset, *event, None, *is_whole);
             }
             HistoryEvent::DeadLetter { topic, offset, event, .. } => {
-                look(facts, &mut breaks, at, (*topic, *offset), *event, None, true);
+                look(facts, &mut breaks, at, *topic, *offset, *event, None, true);
             }
             HistoryEvent::Placed { topic, first, events, .. } => {
                 for (event, offset) in events.iter().zip(*first..=u64::MAX) {
-                    look(facts, &mut breaks, at, (*topic, offset), *event, None, true);
+                    look(facts, &mut breaks, at, *topic, offset, *event, None, true);
                 }
             }
             _ => {}
@@ -38,7 +36,8 @@ fn look(
     facts: &Facts<'_>,
     breaks: &mut Breaks,
     at: usize,
-    (topic, offset): (u32, u64),
+    topic: u32,
+    offset: u64,
     event: Event,
     key: Option<Key>,
     is_whole: bool,

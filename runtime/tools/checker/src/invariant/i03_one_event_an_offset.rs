@@ -16,15 +16,15 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     for (at, line) in facts.lines.iter().enumerate() {
         match &line.seen {
             HistoryEvent::Read { topic, offset, event, .. } => {
-                look(facts, &mut breaks, at, (*topic, *offset), *event, true);
+                look(facts, &mut breaks, at, *topic, *offset, *event, true);
             }
             HistoryEvent::Placed { topic, first, events, .. } => {
                 for (event, offset) in events.iter().zip(*first..=u64::MAX) {
-                    look(facts, &mut breaks, at, (*topic, offset), *event, true);
+                    look(facts, &mut breaks, at, *topic, offset, *event, true);
                 }
             }
             HistoryEvent::Started { topic, offset, event, .. } => {
-                look(facts, &mut breaks, at, (*topic, *offset), *event, false);
+                look(facts, &mut breaks, at, *topic, *offset, *event, false);
             }
             _ => {}
         }
@@ -36,7 +36,8 @@ fn look(
     facts: &Facts<'_>,
     breaks: &mut Breaks,
     at: usize,
-    (topic, offset): (u32, u64),
+    topic: u32,
+    offset: u64,
     event: Event,
     is_log: bool,
 ) {

@@ -18,7 +18,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         }
     }
     for (event, sent) in facts.sent.iter().enumerate() {
-        if sent.n_calls < sent.n_places && sent.n_calls > 0 {
+        if sent.n_places > sent.n_calls && sent.n_calls > 0 {
             stored_twice(facts, &mut breaks, event);
         }
     }

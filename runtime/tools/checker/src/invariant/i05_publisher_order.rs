@@ -11,8 +11,16 @@ use crate::facts::{Call, CallResult, Facts};
 use crate::findings::{Breaks, Findings, Point};
 use crate::violation::Invariant;
 
-/// A stored call: publisher, topic, sequence number, first and last offset, line.
-type Stored = (u32, usize, u64, u64, u64, usize);
+/// A call whose events are stored. Calls are ordered by publisher, topic and sequence number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stored {
+    publisher: u32,
+    topic: usize,
+    sequence: u64,
+    first_offset: u64,
+    last_offset: u64,
+    line: usize,
+}
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut breaks = Breaks::default();
@@ -30,15 +38,23 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         let first = offsets.iter().min();
         let last = offsets.iter().max();
         if let (Some(first), Some(last)) = (first, last) {
-            stored.push((call.publisher, call.topic, place, *first, *last, call.line));
+            stored.push(Stored {
+                publisher: call.publisher,
+                topic: call.topic,
+                sequence: place,
+                first_offset: *first,
+                last_offset: *last,
+                line: call.line,
+            });
         }
     }
     stored.sort_unstable();
     for pair in stored.windows(2) {
         let [earlier, later] = pair else { continue };
-        let (publisher, topic, _, _, earlier_last, earlier_line) = *earlier;
-        let (later_publisher, later_topic, _, later_first, _, line) = *later;
-        let is_same = (publisher, topic) == (later_publisher, later_topic);
+        let Stored { publisher, topic, last_offset: earlier_last, line: earlier_line, .. } =
+            *earlier;
+        let Stored { first_offset: later_first, line, .. } = *later;
+        let is_same = later.publisher == publisher && later.topic == topic;
         if is_same && later_first <= earlier_last {
             breaks.add(line.max(earlier_line), || {
                 let what = format!(

@@ -41,7 +41,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
                 }
                 let last = first.saturating_add((call.events.len() as u64).saturating_sub(1));
                 let newest = newest.entry((call.topic, partition_of(last))).or_insert((last, at));
-                if newest.0 < last {
+                if last > newest.0 {
                     *newest = (last, at);
                 }
             }

@@ -26,13 +26,13 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         match read_at.get(subscription.topic).copied().flatten() {
             None => has_unread = true,
             Some(read_at) if handling.line < read_at => {
-                let place = (subscription.topic, handling.place);
                 look(
                     facts,
                     &mut breaks,
                     handling.line,
                     read_at,
-                    place,
+                    subscription.topic,
+                    handling.place,
                     handling.event,
                     "delivered",
                 );
@@ -46,7 +46,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         let place = facts.topics.get(topic).and_then(|topic| topic.offsets.idx(*offset));
         let (Some(place), Some(event)) = (place, facts.event(*event)) else { continue };
         if let Some(read_at) = read_at.get(topic).copied().flatten() {
-            look(facts, &mut breaks, at, read_at, (topic, place), event, "a dead letter");
+            look(facts, &mut breaks, at, read_at, topic, place, event, "a dead letter");
         }
     }
     if has_unread {
@@ -60,14 +60,15 @@ fn look(
     breaks: &mut Breaks,
     at: usize,
     read_at: usize,
-    (topic_idx, place_idx): (usize, usize),
+    topic_idx: usize,
+    place_idx: usize,
     event: usize,
     how: &str,
 ) {
     let Some(topic) = facts.topics.get(topic_idx) else { return };
     let Some(place) = topic.offset_facts.get(place_idx) else { return };
     let offset = topic.offsets.number(place_idx);
-    let is_kept = topic.read.is_some_and(|(start, _)| start <= offset);
+    let is_kept = topic.read.is_some_and(|(start, _)| offset >= start);
     if !is_kept || (place.is_final && place.event == Some(event)) {
         return;
     }

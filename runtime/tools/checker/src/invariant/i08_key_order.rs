@@ -20,7 +20,7 @@
 use std::collections::BTreeMap;
 
 use crate::facts::log_order::LogOrder;
-use crate::facts::{Facts, Handling, KeyQueue, Source, SubscriptionFacts};
+use crate::facts::{Facts, GroupEvent, Handling, KeyQueue, Source, SubscriptionFacts};
 use crate::findings::{Breaks, Findings, Point};
 use crate::violation::Invariant;
 
@@ -37,7 +37,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         if handling.line < longest.0 {
             overlaps(facts, &mut breaks, handling, longest.1);
         }
-        if longest.0 <= over {
+        if over >= longest.0 {
             *longest = (over, idx);
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     findings.report(Invariant::I8, breaks);
 }
 
-/// In each topic of the group, the last earlier event of the key must have ended.
+/// Checks that, in each topic of the group, the last earlier event of the key must have ended.
 fn waits_for_predecessors(
     facts: &Facts<'_>,
     order: &LogOrder,
@@ -73,7 +73,8 @@ fn waits_for_predecessors(
     }
 }
 
-/// `before` is the idx of the predecessor's offset in the topic of `subscription`.
+/// Checks that a handling has waited for one predecessor. `before` is the idx of the predecessor's offset in the topic
+/// of `subscription`.
 fn waits_for(
     facts: &Facts<'_>,
     breaks: &mut Breaks,
@@ -98,7 +99,7 @@ fn waits_for(
         return;
     }
     breaks.add(handling.line, || {
-        let (group, own_topic, offset) = facts.about(handling);
+        let GroupEvent { group, topic: own_topic, offset } = facts.about(handling);
         let before_offset = topic.offsets.number(before);
         let earlier = topic.offset_facts.get(before);
         let held = earlier.and_then(|place| place.event).map_or(0, |event| facts.number(event));
@@ -123,7 +124,7 @@ fn is_in_batch(facts: &Facts<'_>, earlier: &Handling, later: &Handling) -> bool 
         return false;
     }
     let is_same_worker = (earlier.node, earlier.worker) == (later.node, later.worker);
-    let runs = earlier.over().is_none_or(|over| later.line < over);
+    let runs = earlier.over().is_none_or(|over| over > later.line);
     is_same_worker && earlier.line < later.line && runs
 }
 
@@ -131,7 +132,7 @@ fn overlaps(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Handling, longest
     let other = facts.handlings.get(longest).filter(|other| !is_in_batch(facts, other, handling));
     let Some(other) = other else { return };
     breaks.add(handling.line, || {
-        let (group, _, offset) = facts.about(handling);
+        let GroupEvent { group, offset, .. } = facts.about(handling);
         let event = facts.number(handling.event);
 let held = facts.number(other.event);
         let what = format!(

@@ -90,7 +90,7 @@ impl Sweep<'_> {
         self.passes(at, subscription_idx, subscription, floor);
     }
 
-    /// No event below the floor may be unsettled.
+    /// Checks that no event below the floor is unsettled.
     fn passes(
         &mut self,
         at: usize,
@@ -102,7 +102,7 @@ impl Sweep<'_> {
         let Some(topic) = facts.topics.get(subscription.topic) else { return };
         let Some(covered) = self.covered.get_mut(subscription_idx) else { return };
         let node_read_it = topic.read.filter(|_| facts.end.is_some());
-        if let Some((_, end)) = node_read_it.filter(|(_, end)| *end < floor) {
+        if let Some((_, end)) = node_read_it.filter(|(_, end)| floor > *end) {
             self.breaks.add(at, || {
                 let what = format!(
                     "the floor of group {} is {floor}, and the log ends at {end}",
@@ -145,7 +145,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// Events that are settled as handled were handled before.
+    /// Checks that events that are settled as handled were handled before.
     fn settled(&mut self, at: usize, subscription: usize, first: u64, n_events: u64) {
         let facts = self.facts;
         let Some(subscription) = facts.subscriptions.get(subscription) else { return };
@@ -154,7 +154,7 @@ impl Sweep<'_> {
         let end = topic.offsets.lower_bound(first.saturating_add(n_events)).max(start);
         let event_facts = subscription.event_facts.get(start..end).unwrap_or_default();
         let is_open =
-            |(_, slot): &(usize, &crate::facts::EventFacts)| slot.done.is_none_or(|done| at < done);
+            |(_, slot): &(usize, &crate::facts::EventFacts)| slot.done.is_none_or(|done| done > at);
         let Some((idx, slot)) = event_facts.iter().enumerate().find(is_open) else { return };
         let place = topic.offset_facts.get(start + idx);
         let offset = topic.offsets.number(start + idx);
@@ -170,7 +170,7 @@ impl Sweep<'_> {
         });
     }
 
-    /// At least one node must still know the highest floor.
+    /// Checks that at least one node still knows the highest floor.
     fn at_the_end(&mut self) {
         let facts = self.facts;
         for (idx, subscription) in facts.subscriptions.iter().enumerate() {

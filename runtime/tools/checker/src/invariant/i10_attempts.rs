@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::facts::{Facts, Handling, Interruption};
+use crate::facts::{Facts, GroupEvent, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
 use crate::history::{HandlerOutcome, HistoryEvent};
 use crate::violation::Invariant;
@@ -36,8 +36,8 @@ struct Uncounted<'a> {
     facts: &'a Facts<'a>,
     /// For each group, the first line at which a circuit breaker can have been open.
     breaker_from: BTreeMap<u32, usize>,
-    /// Group, topic and offset of the events that several members have tried.
-    moved: BTreeSet<(u32, u32, u64)>,
+    /// The events that several members have tried.
+    moved: BTreeSet<GroupEvent>,
 }
 
 impl<'a> Uncounted<'a> {
@@ -46,7 +46,7 @@ impl<'a> Uncounted<'a> {
         let mut breaker_from = BTreeMap::new();
         let has_failed = |it: &&Handling| !matches!(it.end, Some((_, HandlerOutcome::Done)));
         for handling in facts.handlings.iter().filter(has_failed) {
-            let group = facts.about(handling).0;
+            let group = facts.about(handling).group;
             let events = failed.entry(group).or_default();
             if events.len() < BREAKER_EVENTS {
                 events.insert(handling.event);
@@ -64,14 +64,13 @@ impl<'a> Uncounted<'a> {
 
     /// The fewest and the most failures of an event before this attempt that did not count, as far
     /// as the history knows them at this line.
-    fn bounds(&self, event: (u32, u32, u64), attempt: u32, line: usize) -> (u32, u32) {
-        let (group, topic, offset) = event;
+    fn bounds(&self, event: GroupEvent, attempt: u32, line: usize) -> (u32, u32) {
         if self.facts.line_kinds.settled {
-            let earlier = (group, topic, offset, 0)..(group, topic, offset, attempt);
+            let earlier = (event, 0)..(event, attempt);
             let n_named = self.facts.uncounted.range(earlier).count() as u32;
             return (n_named, n_named);
         }
-        let may_be_open = self.breaker_from.get(&group).is_some_and(|from| *from < line);
+        let may_be_open = self.breaker_from.get(&event.group).is_some_and(|from| *from < line);
         (0, if may_be_open || self.moved.contains(&event) { attempt.saturating_sub(1) } else { 0 })
     }
 }
@@ -82,7 +81,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     for handling in &facts.handlings {
         let Some(why) = wrong(facts, &uncounted, handling) else { continue };
         breaks.add(handling.line, || {
-            let (group, _, offset) = facts.about(handling);
+            let GroupEvent { group, offset, .. } = facts.about(handling);
             let number = facts.number(handling.event);
             let what = format!(
                 "group {group} began attempt {} of event {number} (offset {offset}): {why}",
@@ -124,17 +123,17 @@ fn wrong(
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
     };
-    let is_beyond = |max: u32| attempt > max && max.saturating_add(n_crashes()) < n_counted();
+    let is_beyond = |max: u32| attempt > max && n_counted() > max.saturating_add(n_crashes());
     if facts.attempts_max().is_some_and(is_beyond) {
         return Some("that is more than there may be");
     }
     let Some(before) = facts.chain(handling.prev).next() else {
         // A batch that is cut off also costs an attempt of events whose handler had not started.
         let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
-        return (attempt == 0 || attempt > first_max && first_max + n_hidden(published) < attempt)
+        return (attempt == 0 || attempt > first_max && attempt > first_max + n_hidden(published))
             .then_some("the first is 1");
     };
-    if before.attempt < attempt {
+    if attempt > before.attempt {
         let counted = facts.chain(handling.prev).filter(|earlier| earlier.attempt == attempt - 1);
         let mut is_known = false;
         let mut has_any_failed = false;
@@ -151,7 +150,7 @@ fn wrong(
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();
-                (n_counted as u32 + n_hidden(published) + 1 < attempt)
+                (attempt > n_counted as u32 + n_hidden(published) + 1)
                     .then_some("it skips a number")
             }
             (true, false) => (n_hidden(before.line) == 0)
@@ -220,12 +219,13 @@ fn dead_letter(
     let n_hidden =
         n_hidden_attempts(facts, handlings().next(), published_at(facts, facts.event(*event))..at);
     let max = facts.attempts_max();
-    let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
+    let about = GroupEvent { group: *group, topic: *topic, offset: *offset };
+    let (n_fewest, n_most) = uncounted.bounds(about, *attempts, at);
     let counted_min = attempts.saturating_sub(n_most);
     let counted_max = attempts.saturating_sub(n_fewest);
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
-    } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32 + n_hidden) < counted_min) {
+    } else if max.is_some_and(|max| counted_min > max.saturating_add(n_crashes as u32 + n_hidden)) {
         "its attempts are more than there may be".to_owned()
     } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_crashes < CONVICTED_BY {
         "its attempts are not used up, and nothing says that it can never work".to_owned()

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::facts::{Facts, KeyQueue};
+use crate::facts::{Facts, GroupEvent, KeyQueue};
 use crate::findings::{Breaks, Findings, Point};
 use crate::history::{HandlerOutcome, HistoryEvent};
 use crate::violation::Invariant;
@@ -30,7 +30,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     findings.report(Invariant::I11, breaks);
 }
 
-/// No two accepted outcomes cover the same offset.
+/// Checks that no two accepted outcomes cover the same offset.
 fn settled_twice(facts: &Facts<'_>, breaks: &mut Breaks) {
     let mut ranges: Vec<(usize, u64, u64, usize)> = Vec::new();
     for (at, line) in facts.lines.iter().enumerate() {
@@ -66,7 +66,7 @@ fn settled_twice(facts: &Facts<'_>, breaks: &mut Breaks) {
                 )
             });
         }
-        if furthest_end < end {
+        if end > furthest_end {
             furthest = Some(range);
         }
     }
@@ -115,7 +115,7 @@ fn has_valid_success(facts: &Facts<'_>, last: Option<usize>, settled: usize) -> 
     })
 }
 
-/// Once a handler has started on a key, no handler of an earlier epoch starts on it.
+/// Checks that, once a handler has started on a key, no handler of an earlier epoch starts on it.
 fn epochs_go_back(facts: &Facts<'_>, breaks: &mut Breaks) {
     let mut newest: BTreeMap<KeyQueue, (u64, usize)> = BTreeMap::new();
     for handling in &facts.handlings {
@@ -124,7 +124,7 @@ fn epochs_go_back(facts: &Facts<'_>, breaks: &mut Breaks) {
         if epoch < newest.0 {
             let (newer, line) = *newest;
             breaks.add(handling.line, || {
-                let (group, _, offset) = facts.about(handling);
+                let GroupEvent { group, offset, .. } = facts.about(handling);
                 let what = format!(
                     "group {group} began event {} in epoch {epoch}, after its key had moved on to {newer}",
                     facts.number(handling.event)

@@ -8,7 +8,7 @@
 //! Each duplicate must have its cause, and their total must not exceed the events in flight at each
 //! crash, plus the events taken from removed members, plus failed attempts.
 
-use crate::facts::{Facts, Handling, Interruption};
+use crate::facts::{Facts, GroupEvent, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
 use crate::history::{HandlerOutcome, HistoryEvent};
 use crate::violation::Invariant;
@@ -37,7 +37,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         n_retries += u64::from(cause == Ok(Cause::Failed));
         let Err(why) = cause else { continue };
         breaks.add(handling.line, || {
-            let (group, _, offset) = facts.about(handling);
+            let GroupEvent { group, offset, .. } = facts.about(handling);
             let number = facts.number(handling.event);
             let what = format!("group {group} began event {number} (offset {offset}) again: {why}");
             let topic = facts
@@ -50,7 +50,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         });
     }
     let n_caused = bound.saturating_add(n_failures);
-    if n_caused < n_repeats {
+    if n_repeats > n_caused {
         breaks.add(last, || {
             let what = format!("{n_repeats} repeats, and no more than {n_caused} have a cause");
             (Point::default(), what)

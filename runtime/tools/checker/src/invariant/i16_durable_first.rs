@@ -41,7 +41,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
                 for ((event, _), offset) in call.events.iter().zip(first..=u64::MAX) {
                     let Some(idx) = facts.event(*event) else { continue };
                     let n_nodes = durable_on.get(idx).map_or(0, |nodes| nodes.count_ones());
-                    if majority <= n_nodes {
+                    if n_nodes >= majority {
                         continue;
                     }
                     breaks.add(at, || {

@@ -53,7 +53,7 @@ fn publishes(
         let is_stored = matches!(call.result, CallResult::Stored { .. });
         is_any_stored |= is_stored;
         last = last.max(call.line);
-        if !is_stored && at_us(healed).saturating_add(HEALED_AFTER_US) < at_us(call.line) {
+        if !is_stored && at_us(call.line) > at_us(healed).saturating_add(HEALED_AFTER_US) {
             let what = "a publish more than 30 s after the faults did not succeed".to_owned();
             let event = call.events.first().and_then(|(event, _)| facts.event(*event));
             let point = || Point { event, place: None, lines: vec![healed] };
@@ -70,7 +70,7 @@ fn publishes(
 /// The last report of each node after the faults.
 #[derive(Debug, Default)]
 struct Last {
-    /// Line, whether it leads, applied index.
+    /// The last status of each node: its line, whether the node leads, and the applied index.
     status: BTreeMap<u32, (usize, bool, u64)>,
     floors: BTreeMap<(u32, u32, u32), (usize, u64)>,
 }
@@ -82,10 +82,10 @@ impl Last {
                 self.status.remove(node);
                 self.floors.retain(|(of_node, _, _), _| of_node != node);
             }
-            HistoryEvent::Status { node, leads, applied, .. } if healed < at => {
+            HistoryEvent::Status { node, leads, applied, .. } if at > healed => {
                 self.status.insert(*node, (at, *leads, *applied));
             }
-            HistoryEvent::Floor { node, group, topic, floor } if healed < at => {
+            HistoryEvent::Floor { node, group, topic, floor } if at > healed => {
                 self.floors.insert((*node, *group, *topic), (at, *floor));
             }
             _ => {}
@@ -100,7 +100,7 @@ fn replicas(facts: &Facts<'_>, findings: &mut Findings<'_>, breaks: &mut Breaks,
     };
     let at = stand.iter().map(|(_, (line, _, _))| *line).max().unwrap_or_default();
     let leaders: Vec<_> = stand.iter().filter(|(_, (_, leads, _))| *leads).collect();
-    let have_all_told = facts.run.is_none_or(|run| run.n_voters as usize <= stand.len());
+    let have_all_told = facts.run.is_none_or(|run| stand.len() >= run.n_voters as usize);
     if leaders.len() > 1 || (leaders.is_empty() && have_all_told) {
         let n = leaders.len();
         let lines = stand.iter().map(|(_, (line, _, _))| *line).collect();

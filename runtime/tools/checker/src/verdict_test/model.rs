@@ -264,7 +264,7 @@ fn begin_early(lines: &mut Vec<Line>, pick: usize) -> bool {
         .filter_map(|(at, offset, key)| {
             let later = first_starts
                 .iter()
-                .find(|(_, of_later, later_key)| later_key == key && offset < of_later)?;
+                .find(|(_, of_later, later_key)| later_key == key && of_later > offset)?;
             Some((*at, later.0))
         })
         .collect();

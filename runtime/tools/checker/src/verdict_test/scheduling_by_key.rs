@@ -9,10 +9,14 @@ const OTHER_TOPIC: u32 = 2;
 const KEY: u64 = 7;
 
 /// Topic and offset of an event.
-type Place = (u32, u64);
+#[derive(Clone, Copy)]
+struct Place {
+    topic: u32,
+    offset: u64,
+}
 
-const FIRST: Place = (TOPIC, 0);
-const SECOND: Place = (OTHER_TOPIC, 0);
+const FIRST: Place = Place { topic: TOPIC, offset: 0 };
+const SECOND: Place = Place { topic: OTHER_TOPIC, offset: 0 };
 
 /// A history as real processes write it: it shows neither commits nor removals. It has no end, so
 /// only handlers are judged.
@@ -25,19 +29,19 @@ fn begin(change: impl FnOnce(&mut RunInfo)) -> Story {
     story
 }
 
-fn event((topic, offset): Place) -> u64 {
+fn event(Place { topic, offset }: Place) -> u64 {
     u64::from(topic) * 100 + offset
 }
 
 fn publish(story: &mut Story, place: Place, key: u64) {
     let op = event(place);
-    let topic = place.0;
+    let topic = place.topic;
     let events = vec![(op, key)];
     story.seen.push(HistoryEvent::Publish { op, publisher: 1, events, topic, place: None });
 }
 
 fn acknowledge(story: &mut Story, place: Place) {
-    story.seen.push(HistoryEvent::Published { op: event(place), first: place.1 });
+    story.seen.push(HistoryEvent::Published { op: event(place), first: place.offset });
 }
 
 fn store(story: &mut Story, place: Place, key: u64) {
@@ -46,7 +50,7 @@ fn store(story: &mut Story, place: Place, key: u64) {
 }
 
 fn start(story: &mut Story, node: u32, place: Place, key: u64, attempt: u32, epoch: u64) {
-    let (topic, offset) = place;
+    let Place { topic, offset } = place;
     story.seen.push(HistoryEvent::Started {
         group: GROUP,
         node,
@@ -61,7 +65,13 @@ fn start(story: &mut Story, node: u32, place: Place, key: u64, attempt: u32, epo
     });
 }
 
-fn end(story: &mut Story, node: u32, (topic, offset): Place, key: u64, outcome: HandlerOutcome) {
+fn end(
+    story: &mut Story,
+    node: u32,
+    Place { topic, offset }: Place,
+    key: u64,
+    outcome: HandlerOutcome,
+) {
     let group = GROUP;
     let worker = WORKER + key;
     story.seen.push(HistoryEvent::Ended { group, node, worker, topic, offset, outcome });
@@ -79,7 +89,7 @@ fn handled(mut story: Story, order: [Place; 2]) -> Story {
 
 fn dead_letter(story: &mut Story, attempts: u32) {
     let group = GROUP;
-    let (topic, offset) = FIRST;
+    let Place { topic, offset } = FIRST;
     let event = event(FIRST);
     let is_fatal = false;
     story.seen.push(HistoryEvent::DeadLetter { group, topic, offset, event, attempts, is_fatal });
@@ -105,7 +115,7 @@ fn i08_the_log_orders_calls_that_overlap() {
         let mut story = begin(|_| ());
         [SECOND, FIRST].into_iter().for_each(|place| publish(&mut story, place, KEY));
         for place in [FIRST, SECOND].into_iter().filter(|_| is_placed) {
-            let (topic, first) = place;
+            let Place { topic, offset: first } = place;
             let events = vec![event(place)];
             story.seen.push(HistoryEvent::Placed { node: 1, topic, first, events });
         }
@@ -160,7 +170,7 @@ fn i10_only_counted_failures_use_attempts() {
             attempt(&mut story, FIRST, KEY, number, Again);
         }
         let group = GROUP;
-        let (topic, offset) = FIRST;
+        let Place { topic, offset } = FIRST;
         let uncounted = |attempt| HistoryEvent::Uncounted { group, topic, offset, attempt };
         story.seen.extend((1..=n_uncounted).map(uncounted));
         story.settled(0, 1, true);
@@ -241,7 +251,7 @@ fn i10_each_crash_of_an_instance_can_hide_one_attempt() {
 
 /// Process 2 has taken over two events of a key. Then process 1 starts the first `n_late` of them in its old epoch.
 fn with_late_starts(mut story: Story, n_late: usize) -> Story {
-    let places = [FIRST, (TOPIC, 1)];
+    let places = [FIRST, Place { topic: TOPIC, offset: 1 }];
     places.into_iter().for_each(|place| store(&mut story, place, KEY));
     for (node, n_events) in [(2, 2), (1, n_late)] {
         for place in places.into_iter().take(n_events) {

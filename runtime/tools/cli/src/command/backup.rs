@@ -33,7 +33,7 @@ use tokio::runtime::Runtime;
 
 use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
 
-/// A request is repeated for this long, so that a backup outlasts an election or the restart of a node.
+/// The time for which a request is repeated, so that a backup outlasts an election or the restart of a node.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -60,7 +60,7 @@ pub(crate) struct Args {
     rate: u64,
 }
 
-/// A rate without a unit is a mistake that would let the backup take days.
+/// Parses a rate in bytes per second. A rate without a unit is a mistake that would let the backup take days.
 fn parse_rate(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
         1..1_024 => Err("the rate must be at least 1KiB, or 0 for no limit".to_owned()),
@@ -146,7 +146,7 @@ fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
 #[derive(Serialize)]
 struct Row {
     backup: u32,
-    /// `complete`, `intact` after a check, `interrupted` or `damaged`.
+    /// The state of the backup: `complete`, `intact` after a check, `interrupted` or `damaged`.
     state: &'static str,
     time: Option<String>,
     content: Option<Summary>,
@@ -242,9 +242,9 @@ impl From<BackupError> for Failure {
 struct Cluster {
     client: NodeClient,
     runtime: Runtime,
-    /// Bytes per second, or 0.
+    /// The rate in bytes per second, or 0 for no limit.
     rate: u64,
-    /// When the next request keeps to the rate. `None` until a node has answered.
+    /// The earliest time at which the next request keeps to the rate. `None` until a node has answered.
     next_at: Option<Instant>,
 }
 

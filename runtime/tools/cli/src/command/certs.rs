@@ -116,7 +116,8 @@ fn configured_dirs(
     nodes.keys().map(dir_of).collect()
 }
 
-/// A machine usually has only the certificate of its own node. If it has none, that is an error.
+/// The directories on this machine that have a certificate. A machine usually has only the certificate of its own node.
+/// If it has none, that is an error.
 fn dirs_on_this_machine(context: &Context) -> Result<Vec<PathBuf>, CliError> {
     let own = context.load()?.config.cluster.certs;
     let all = configured_dirs(context, None)?.into_iter().map(|(_, dir)| dir).chain([own.clone()]);

@@ -29,7 +29,8 @@ fn script(shell: Shell, root: Command) -> String {
     String::from_utf8(script).expect("it is made of strings")
 }
 
-/// The scripts would offer hidden commands too. clap cannot remove a command, so its parent is made again.
+/// Returns the command without its hidden subcommands. The scripts would offer hidden commands too. clap cannot remove
+/// a command, so its parent is made again.
 fn without_hidden(command: Command) -> Command {
     let command = command.mut_subcommands(without_hidden);
     if !command.get_subcommands().any(Command::is_hide_set) {

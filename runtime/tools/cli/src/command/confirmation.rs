@@ -5,11 +5,13 @@ use std::io::{self, IsTerminal};
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 
-/// A script is never asked.
+/// Whether there is a person who can answer a question. A script is never asked.
 pub(super) fn can_ask(output: &Output) -> bool {
     output.is_for_people() && io::stdin().is_terminal()
 }
 
+/// Asks the user a question.
+///
 /// # Errors
 /// Unless the answer is yes.
 pub(super) fn confirm(output: &Output, question: &str) -> Result<(), CliError> {

@@ -39,7 +39,7 @@ const WAIT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long standard error may stay open after the command has ended.
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
-/// This many heartbeats fit into one lease.
+/// The number of heartbeats that fit into one lease.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 
 /// Run a command for each event of a consumer group
@@ -79,7 +79,7 @@ struct Position {
 
 struct Consumer<'a> {
     context: &'a Context,
-    /// It is replaced when the secret has been rotated.
+    /// The client for all requests. It is replaced when the secret has been rotated.
     client: Mutex<NodeClient>,
     identity: ClientRequest,
     args: Args,
@@ -282,7 +282,7 @@ async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus,
     Ok((status, last_line.unwrap_or_else(|| format!("the command ended with {status}"))))
 }
 
-/// Signals the process group of a command when it is dropped, unless the command has ended.
+/// A guard that signals the process group of a command when it is dropped, unless the command has ended.
 struct RunningCommand(Option<Pid>);
 
 impl Drop for RunningCommand {

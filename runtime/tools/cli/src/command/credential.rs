@@ -237,7 +237,7 @@ fn explain_use(output: &Output, name: &CredentialName, permissions: &Permissions
     }
 }
 
-/// Standard output gets the secret alone, so that a shell can capture it.
+/// Prints the secret of a credential. Standard output gets the secret alone, so that a shell can capture it.
 fn print_secret(output: &Output, issued: &IssuedCredential) -> Result<(), CliError> {
     output.one(issued, |issued| issued.secret.clone())?;
     let name = &issued.credential.name;
@@ -288,7 +288,7 @@ impl Grants {
         permissions
     }
 
-    /// A group without topics is withdrawn too.
+    /// Returns the permissions without those that the flags name. A group without topics is withdrawn too.
     fn taken_from(&self, mut permissions: Permissions) -> Result<Permissions, CliError> {
         for Consume { group, topics } in &self.consume {
             let granted = permissions.consume.entry(group.clone()).or_default();

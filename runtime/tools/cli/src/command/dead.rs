@@ -117,8 +117,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Redrive { group, selection, dry_run, rate } => {
             let redriven =
-                bulk::run(context, (&group, Action::Redrive), selection.body(dry_run)?, rate)
-                    .await?;
+                bulk::run(context, &group, Action::Redrive, selection.body(dry_run)?, rate).await?;
             let done = RedriveInfo { redriven, dry_run, cursor: None };
             output.one(&done, |done| {
                 if done.dry_run {
@@ -131,8 +130,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Discard { group, selection, dry_run } => {
             let discarded =
-                bulk::run(context, (&group, Action::Discard), selection.body(dry_run)?, None)
-                    .await?;
+                bulk::run(context, &group, Action::Discard, selection.body(dry_run)?, None).await?;
             let done = DiscardInfo { discarded, dry_run, cursor: None };
             output.one(&done, |done| {
                 if done.dry_run {

@@ -19,12 +19,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::command::confirmation::{can_ask, confirm};
 
-/// A request is repeated for this long, so that an erasure outlasts an election or the restart of a node.
+/// The time for which a request is repeated, so that an erasure outlasts an election or the restart of a node.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// More topics or groups are only counted.
+/// The most topics or groups that are named. More topics or groups are only counted.
 const NAMED_MAX: usize = 10;
-/// Until the next backup, only an export keeps a restore from undoing the erasure.
+/// The command that exports the erasures. Until the next backup, only an export keeps a restore from undoing the
+/// erasure.
 const EXPORT: &str = "tidings backup export DIR";
 
 /// Erase the events, dead letters, replies and state of keys, such as a customer's
@@ -133,7 +134,8 @@ fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
     output.warn(&text);
 }
 
-/// An invisible character would make another key, whose erasure succeeds and removes nothing.
+/// Reads one key from each line, and refuses blanks around a key. An invisible character would make another key, whose
+/// erasure succeeds and removes nothing.
 fn keys_in(text: &str) -> Result<Vec<String>, String> {
     let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
     let key = |(number, line): (u64, &str)| {
@@ -238,7 +240,7 @@ async fn await_wipe(
 /// Repeats requests after failures of the cluster, which is harmless for all requests of this command.
 #[derive(Default)]
 struct Retries {
-    /// Before that, a node that cannot be reached is more likely a wrong address.
+    /// Whether a node has answered. Before that, a node that cannot be reached is more likely a wrong address.
     has_reached_node: bool,
     may_have_changed: bool,
     /// A search that fails at its end each time must not be repeated for ever, so progress does not reset it.

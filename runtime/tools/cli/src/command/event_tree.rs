@@ -13,14 +13,15 @@ use crate::command::event_text::status_line;
 /// The tree of a chain, and its gaps. The event with the topic and the id in `marked` gets an arrow.
 pub(crate) fn chain(chain: &ChainInfo, marked: Option<(&str, &str)>) -> String {
     let roots = chain.events.iter().enumerate().filter(|(_, event)| event.cause.is_none());
-    let trees = roots.flat_map(|root| event_lines(chain, root, marked));
+    let trees = roots.flat_map(|(idx, root)| event_lines(chain, idx, root, marked));
     let gaps = chain.gaps.iter().map(|gap| format!("incomplete: {gap}"));
     trees.chain(gaps).collect::<Vec<_>>().join("\n")
 }
 
 fn event_lines(
     chain: &ChainInfo,
-    (idx, event): (usize, &ChainEventInfo),
+    idx: usize,
+    event: &ChainEventInfo,
     marked: Option<(&str, &str)>,
 ) -> Vec<String> {
     let emitted = || {
@@ -40,7 +41,7 @@ fn event_lines(
     groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.group == **name));
     let branches = groups.into_iter().map(|(name, line)| {
         let of_group = emitted().filter(|(cause, _)| cause.group == *name);
-        let events = of_group.map(|(_, event)| event_lines(chain, event, marked));
+        let events = of_group.map(|(_, (idx, event))| event_lines(chain, idx, event, marked));
         let timers = event.pending_timers.iter().filter(|timer| timer.group == *name);
         let timers =
             timers.map(|it| vec![format!("timer {}  fires at {}", printable(&it.name), it.due_at)]);
@@ -51,7 +52,7 @@ fn event_lines(
     tree(event_line(event) + arrow, passive.into_iter().chain(branches).collect())
 }
 
-/// `None` unless the group has settled the event without an effect.
+/// The word for how the group has settled the event, if that had no effect.
 fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
     match group.settled_as? {
         SettledAs::Skipped => Some("skipped"),
@@ -61,7 +62,7 @@ fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
     }
 }
 
-/// For example `ignored by basket, mail; skipped by payment`.
+/// One line for the groups on which an event had no effect, such as `ignored by basket, mail; skipped by payment`.
 fn passive_line(groups: &[&GroupDeliveryInfo]) -> String {
     let mut by_word = BTreeMap::<_, Vec<_>>::new();
     for group in groups {

@@ -142,10 +142,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Set(args) => group_set::run(&client, output, args).await?,
         Command::Forget(args) => group_forget::run(&client, output, args).await?,
         Command::Unsubscribe { group, topic, dry_run } => {
-            unsubscribe(&client, output, (&group, &topic), dry_run).await?
+            unsubscribe(&client, output, &group, &topic, dry_run).await?
         }
         Command::Rm { group, delete_state, dry_run } => {
-            remove(&client, output, (&group, delete_state), dry_run).await?
+            remove(&client, output, &group, delete_state, dry_run).await?
         }
         Command::Seek(args) => group_seek::run(&client, output, args).await?,
         Command::DeadLetter { group, event, reason } => {
@@ -166,7 +166,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 async fn remove(
     client: &NodeClient,
     output: &Output,
-    (group, delete_state): (&str, bool),
+    group: &str,
+    delete_state: bool,
     dry_run: bool,
 ) -> Result<(), CliError> {
     let group = client
@@ -189,7 +190,8 @@ async fn remove(
 async fn unsubscribe(
     client: &NodeClient,
     output: &Output,
-    (group, topic): (&str, &str),
+    group: &str,
+    topic: &str,
     dry_run: bool,
 ) -> Result<(), CliError> {
     let subscription =

@@ -24,7 +24,7 @@ const HEADER: [&str; 9] = [
     "GROUPS",
     "LAST-ERROR",
 ];
-/// `tidings status` cuts errors to this many characters.
+/// The number of characters to which `tidings status` cuts errors.
 const ERROR_CHARS_MAX: usize = 60;
 
 pub(crate) async fn run(context: &Context, Command::Ls: Command) -> Result<(), CliError> {

@@ -28,12 +28,12 @@ struct Done {
     #[serde(flatten)]
     name: ProcessName,
     pid: Option<i32>,
-    /// `killed`, `paused`, `resumed`, `started`, or `not_running`.
+    /// What was done: `killed`, `paused`, `resumed`, `started`, or `not_running`.
     done: &'static str,
 }
 
 impl Done {
-    /// `done` applies only if there is a process.
+    /// Describes what was done to a process. `done` applies only if there is a process.
     fn new(daemon: &Daemon, pid: Option<Pid>, done: &'static str) -> Self {
         let done = if pid.is_some() { done } else { "not_running" };
         Self { name: daemon.name.clone(), pid: pid.map(|pid| pid.as_raw_nonzero().get()), done }

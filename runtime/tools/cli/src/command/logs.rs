@@ -52,7 +52,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 /// A log file that has been printed up to `end`.
 struct Log {
     path: PathBuf,
-    /// Tells the lines of several logs apart.
+    /// The start of each line, which tells the lines of several logs apart.
     prefix: String,
     end: u64,
 }

@@ -11,7 +11,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::shell_quote;
 
-/// Leaves room for the names that are derived from it, such as the name of the topic for timers.
+/// The length of the longest name. It leaves room for derived names, such as the name of the topic for timers.
 const NAME_BYTES_MAX: usize = 40;
 
 #[derive(Debug, clap::Args)]
@@ -117,7 +117,7 @@ pub(crate) fn run(context: &Context, Args { name, lang }: Args) -> Result<(), Cl
     Ok(())
 }
 
-/// The name must suit a group, a credential, a crate and an npm package.
+/// Parses the name of a new project. The name must suit a group, a credential, a crate and an npm package.
 fn parse_name(name: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
     let starts_well = name.starts_with(|c: char| c.is_ascii_lowercase());
@@ -132,7 +132,8 @@ fn parse_name(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Each package has the binary in `bin`, beside `share`. The command on the `PATH` may be a link to it.
+/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `share`. The
+/// command on the `PATH` may be a link to it.
 fn find_packed(template: &Template) -> Option<PathBuf> {
     let binary = env::current_exe().and_then(fs::canonicalize).ok()?;
     Some(binary.parent()?.parent()?.join(template.packed)).filter(|folder| folder.is_dir())

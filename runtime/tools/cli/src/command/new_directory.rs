@@ -23,7 +23,8 @@ const HARMLESS: [&str; 2] = ["lost+found", "LOCK"];
 /// cluster. If that fails, the directory is emptied again. `source` is the directory that `fill` reads.
 pub(crate) fn create<T>(
     context: &Context,
-    (source, dir): (&Path, &Path),
+    source: &Path,
+    dir: &Path,
     fill: impl FnOnce(NewNode, Progress<'_>) -> Result<T, BackupError>,
 ) -> Result<(ClusterId, T), CliError> {
     if !entries(dir)?.is_empty() {

@@ -171,14 +171,14 @@ async fn remove(
 ) -> Result<(), CliError> {
     let server = context.client()?;
     // Checked before draining: a node that must stay keeps its work.
-    let removed = request_removal(context, &server, (nodes, successor), true).await?;
+    let removed = request_removal(context, &server, nodes, successor, true).await?;
     for node in nodes {
         // Without a drain, other nodes would repeat the events that this node is handling.
         if find(&server, *node).await?.state == "up" {
             drain(context, *node).await?;
         }
     }
-    request_removal(context, &server, (nodes, successor), false).await?;
+    request_removal(context, &server, nodes, successor, false).await?;
     let with = successor.map(|node| format!(" and replaced by {node}")).unwrap_or_default();
     context.output.one(&removed, |it| format!("{} removed{with}", it.nodes.join(", ")))?;
     if let Some(mut cluster) = context.own_cluster() {
@@ -202,7 +202,8 @@ async fn remove(
 async fn request_removal(
     context: &Context,
     server: &NodeClient,
-    (nodes, successor): (&[NodeId], Option<NodeId>),
+    nodes: &[NodeId],
+    successor: Option<NodeId>,
     dry_run: bool,
 ) -> Result<Affected, CliError> {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
@@ -254,7 +255,7 @@ async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
         if info.drain.as_deref() == Some("drained") {
             break info;
         }
-        if deadline < Instant::now() {
+        if Instant::now() > deadline {
             return Err(CliError::Node {
                 exit: 1,
                 code: "T0621",

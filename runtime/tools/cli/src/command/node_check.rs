@@ -87,7 +87,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
 }
 
-/// The error is the reason.
+/// Checks a directory together with its state. The error is the reason.
 fn check_with_state(disk: RealDisk) -> Result<(), String> {
     let stopped = tidings_log::open_read_only(Arc::new(disk)).map_err(|error| error.to_string())?;
     check_directory(stopped).map_err(|error| error.to_string())

@@ -52,7 +52,7 @@ pub(crate) fn run(
     }
     let others = retracted::open_others(&exports, &dir)?;
     let recover = |data| {
-        new_directory::create(context, (&dir, data), |new, progress| {
+        new_directory::create(context, &dir, data, |new, progress| {
             survivor.recover(&others, new, progress)
         })
     };

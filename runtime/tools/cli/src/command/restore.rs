@@ -40,7 +40,7 @@ pub(crate) fn run(
         backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
     let others = retracted::open_others(&exports, &dir)?;
     let (cluster, Restored { time_ms, summary, retracted }) =
-        new_directory::create(context, (&dir, &data), |new, progress| {
+        new_directory::create(context, &dir, &data, |new, progress| {
             restore(&backups, number, &others, new, progress)
         })?;
     let time = time_text(time_ms);

@@ -22,7 +22,7 @@ use tidings_command::output::{count, count_noun};
 use tidings_schema::{Compatibility, Schema, can_read};
 use tidings_types::event::kind_without_version;
 
-/// Each request searches a topic for up to a second.
+/// The most requests that search for the newest events of a type. Each request searches a topic for up to a second.
 const SEARCHES_MAX: usize = 30;
 
 /// Check that new code and the cluster can read each other's events
@@ -48,9 +48,9 @@ struct Finding {
     topic: String,
     #[serde(rename = "type")]
     event_type: String,
-    /// Such as `billing reads new events`.
+    /// What was checked, such as `billing reads new events`.
     check: String,
-    /// `compatible`, `unknown` or `breaking`.
+    /// The result of the check: `compatible`, `unknown` or `breaking`.
     result: &'static str,
     reason: Option<String>,
     /// The groups that would fail to decode events.
@@ -72,10 +72,10 @@ pub(crate) async fn run(
     let topics = server.call(ListSchemas::request()).await?;
     let mut findings = Vec::new();
     for path in schema_files(&args.paths)? {
-        let (topic, event_type, new) = read_schema(&path)?;
+        let SchemaFile { topic, event_type, schema: new } = read_schema(&path)?;
         let known = topics.iter().find(|it| it.topic == topic);
         let stored = match known {
-            Some(_) => newest_events(server, (&topic, &event_type), args.events).await?,
+            Some(_) => newest_events(server, &topic, &event_type, args.events).await?,
             None => Some(Vec::new()),
         };
         let unknown = TopicTypeInfo { event_type, consumers: Vec::new(), schemas: Vec::new() };
@@ -83,7 +83,7 @@ pub(crate) async fn run(
         let info = types.iter().find(|it| it.event_type == unknown.event_type);
         let mut subject =
             Subject { topic: &topic, info: info.unwrap_or(&unknown), findings: &mut findings };
-        subject.check_reader(("new code", &Ok(&new)), &[]);
+        subject.check_reader("new code", &Ok(&new), &[]);
         subject.try_events(&new, stored.as_deref());
         if info.is_none() {
             subject.check_topic(&topics);
@@ -107,11 +107,7 @@ pub(crate) async fn run(
 
 impl Subject<'_> {
     /// Whether a reader decodes the events of each version of each publisher.
-    fn check_reader(
-        &mut self,
-        (name, reader): (&str, &Result<&Schema, String>),
-        affected: &[String],
-    ) {
+    fn check_reader(&mut self, name: &str, reader: &Result<&Schema, String>, affected: &[String]) {
         for writer in self.info.schemas.iter().filter(|it| it.role == SchemaRole::Publisher) {
             let version = if writer.is_newest { "" } else { "an earlier version of " };
             let answer = reader.clone().and_then(|reader| Ok(can_read(reader, &parse(writer)?)));
@@ -180,13 +176,14 @@ impl Subject<'_> {
         for group in &self.info.consumers {
             let reader = self.schema_of(group);
             self.check_reader(
-                (group, &reader.as_ref().map_err(String::clone)),
+                group,
+                &reader.as_ref().map_err(String::clone),
                 std::slice::from_ref(group),
             );
         }
     }
 
-    /// `events` is `None` if another broker stores them.
+    /// Checks that a reader decodes the stored events. `events` is `None` if another broker stores them.
     fn try_events(&mut self, reader: &Schema, events: Option<&[EventInfo]>) {
         let Some(events) = events else { return };
         let mut failures = events.iter().filter(|it| !it.is_tombstone()).filter_map(|event| {
@@ -272,10 +269,11 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
     })
 }
 
-/// `None` if another broker stores the topic.
+/// The newest events of one type in a topic, or `None` if another broker stores the topic.
 async fn newest_events(
     server: &NodeClient,
-    (topic, event_type): (&str, &str),
+    topic: &str,
+    event_type: &str,
     n_events: usize,
 ) -> Result<Option<Vec<EventInfo>>, CliError> {
     let TopicInfo { start, end: mut before, broker: None, .. } =
@@ -324,8 +322,14 @@ fn schema_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
     Ok(files)
 }
 
-/// The topic, the type and the schema in a file.
-fn read_schema(path: &Path) -> Result<(String, String, Schema), CliError> {
+/// A schema from a file, with the topic and the type that it names.
+struct SchemaFile {
+    topic: String,
+    event_type: String,
+    schema: Schema,
+}
+
+fn read_schema(path: &Path) -> Result<SchemaFile, CliError> {
     let json = read_json(path)?;
     let name = |keyword| json.get(keyword).and_then(Value::as_str).map(str::to_owned);
     let Some((topic, event_type)) = name("x-topic").zip(name("x-type")) else {
@@ -334,7 +338,8 @@ fn read_schema(path: &Path) -> Result<(String, String, Schema), CliError> {
             "the schema must name its topic in \"x-topic\" and its type in \"x-type\"",
         ));
     };
-    Ok((topic, event_type, Schema::parse(&json.to_string()).map_err(|error| in_file(path, error))?))
+    let schema = Schema::parse(&json.to_string()).map_err(|error| in_file(path, error))?;
+    Ok(SchemaFile { topic, event_type, schema })
 }
 
 pub(crate) fn read_json(path: &Path) -> Result<Value, CliError> {

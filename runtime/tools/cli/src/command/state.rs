@@ -170,7 +170,8 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
     Ok(())
 }
 
-/// Output has one value on each line. JSON can have line breaks only between its tokens.
+/// Puts the state on one line, because the output has one value on each line. JSON can have line breaks only between
+/// its tokens.
 fn on_one_line(info: KeyStateInfo) -> KeyStateInfo {
     let state = info.state.map(|state| {
         let line = state.get().replace(['\n', '\r'], " ");

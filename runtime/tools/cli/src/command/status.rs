@@ -47,7 +47,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Lost { .. }) => true,
             Err(_) => false,
         };
-        if is_ready || !args.until_healthy || !is_worth_waiting || deadline <= Instant::now() {
+        if is_ready || !args.until_healthy || !is_worth_waiting || Instant::now() >= deadline {
             break status;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -129,13 +129,16 @@ fn show(status: &StatusInfo) -> String {
         status.problems.iter().any(|it| it.severity > 1 && it.group.as_deref() == Some(group))
     };
     for check in &status.checks {
-        let mark = match check.ok {
-            false => "FAIL",
+        let mark = if !check.ok {
+            "FAIL"
+        } else if check.is_degraded {
             // A bridge. The node works without it.
-            true if check.is_degraded => "warn",
+            "warn"
+        } else if bridge_name(&check.check).is_some() && has_problem(&check.check) {
             // A bridge can be idle on this node while it fails on another.
-            true if bridge_name(&check.check).is_some() && has_problem(&check.check) => continue,
-            true => "ok  ",
+            continue;
+        } else {
+            "ok  "
         };
         lines.push(format!("  {mark}     {}: {}", check.check, check.detail));
     }
@@ -168,7 +171,7 @@ fn problem_lines(problem: &ProblemInfo) -> Vec<String> {
     [format!("  {mark}  {title}. {detail}")].into_iter().chain(error).collect()
 }
 
-/// Rounded to MiB.
+/// Shows a size, rounded to MiB.
 fn rounded(bytes: u64) -> String {
     show_size(bytes.next_multiple_of(1 << 20))
 }

@@ -10,7 +10,7 @@ use tidings_config::config::{HTTP_PORT_DEFAULT, Secret};
 use tidings_config::key::variable;
 use tidings_config::load::{Loaded, load};
 use tidings_config::origin::Origin;
-use tidings_launcher::cell::{CellFlags, cell_dir};
+use tidings_launcher::cell::{CellFlags, CellSetting, cell_dir};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
 use tidings_launcher::deployment::{Deployment, Step};
 use tidings_launcher::hook::Hook;
@@ -158,7 +158,7 @@ fn args_of_cell(args: &Args, number: u16, first: Option<&Cluster>) -> Result<Arg
 /// The settings from --config, the variables and the flags of a cell.
 fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Loaded, CliError> {
     let mut options = context.node_options(&NodeFlags::default()).for_client();
-    for (flag, key, value) in cell.into_iter().flat_map(CellFlags::settings) {
+    for CellSetting { flag, key, value } in cell.into_iter().flat_map(CellFlags::settings) {
         options = options.flag(flag, key, value);
     }
     Ok(load(options)?)
@@ -320,7 +320,7 @@ async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), 
     Ok(())
 }
 
-/// `n_declared` is the number of nodes in the project file.
+/// Opens the cluster in the directory, or creates it. `n_declared` is the number of nodes in the project file.
 fn open_or_create(
     output: &Output,
     args: &Args,
@@ -376,7 +376,7 @@ fn create(output: &Output, args: &Args, n_nodes: u16) -> Result<Cluster, CliErro
     Ok(cluster)
 }
 
-/// Three nodes on one disk need its space three times.
+/// Checks that the disk has room for the new nodes. Three nodes on one disk need its space three times.
 fn check_disk_space(
     context: &Context,
     flags: &ClusterFlags,

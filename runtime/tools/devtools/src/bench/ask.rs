@@ -63,7 +63,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     })
 }
 
-/// Fails unless each reply is the next count of its key.
+/// Measures requests with replies. Fails unless each reply is the next count of its key.
 async fn measure(
     publisher: &Publisher,
     keys: impl Iterator<Item = u64>,

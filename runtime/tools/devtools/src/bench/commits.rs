@@ -15,8 +15,8 @@ use crate::bench::sample::Sample;
 /// The benchmark fails when nothing is committed for this long, in addition to the handler time.
 const STALL_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Asking takes time from the node, so long runs ask less often. They seem longer by at most one
-/// part in this many.
+/// The ratio of the time since the start to the pause between two polls. Asking takes time from the node, so long runs
+/// ask less often. They seem longer by at most one part in this many.
 const PRECISION: u32 = 500;
 
 /// The positions of the groups, as the node in this process has applied them.
@@ -57,10 +57,10 @@ impl Commits {
             if n_committed == n_wanted {
                 return Ok(());
             }
-            if n_before < n_committed {
+            if n_committed > n_before {
                 n_before = n_committed;
                 since = Instant::now();
-            } else if STALL_MAX + handler_time < since.elapsed() {
+            } else if since.elapsed() > STALL_MAX + handler_time {
                 return Err(failed(format!(
                     "{n_committed} of {n_wanted} events were committed, and none in the last {} s",
                     since.elapsed().as_secs()
@@ -87,7 +87,7 @@ fn n_settled(progress: &Progress, offsets: &Range<u64>) -> u64 {
     n_within(0, progress.end.get()) - unsettled.sum::<u64>()
 }
 
-/// The benchmark has no result.
+/// The error of a benchmark that has no result.
 pub(super) fn failed(what: String) -> CliError {
     let help = "see its log; --log-level debug shows more".to_owned();
     CliError::Node { exit: 4, code: "T0609", what, help }

@@ -11,7 +11,7 @@ use crate::bench::keys::Keys;
 use crate::bench::sample::Sample;
 use crate::bench::sink::{self, COUNTER_GROUP, Handlers, SharedTally, Sink};
 
-/// Concurrent reads share their round trip to the leader.
+/// The most reads in flight. Concurrent reads share their round trip to the leader.
 const READS_MAX: usize = 500;
 
 /// Does the work of a stateless worker, and counts.

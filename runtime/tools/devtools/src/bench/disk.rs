@@ -18,7 +18,7 @@ use crate::bench::{Setup, Times, give};
 
 const FILE_BYTES: u64 = 128 << 20;
 const ZERO_BYTES: usize = 1 << 20;
-/// Frames start at multiples of this.
+/// The alignment of frames: they start at multiples of it.
 const ALIGNMENT: u64 = 8;
 
 #[derive(Debug, clap::Args)]

@@ -30,14 +30,14 @@ pub(super) struct Ideal {
     /// The limit of the ideal rate: `workers` or `hottest key`.
     ideal_limited_by: &'static str,
     ideal_events_per_s: f64,
-    /// From 0 to 1.
+    /// The speed of the run relative to the ideal, from 0 to 1.
     share_of_ideal: f64,
     /// The same if handlers had taken exactly the time that was asked for.
     share_of_nominal_ideal: f64,
 }
 
 impl Ideal {
-    /// `wall` is the time that the run took.
+    /// Compares a run with its ideal. `wall` is the time that the run took.
     pub(super) fn new(work: Work, wall: Duration) -> Self {
         let n_per_worker = work.n_events as f64 / work.n_workers as f64;
         let n_in_sequence = n_per_worker.max(work.n_hottest as f64);
@@ -53,7 +53,7 @@ impl Ideal {
         }
     }
 
-    /// Two indented lines.
+    /// The comparison as two indented lines.
     pub(super) fn text(&self) -> String {
         format!(
             "  {:.1} % of the ideal: {} events/s in {:.2} s, limited by the {}\n  handlers took \

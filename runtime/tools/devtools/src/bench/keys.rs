@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tidings_types::seam::{Rng, SplitMix};
 
 const ZIPF_KEYS_DEFAULT: u64 = 10_000;
-/// The table of a Zipf distribution has 8 bytes per key.
+/// The most keys of a Zipf distribution. The table of a Zipf distribution has 8 bytes per key.
 const ZIPF_KEYS_MAX: u64 = 10_000_000;
 
-/// The key of each event is decided by its number alone, so that runs can be compared.
+/// The distribution of keys. The key of each event is decided by its number alone, so that runs can be compared.
 #[derive(Clone, Debug)]
 pub(super) enum Keys {
     /// This many keys, which take turns.

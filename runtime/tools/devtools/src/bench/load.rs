@@ -17,7 +17,7 @@ use crate::bench::sample::Sample;
 
 const EVENTS_DEFAULT: u64 = 500_000;
 const KEYS_DEFAULT: u64 = 1_000;
-/// By default there are enough keys to keep every worker busy.
+/// The default number of keys per worker, which is enough to keep every worker busy.
 const KEYS_PER_WORKER: u64 = 10;
 /// Ideal duration of a run with slow handlers.
 const SLOW_RUN_DEFAULT: Duration = Duration::from_secs(10);
@@ -190,7 +190,8 @@ async fn publish_batches(shared: Arc<Shared>) -> Result<Times, CliError> {
     Ok(times)
 }
 
-/// A benchmark stops at the first refused publish, because its result would be meaningless.
+/// The error for a refused publish. A benchmark stops at the first refused publish, because its result would be
+/// meaningless.
 pub(super) fn refused(error: PublishError) -> CliError {
     let exit = if error.retry() == tidings_types::retry::RetryClass::Unknown { 4 } else { 1 };
     let help = "try fewer bytes in flight: --outstanding, --size".to_owned();

@@ -39,7 +39,7 @@ fn now() -> Duration {
 }
 
 impl Sample {
-    /// Created with the current time.
+    /// Creates a sample with the current time.
     pub(super) fn now(key: u64, size: usize) -> Self {
         Self { sent: now(), key: Key::Healthy(key), size }
     }

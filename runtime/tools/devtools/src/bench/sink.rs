@@ -18,7 +18,7 @@ use tidings_types::name::GroupName;
 use crate::bench::Times;
 use crate::bench::sample::Sample;
 
-/// Without the warnings about events that fail on purpose.
+/// The log filter, which hides the warnings about events that fail on purpose.
 pub(super) const LOG_LEVEL: &str = "warn,tidings::worker_context=error";
 /// The group of `--stateful`.
 pub(super) const COUNTER_GROUP: &str = "bench-counter";
@@ -28,7 +28,7 @@ const GROUPS_MAX: u64 = 32;
 const AGES_BUFFERED_MAX: usize = 256;
 const HANDLER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// A plan has no arguments, and a process runs one benchmark.
+/// The behaviour of all handlers. A plan has no arguments, and a process runs one benchmark.
 static HANDLERS: OnceLock<Handlers> = OnceLock::new();
 
 /// The groups of a benchmark, and the behaviour of their handlers.
@@ -131,7 +131,8 @@ impl Tally {
 pub(super) struct SharedTally(Arc<Mutex<Tally>>);
 
 impl SharedTally {
-    /// Slow handlers record at once, and other handlers at the latest when their worker stops.
+    /// Returns the tally, and starts a new one. Slow handlers record at once, and other handlers at the latest when
+    /// their worker stops.
     pub(super) fn take(&self) -> Tally {
         std::mem::take(&mut self.lock())
     }
@@ -145,7 +146,7 @@ impl SharedTally {
 pub(super) struct Sink {
     handlers: Handlers,
     tally: SharedTally,
-    /// Not in the tally yet.
+    /// The ages of the events that are not in the tally yet.
     ages: Vec<Duration>,
 }
 

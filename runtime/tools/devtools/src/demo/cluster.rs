@@ -17,7 +17,7 @@ use crate::demo::report::{DemoCounts, Place};
 use crate::demo::traffic::Traffic;
 use crate::demo::{Args, explain_path, finish, open_browser, show};
 
-/// This directory differs from the directory of `tidings up`.
+/// The directory of the demo's cluster, which differs from the directory of `tidings up`.
 const DIR: &str = ".tidings/demo-cluster";
 /// The program of each node: this demo, without traffic of its own.
 const PROGRAM: [&str; 5] = ["tidings", "demo", "--rate", "0", "--quiet"];

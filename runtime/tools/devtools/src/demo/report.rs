@@ -124,7 +124,7 @@ pub(crate) struct DemoReport {
 }
 
 impl DemoReport {
-    /// Every acknowledged sign-up was handled by both services. There may be more: the user's own. Only
+    /// Whether every acknowledged sign-up was handled by both services. There may be more: the user's own. Only
     /// analytics counts if other processes have sent the rest of the mails.
     pub(crate) fn is_settled(&self, is_shared: bool) -> bool {
         (is_shared || self.mails >= self.signed_up) && self.analytics >= self.signed_up

@@ -23,11 +23,11 @@ const DOMAINS: [&str; 4] = ["example.org", "example.com", "example.net", "mail.e
 /// Number of requests by result.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
-    /// Response was 201.
+    /// Requests whose response was 201.
     pub(crate) signed_up: u64,
-    /// Certainly not stored.
+    /// Requests that are certainly not stored.
     pub(crate) refused: u64,
-    /// No definite response, and not found in the topic.
+    /// Requests without a definite response that were not found in the topic.
     pub(crate) unknown: u64,
 }
 

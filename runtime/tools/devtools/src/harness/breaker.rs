@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::harness::broker::FAILING_GROUP;
 use crate::harness::journal::Journal;
 
-/// Longer than the back-off of the failing group.
+/// The time without a finished event that counts as a stall. It is longer than the back-off of the failing group.
 const STALL: Duration = Duration::from_millis(300);
 
 /// Resumes the failing group whenever no event is finished for a while. It ends when it is dropped, and
@@ -23,7 +23,7 @@ pub(super) async fn close_when_stalled(journal: &Journal) -> Infallible {
     loop {
         let n_finished = journal.n_finished();
         sleep(STALL).await;
-        if n_finished < journal.n_finished() || journal.names().group(FAILING_GROUP).is_none() {
+        if journal.n_finished() > n_finished || journal.names().group(FAILING_GROUP).is_none() {
             continue;
         }
         // Processes at a broker have a breaker each.

@@ -19,8 +19,8 @@ use crate::harness::nemesis::NodeSetup;
 use crate::harness::recorder::Recorder;
 use crate::harness::workload::number_of;
 
-/// After this time without a handler, all events are handled: a broker gives the partitions of a
-/// process that has crashed to another process within 6 s, a process joins a group of Kafka within
+/// The time of silence that ends the drain. After this time without a handler, all events are handled: a broker gives
+/// the partitions of a process that has crashed to another process within 6 s, a process joins a group of Kafka within
 /// 10 s or tries again, and no retry takes so long.
 const QUIET: Duration = Duration::from_secs(20);
 /// The same for copying dead letters.

@@ -22,7 +22,8 @@ pub struct Database {
 }
 
 impl Database {
-    /// `journal` is the socket in the setting `log.handlers` of the process.
+    /// The database of a process, as a file beside its journal. `journal` is the socket in the setting `log.handlers`
+    /// of the process.
     pub fn beside(journal: &Path) -> Self {
         Self { file: journal.with_extension("database") }
     }

@@ -8,8 +8,8 @@ use crate::harness::key_class::KeyClass;
 
 /// Attempts per event.
 pub const ATTEMPTS_MAX: u32 = 5;
-/// Only one in this many events of the hot key can fail. With more back-offs, its backlog would
-/// grow throughout a run, and no process could hand over its partition of a broker in time.
+/// The number of events of the hot key among which only one can fail. With more back-offs, its backlog would grow
+/// throughout a run, and no process could hand over its partition of a broker in time.
 const HOT_EVENTS_PER_SCRIPTED: u64 = 8;
 /// Approximate number of dead letters of ordinary keys in a run, and their size. Failing keys have as
 /// many. The node lists at most a thousand at a time, and 4 MiB.
@@ -18,8 +18,8 @@ const DEAD_LETTERS_BYTES_AIM: u64 = 512 << 10;
 /// Size of a dead letter without its payload.
 const DEAD_LETTER_BYTES: u64 = 512;
 const DEAD_EVERY_MIN: u64 = 250;
-/// From this event on, some wait more often than they have attempts. The checker cannot see why an
-/// attempt did not count, and accepts that only after several events have failed.
+/// The first event that may wait more often than it has attempts. The checker cannot see why an attempt did not count,
+/// and accepts that only after several events have failed.
 const LONG_WAITS_FROM: u64 = 200;
 
 /// One event in this many has a failing key, and one in this many of the other events becomes a
@@ -51,8 +51,8 @@ pub struct HandlerScript {
 }
 
 impl HandlerScript {
-    /// In the failing group, one event in `dead_every` becomes a dead letter. In the slow group, each
-    /// event of a slow key takes `slow_key_time`.
+    /// Creates the script of a run. In the failing group, one event in `dead_every` becomes a dead letter. In the slow
+    /// group, each event of a slow key takes `slow_key_time`.
     pub fn new(seed: u64, dead_every: u64, slow_key_time: Duration) -> Self {
         Self { seed, dead_every: dead_every.max(1), slow_key_time }
     }

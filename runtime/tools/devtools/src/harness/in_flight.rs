@@ -5,8 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Group and topic.
-pub(super) type Subscription = (u32, u32);
+/// A group's subscription to a topic, by their numbers in the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Subscription {
+    pub(super) group: u32,
+    pub(super) topic: u32,
+}
 
 /// The position of a group on a topic, as a node reported it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +39,7 @@ impl InFlight {
     pub(super) fn report(&mut self, subscription: Subscription, position: Position) {
         let n_settled = |position: Position| position.end.saturating_sub(position.lag);
         let known = self.positions.entry(subscription).or_default();
-        if n_settled(*known) <= n_settled(position) {
+        if n_settled(position) >= n_settled(*known) {
             *known = position;
         }
         for (_, offsets) in self.started.iter_mut().filter(|((_, of), _)| *of == subscription) {
@@ -43,7 +47,7 @@ impl InFlight {
         }
     }
 
-    /// The process of this node has ended. Returns how many of its events may be unsettled.
+    /// Records that the process of this node has ended. Returns how many of its events may be unsettled.
     pub(super) fn end_process(&mut self, node: u32) -> u64 {
         let mut n_events = 0;
         for ((_, subscription), offsets) in
@@ -63,14 +67,16 @@ impl InFlight {
 mod tests {
     use super::*;
 
+    const SUBSCRIPTION: Subscription = Subscription { group: 1, topic: 1 };
+
     /// Node 1 starts the even offsets below 100; the odd offsets are events that its service
     /// emitted.
     fn bound(position: Position) -> u64 {
         let mut in_flight = InFlight::default();
-        (0..100).step_by(2).for_each(|offset| in_flight.start(1, (1, 1), offset));
-        in_flight.start(2, (1, 1), 100);
-        in_flight.report((1, 1), position);
-        in_flight.report((1, 1), Position { floor: 0, end: 10, lag: 10 });
+        (0..100).step_by(2).for_each(|offset| in_flight.start(1, SUBSCRIPTION, offset));
+        in_flight.start(2, SUBSCRIPTION, 100);
+        in_flight.report(SUBSCRIPTION, position);
+        in_flight.report(SUBSCRIPTION, Position { floor: 0, end: 10, lag: 10 });
         let n_events = in_flight.end_process(1);
         assert_eq!(in_flight.end_process(1), 0, "the next process has started nothing");
         n_events

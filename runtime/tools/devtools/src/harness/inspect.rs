@@ -20,15 +20,15 @@ use tidings_types::name::{GroupOwner, service_of};
 use tokio::time::{Instant, sleep};
 
 use crate::harness::NoAnswer;
-use crate::harness::in_flight::Position;
+use crate::harness::in_flight::{Position, Subscription};
 use crate::harness::journal::Journal;
 use crate::harness::recorder::Recorder;
 use crate::harness::workload::Workload;
 
 /// Interval of the queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Repeating timers never end. So the drain does not wait for events that are stored this long after its last
-/// progress, unless they fail.
+/// The extra time for which the drain waits for the events that timers cause. Repeating timers never end. So the drain
+/// does not wait for events that are stored this long after its last progress, unless they fail.
 const FOLLOW_UP: Duration = Duration::from_secs(5);
 pub(super) const PAGE_EVENTS: usize = 5_000;
 
@@ -39,8 +39,8 @@ pub(super) struct Inspector {
     journal: Journal,
     recorder: Recorder,
     workload: Arc<Workload>,
-    /// The last recorded ack floors, by group and topic.
-    floors: BTreeMap<(u32, u32), u64>,
+    /// The last recorded ack floor of each subscription.
+    floors: BTreeMap<Subscription, u64>,
 }
 
 impl Inspector {
@@ -77,7 +77,7 @@ impl Inspector {
         for group in groups.extract_if(.., |group| self.is_of_one_instance(&group.name)) {
             self.journal.update_group(&group.name, |summary| {
                 summary.replays = true;
-                if summary.n_dead_letters < group.dead_letters {
+                if group.dead_letters > summary.n_dead_letters {
                     summary.n_dead_letters = group.dead_letters;
                     summary.first_dead_letter.get_or_insert_with(|| format!("in {}", group.name));
                 }
@@ -141,17 +141,17 @@ impl Inspector {
             let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
             // The lag alone does not show the progress of handlers that emit events.
-            if n_unsettled < n_before || n_finished < self.journal.n_finished() {
+            if n_unsettled < n_before || self.journal.n_finished() > n_finished {
                 n_before = n_unsettled;
                 n_finished = self.journal.n_finished();
                 progress_at = Instant::now();
             }
             let keeps_up = |group: &GroupInfo| {
                 let oldest = Duration::from_millis(group.oldest_unsettled_ms);
-                group.retrying == 0 && oldest + FOLLOW_UP < progress_at.elapsed()
+                group.retrying == 0 && progress_at.elapsed() > oldest + FOLLOW_UP
             };
             groups.retain(|group| !keeps_up(group));
-            if groups.is_empty() || timeout < progress_at.elapsed() {
+            if groups.is_empty() || progress_at.elapsed() > timeout {
                 return Ok(groups);
             }
             sleep(POLL_INTERVAL).await;
@@ -161,7 +161,7 @@ impl Inspector {
     /// Reads all topics, after the drain.
     pub(super) async fn read(&mut self) -> Result<(), NoAnswer> {
         self.journal.with_program_events(|events| {
-            for (&(_, topic), &floor) in &self.floors {
+            for (&Subscription { topic, .. }, &floor) in &self.floors {
                 events.end_topic_at(topic, floor);
             }
         });
@@ -202,7 +202,7 @@ impl Inspector {
                 return Err(format!("{name} lists {n_listed} of {n_dead} dead letters").into());
             }
             for dead_letter in &listed {
-                if let Some((group, topic)) =
+                if let Some(Subscription { group, topic }) =
                     self.journal.subscription(&group.name, &dead_letter.topic)
                 {
                     self.tell_dead(group, topic, dead_letter);
@@ -251,8 +251,9 @@ impl Inspector {
         Ok(self.client.call(request).await?)
     }
 
-    fn tell_floor(&mut self, (group, topic): (u32, u32), floor: u64, incarnation: u64) {
-        if self.floors.insert((group, topic), floor) != Some(floor) {
+    fn tell_floor(&mut self, subscription: Subscription, floor: u64, incarnation: u64) {
+        if self.floors.insert(subscription, floor) != Some(floor) {
+            let Subscription { group, topic } = subscription;
             let node = self.node;
             let seen = HistoryEvent::Floor { node, group, topic, floor };
             self.journal.tell(node, incarnation, seen);

@@ -26,7 +26,7 @@ use crate::harness::workload::Workload;
 
 /// Most worker incarnations in one process.
 const WORKERS_OF_PROCESS: u64 = 1 << 32;
-/// More than the events by which the last batch can exceed the workload.
+/// An upper bound of the events by which the last batch can exceed the workload.
 const EVENTS_BEYOND_END: u64 = 1_000;
 /// How long the rest of a journal may take after the end of its process.
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,10 +90,10 @@ struct Inner {
     recorder: Recorder,
     workload: Arc<Workload>,
     names: Names,
-    /// Node 1 is the first.
+    /// The journal of each process. Node 1 is the first.
     nodes: Vec<NodeJournal>,
     in_flight: InFlight,
-    /// By the name of the service.
+    /// The handlers of each service, by its name.
     handlers: BTreeMap<String, Handlers>,
     /// The services whose programs are clients of the HTTP API.
     client_services: BTreeSet<String>,
@@ -105,7 +105,7 @@ struct Inner {
     services: BTreeMap<String, GroupSummary>,
     /// Recorded handlers that still run, by node, worker, topic and offset.
     running: BTreeMap<(u32, u64, u32, u64), Origin>,
-    /// Set if the history also has the events that the run does not publish itself.
+    /// The events that the run does not publish itself, if the history has them.
     program_events: Option<ProgramEvents>,
     /// The entries that wait until the subscriptions are known, each with its node and its process.
     early_entries: Option<Vec<(u32, u64, JournalEntry)>>,
@@ -127,7 +127,8 @@ struct NodeJournal {
     is_running: bool,
     /// Processes that have connected so far.
     n_connections: u64,
-    /// An instance can consist of several processes, such as the workers of a web server.
+    /// The processes that are connected now. An instance can consist of several processes, such as the workers of a web
+    /// server.
     n_connected: u64,
     /// Handler calls of the current process.
     n_started: u64,
@@ -138,7 +139,8 @@ struct NodeJournal {
 }
 
 impl Journal {
-    /// The first `n_nodes` processes are nodes. The other processes are instances, which have no address.
+    /// Creates the journal of a run. The first `n_nodes` processes are nodes. The other processes are instances, which
+    /// have no address.
     pub(super) fn new(
         n_nodes: usize,
         n_processes: usize,
@@ -206,7 +208,7 @@ impl Journal {
                 // The author has not written this handler.
                 Some(JournalLine::Handler { kind, .. }) if kind == EXPIRY_TYPE => {}
                 Some(JournalLine::Handler { group, topic, kind }) => {
-                    inner.add_handler(node, &group, (topic, kind));
+                    inner.add_handler(node, &group, Handler { topic, kind });
                 }
                 None => inner.n_garbled += 1,
             });
@@ -219,7 +221,7 @@ impl Journal {
         self.lock(|inner| inner.program_events = Some(ProgramEvents::default()));
     }
 
-    /// Does nothing unless the journal follows the events of programs.
+    /// Calls `act` with the events of programs, if the journal follows them.
     pub(super) fn with_program_events(&self, act: impl FnOnce(&mut ProgramEvents)) {
         self.lock(|inner| inner.program_events.as_mut().map(act));
     }
@@ -241,7 +243,7 @@ impl Journal {
                 if inner.program_events.is_none() && inner.names.topic(&topic).is_none() {
                     continue;
                 }
-                let (group, topic) = inner.add_subscription(&group, &topic, floor);
+                let Subscription { group, topic } = inner.add_subscription(&group, &topic, floor);
                 groups.entry(group).or_default().push(topic);
             }
             inner.record_ignorable();
@@ -309,7 +311,7 @@ impl Journal {
         });
     }
 
-    /// The node is ready, at this HTTP port.
+    /// Records that the node is ready, at this HTTP port.
     pub(super) fn ready(&self, node: u32, port: u16) {
         // It may be the first process of a new version.
         self.lock(Inner::record_ignorable);
@@ -332,7 +334,7 @@ impl Journal {
         self.lock(|inner| inner.node(node).n_connected > 0)
     }
 
-    /// The process of this node has ended: waits for the rest of its journal.
+    /// Waits for the rest of the journal of a node whose process has ended.
     #[expect(clippy::disallowed_methods, reason = "the thread that reads the journal ends at once")]
     pub(super) fn end(&self, node: u32) {
         let deadline = Instant::now() + REST_TIMEOUT;
@@ -437,25 +439,30 @@ impl Inner {
         if is_new {
             service.new_version.get_or_insert_default();
         }
+        let handler = (handler.topic, handler.kind);
         if !service.handlers.contains(&handler) {
             service.handlers.push(handler);
         }
     }
 
     fn add_subscription(&mut self, group: &str, topic: &str, floor: u64) -> Subscription {
-        let subscription =
-            (intern(&mut self.names.groups, group), intern(&mut self.names.topics, topic));
+        let subscription = Subscription {
+            group: intern(&mut self.names.groups, group),
+            topic: intern(&mut self.names.topics, topic),
+        };
         if let Some(events) = &mut self.program_events {
             events.add_subscription(subscription, floor);
         }
         subscription
     }
 
-    /// The history has the subscriptions of its groups to the topics of the workload. If it follows the events of
-    /// programs, it also has all other subscriptions of the first version, even to topics that are created later.
+    /// The numbers of a group and a topic, if the history has this subscription. The history has the subscriptions of
+    /// its groups to the topics of the workload. If it follows the events of programs, it also has all other
+    /// subscriptions of the first version, even to topics that are created later.
     fn subscription(&mut self, group: &str, topic: &str) -> Option<Subscription> {
         let group_number = self.names.group(group)?;
-        let known = self.names.topic(topic).map(|topic| (group_number, topic));
+        let known =
+            self.names.topic(topic).map(|topic| Subscription { group: group_number, topic });
         let Some(events) = &self.program_events else { return known };
         if known.is_some_and(|it| events.has_subscription(it)) {
             return known;
@@ -470,7 +477,7 @@ impl Inner {
         let name = |names: &[String], number: u32| {
             names.get(number as usize - 1).expect("names are numbered from 1").clone()
         };
-        let finished = events.finish(|(group, topic), kind| {
+        let finished = events.finish(|Subscription { group, topic }, kind| {
             let group = name(&self.names.groups, group);
             let topic = name(&self.names.topics, topic);
             // A node passes over cancelled timers, and no client gets a type for which it has no handler.
@@ -553,7 +560,8 @@ impl Inner {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
         let subscription = self.subscription(&entry.group, &entry.topic);
         self.count(node, entry, subscription.is_some());
-        let Some((group, topic)) = subscription else { return };
+        let Some(subscription) = subscription else { return };
+        let Subscription { group, topic } = subscription;
         if let Some(events) = &mut self.program_events {
             events.note_cause(entry);
         }
@@ -573,7 +581,7 @@ impl Inner {
                 self.running.insert(handler, origin);
                 self.n_handlers += u64::from(origin == Origin::Run);
                 self.node(node).n_started += 1;
-                self.in_flight.start(node, (group, topic), offset);
+                self.in_flight.start(node, subscription, offset);
                 let attempt = *attempt;
                 let epoch = Some(*fence);
                 let is_whole = true;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Pause between attempts to connect.
 const CONNECT_AGAIN: Duration = Duration::from_millis(5);
-/// Longer than any request.
+/// The time that a stop waits for responses, which is longer than any request.
 const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The current process of a node, and its port.
@@ -20,7 +20,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 pub struct Address {
     /// Number of node processes so far; 0 before the first.
     pub incarnation: u64,
-    /// `None` while the node is not ready.
+    /// The HTTP port, or `None` while the node is not ready.
     pub port: Option<u16>,
 }
 
@@ -94,7 +94,7 @@ impl LoadClient {
     pub async fn next(&mut self, n: u64) -> Option<u64> {
         let first = self.shared.next.fetch_add(n, Ordering::Relaxed);
         let due = Duration::from_secs_f64(first as f64 / self.shared.rate as f64);
-        if self.shared.wall <= due {
+        if due >= self.shared.wall {
             return None;
         }
         sleep_until(self.shared.began + due).await;

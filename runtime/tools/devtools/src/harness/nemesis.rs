@@ -69,17 +69,17 @@ pub struct System {
     pub floods: Vec<Flood>,
     pub services: Vec<ServiceSetup>,
     pub dependencies: Vec<Dependency>,
-    /// Runs once the dependencies are ready.
+    /// The hook that runs once the dependencies are ready.
     pub setup: Option<Hook>,
     pub releases: Releases,
-    /// Empty unless the run disturbs links.
+    /// The proxies between the processes; empty unless the run disturbs links.
     pub proxies: Proxies,
 }
 
 /// How a node or an instance under test is started and reached.
 #[derive(Debug)]
 pub struct NodeSetup {
-    /// Such as `n2` or `billing.3`.
+    /// The name of the process, such as `n2` or `billing.3`.
     pub name: String,
     pub command: NodeCommand,
     /// The command that a deploy puts in the place of `command`.
@@ -141,8 +141,8 @@ struct Node {
     setup: NodeSetup,
     process: Option<NodeProcess>,
     started_at: SystemTime,
-    /// The node has joined the cluster and was not replaced, or the instance is within the number
-    /// that its service is scaled to.
+    /// Whether the node has joined the cluster and was not replaced, or the instance is within the number that its
+    /// service is scaled to.
     should_run: bool,
 }
 
@@ -202,7 +202,7 @@ impl Nemesis {
     }
 
     fn instances(&self) -> Vec<u32> {
-        self.running().into_iter().filter(|node| self.n_nodes < *node).collect()
+        self.running().into_iter().filter(|node| *node > self.n_nodes).collect()
     }
 
     /// The nodes and instances that run between faults.
@@ -238,7 +238,7 @@ impl Nemesis {
                 return Err(NodeFailure::Refused { name, reason: check.detail });
             }
             self.check_running()?;
-            if deadline < Instant::now() {
+            if Instant::now() > deadline {
                 return Err(NodeFailure::NotReady { name, reason: check.detail });
             }
             sleep(poll_interval(&checks)).await;
@@ -425,7 +425,7 @@ impl Nemesis {
                         members.into_iter().filter(|node| *node != leader).collect();
                     return nth(&followers, number);
                 }
-                None if deadline < Instant::now() => return nth(&members, 0),
+                None if Instant::now() > deadline => return nth(&members, 0),
                 None => sleep(POLL_INTERVAL).await,
             }
         }
@@ -494,7 +494,7 @@ impl Nemesis {
         }
         process.terminate_orphans();
         while self.journal.is_connected(node) {
-            if deadline < Instant::now() {
+            if Instant::now() > deadline {
                 return Err(NodeFailure::NotStopped(name));
             }
             sleep(POLL_INTERVAL).await;
@@ -510,7 +510,7 @@ impl Nemesis {
         self.node(node).setup.name.clone()
     }
 
-    /// The calling thread must outlive the node, because Linux kills the node with it.
+    /// Starts the process of a node. The calling thread must outlive the node, because Linux kills the node with it.
     fn spawn(&mut self, node: u32) -> Result<(), NodeFailure> {
         let command = self.command_of(node)?.command()?;
         self.journal.started(node);
@@ -549,7 +549,7 @@ impl Nemesis {
         }
         let mut acks = acks.clone();
         let first_ack = async {
-            let first = acks.wait_for(|acks| killed_us < acks.newest_us);
+            let first = acks.wait_for(|acks| acks.newest_us > killed_us);
             let was_acked = timeout(FIRST_ACK_TIMEOUT, first).await.is_ok_and(|it| it.is_ok());
             was_acked.then(|| began.elapsed())
         };

@@ -16,12 +16,22 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const CHUNK_BYTES: usize = 16 * 1024;
-/// With this many chunks under way in one direction, the sender has to wait.
+/// The most chunks that are under way in one direction. Then the sender has to wait.
 const CHUNKS_MAX: usize = 1_024;
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// One direction of a link: the numbers of the sending and of the receiving process.
-pub(super) type Direction = (u32, u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Direction {
+    pub(super) from: u32,
+    pub(super) to: u32,
+}
+
+impl Direction {
+    const fn reversed(self) -> Self {
+        Self { from: self.to, to: self.from }
+    }
+}
 
 /// How a direction of a link is disturbed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +70,7 @@ impl Proxies {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        self.0.push(Proxy { listener, dialled: (from, to), target });
+        self.0.push(Proxy { listener, dialled: Direction { from, to }, target });
         Ok(address)
     }
 }
@@ -108,18 +118,18 @@ async fn accept(
 /// Serves one connection. An error closes it, which both processes notice.
 async fn connect(
     mut dialler: TcpStream,
-    (from, to): Direction,
+    dialled: Direction,
     target: SocketAddr,
     mut disturbances: watch::Receiver<Disturbances>,
 ) -> io::Result<()> {
-    wait_while_cut((from, to), &mut disturbances).await?;
+    wait_while_cut(dialled, &mut disturbances).await?;
     let mut target = TcpStream::connect(target).await?;
     dialler.set_nodelay(true)?;
     target.set_nodelay(true)?;
     let (from_dialler, to_dialler) = dialler.split();
     let (from_target, to_target) = target.split();
-    let forth = pass_on(from_dialler, to_target, (from, to), disturbances.clone());
-    let back = pass_on(from_target, to_dialler, (to, from), disturbances);
+    let forth = pass_on(from_dialler, to_target, dialled, disturbances.clone());
+    let back = pass_on(from_target, to_dialler, dialled.reversed(), disturbances);
     let (forth, back) = tokio::join!(forth, back);
     forth.and(back)
 }
@@ -177,19 +187,19 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(100);
 
     /// The two ends of a connection from process 2 to process 1.
-    async fn link() -> (Network, TcpStream, TcpStream) {
+    async fn link() -> (Network, [TcpStream; 2]) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut proxies = Proxies::default();
         let address = proxies.add(2, 1, listener.local_addr().unwrap()).unwrap();
         let network = Network::start(proxies).unwrap();
         let second = TcpStream::connect(address).await.unwrap();
-        (network, listener.accept().await.unwrap().0, second)
+        (network, [listener.accept().await.unwrap().0, second])
     }
 
     #[tokio::test]
     async fn a_cut_is_silence_in_one_direction_and_loses_nothing() {
-        let (network, mut first, mut second) = link().await;
-        network.disturb(&[(2, 1)], Disturbance::Cut);
+        let (network, [mut first, mut second]) = link().await;
+        network.disturb(&[Direction { from: 2, to: 1 }], Disturbance::Cut);
         second.write_u8(7).await.unwrap();
         first.write_u8(8).await.unwrap();
         assert_eq!(second.read_u8().await.unwrap(), 8);
@@ -203,8 +213,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_delay_makes_bytes_late() {
-        let (network, mut first, mut second) = link().await;
-        network.disturb(&[(1, 2)], Disturbance::Delay(MOMENT));
+        let (network, [mut first, mut second]) = link().await;
+        network.disturb(&[Direction { from: 1, to: 2 }], Disturbance::Delay(MOMENT));
         let began = Instant::now();
         first.write_u8(7).await.unwrap();
         assert_eq!(second.read_u8().await.unwrap(), 7);

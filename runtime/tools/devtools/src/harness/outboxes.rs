@@ -15,7 +15,8 @@ use crate::harness::NoAnswer;
 use crate::harness::inspect::Inspector;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Longer than the status of a relay needs to reach every node.
+/// The shortest time for which the outboxes must be quiet. It is longer than the status of a relay needs to reach every
+/// node.
 const QUIET_MIN: Duration = Duration::from_secs(3);
 
 /// The outboxes of the nodes, by name.
@@ -39,7 +40,7 @@ pub(super) async fn drain(
         sleep(POLL_INTERVAL).await;
         let (relays, n_left) = match look(outboxes, inspector).await {
             Ok(seen) => seen,
-            Err(error) if timeout < progress_at.elapsed() => return Err(error),
+            Err(error) if progress_at.elapsed() > timeout => return Err(error),
             Err(_) => continue,
         };
         let positions: Vec<_> = relays.iter().map(|it| it.remote_position.clone()).collect();
@@ -51,7 +52,7 @@ pub(super) async fn drain(
             progress_at = Instant::now();
             n_left_min = n_left;
         }
-        if QUIET_MIN + longest_pause < busy_at.elapsed() || timeout < progress_at.elapsed() {
+        if busy_at.elapsed() > QUIET_MIN + longest_pause || progress_at.elapsed() > timeout {
             return Ok(relays.iter().filter_map(failure).collect());
         }
     }

@@ -39,7 +39,8 @@ pub(super) struct ProgramEvents {
     held: Vec<Line>,
 }
 
-/// If a handler gets another event than the log has at that offset, they have different identities.
+/// What identifies an event. If a handler gets another event than the log has at that offset, they have different
+/// identities.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Identity {
     topic: u32,
@@ -50,7 +51,7 @@ struct Identity {
 #[derive(Debug)]
 struct Stored {
     kind: String,
-    /// `None` for an event without an order.
+    /// The key, or `None` for an event without an order.
     key: Option<Key>,
     emitter: Option<Emitter>,
     /// A hash of the whole event, as the first node has returned it.
@@ -88,14 +89,15 @@ struct Recorded {
 /// The result of [`ProgramEvents::finish`].
 #[derive(Debug, Default)]
 pub(super) struct Finished {
-    /// In no order.
+    /// The lines for the history, in no order.
     pub(super) lines: Vec<Line>,
     /// For each group, the deliveries whose events came after the drain, or are no longer retained.
     pub(super) n_left_out: BTreeMap<u32, u64>,
 }
 
 impl ProgramEvents {
-    /// The group need not have got the events below `floor`, which may be older than its subscription.
+    /// Adds a subscription to the history. The group need not have got the events below `floor`, which may be older
+    /// than its subscription.
     pub(super) fn add_subscription(&mut self, subscription: Subscription, floor: u64) {
         self.first_floors.insert(subscription, floor);
     }
@@ -131,7 +133,7 @@ impl ProgramEvents {
         *end = floor.min(*end);
     }
 
-    /// A node has returned an event of its log.
+    /// Records that a node has returned an event of its log.
     pub(super) fn read(&mut self, at_us: u64, node: u32, topic: u32, info: &EventInfo) {
         let event = self.number(topic, info.offset, &info.id);
         let read = Stored::of(info);
@@ -140,7 +142,7 @@ impl ProgramEvents {
         self.hold(at_us, HistoryEvent::Read { node, topic, offset: info.offset, event, is_whole });
     }
 
-    /// A node has returned all events of a topic, from `start` on.
+    /// Records that a node has returned all events of a topic, from `start` on.
     pub(super) fn read_through(&mut self, topic: u32, start: u64, is_compacted: bool) {
         let retained = self.retained.entry(topic).or_default();
         retained.start = retained.start.max(start);
@@ -241,12 +243,12 @@ impl ProgramEvents {
         may_ignore: impl Fn(Subscription, &str) -> bool,
         lines: &mut Vec<Line>,
     ) {
-        for (&(group, topic), &first_floor) in &self.first_floors {
+        for (&subscription, &first_floor) in &self.first_floors {
+            let Subscription { group, topic } = subscription;
             let of_topic = self.numbers.iter().filter(|(identity, _)| identity.topic == topic);
             let ignorable = of_topic.filter_map(|(identity, number)| {
                 let kind = &self.stored.get(number)?.kind;
-                let is_ignorable =
-                    identity.offset < first_floor || may_ignore((group, topic), kind);
+                let is_ignorable = identity.offset < first_floor || may_ignore(subscription, kind);
                 Some(recorded.get(number).filter(|_| is_ignorable)?.event)
             });
             for events in Vec::from_iter(ignorable).chunks(LINE_EVENTS_MAX) {
@@ -321,8 +323,8 @@ mod tests {
     /// Runs the calls, and then reads the logs of two nodes.
     fn run(calls: &[(u32, Position)], logs: [&[Position]; 2]) -> ProgramEvents {
         let mut events = ProgramEvents::default();
-        for subscription in [(BILLING, ORDERS), (MAIL, ORDERS), (MAIL, INVOICES)] {
-            events.add_subscription(subscription, 0);
+        for (group, topic) in [(BILLING, ORDERS), (MAIL, ORDERS), (MAIL, INVOICES)] {
+            events.add_subscription(Subscription { group, topic }, 0);
         }
         for (at_us, &(group, (topic, offset, id))) in (10..).step_by(10).zip(calls) {
             let name = if group == BILLING { "billing" } else { "mail" }.to_owned();

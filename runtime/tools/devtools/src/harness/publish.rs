@@ -20,7 +20,7 @@ const PUBLISHERS: u32 = 48;
 /// The number of publishers for a broker, which takes longer to confirm. Fewer publishers would not
 /// reach the requested rate.
 const PUBLISHERS_WITHOUT_BATCHES: u32 = 256;
-/// On average one publish in 16 is a batch.
+/// The average number of publishes among which one is a batch.
 const BATCH_EVERY: u64 = 16;
 const BATCH_MIN: u64 = 2;
 const BATCH_MAX: u64 = 16;
@@ -62,7 +62,7 @@ pub(super) fn start(
     let run = |number, client| {
         let workload = Arc::clone(workload);
         let names = names.clone();
-        publish(number, client, (workload, names, batch_every), recorder.clone(), acks.clone())
+        publish(number, client, workload, names, batch_every, recorder.clone(), acks.clone())
     };
     (Load::start(n_publishers, workload.rate(), workload.wall, addresses, run), seen)
 }
@@ -70,7 +70,9 @@ pub(super) fn start(
 async fn publish(
     publisher: u32,
     mut client: LoadClient,
-    (workload, names, batch_every): (Arc<Workload>, Names, u64),
+    workload: Arc<Workload>,
+    names: Names,
+    batch_every: u64,
     recorder: Recorder,
     acks: watch::Sender<Acks>,
 ) {

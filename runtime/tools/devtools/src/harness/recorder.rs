@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 #[derive(Clone, Debug)]
 pub(super) struct Recorder {
     began_us: u64,
-    /// `None` after the end.
+    /// The way to the writer, or `None` after the end.
     lines: Arc<Mutex<Option<SyncSender<Line>>>>,
 }
 

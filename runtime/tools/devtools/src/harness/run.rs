@@ -54,20 +54,19 @@ pub struct RunPlan {
     pub system: System,
     /// Attempts before an event becomes a dead letter; 0 if the services decide.
     pub attempts_max: u32,
-    /// Set if the services belong to a user: the allowances that the publish file gives their
-    /// groups.
+    /// The allowances that the publish file gives the groups, if the services belong to a user.
     pub allowed: Option<BTreeMap<String, Allowance>>,
     /// The programs of the project that are not started, each with the reason.
     pub programs_left_out: BTreeMap<String, String>,
     /// The flags that ask for faults, and have got none.
     pub flags_without_effect: Vec<String>,
     pub history: PathBuf,
-    /// Runs beside the workload.
+    /// A user's command that runs beside the workload.
     pub load: Option<UserCommand>,
     pub check: Option<UserCommand>,
     /// The outboxes and webhooks of the nodes.
     pub node_settings: Config,
-    /// Set if a broker stores the topics: a process that copies the dead letters back from there.
+    /// The process that copies the dead letters back, if a broker stores the topics.
     pub dead_letters: Option<NodeSetup>,
 }
 
@@ -201,9 +200,10 @@ async fn all(
     }
     let names = journal.names();
     let has_batches = dead_letters.is_none();
-    let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
+    let (load, acks) =
+        publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
     let own_load = plan.load.map(|it| it.start_load(nemesis.address_variables()));
-    let survived = under_load(load, &workload, &planned, &mut nemesis, screen).await;
+    let survived = under_load(load, acks, &workload, &planned, &mut nemesis, screen).await;
     let mut source_failures = Vec::from_iter(async { own_load?.stop().await }.await);
     let is_back = recover(survived, &mut nemesis).await;
     watches.shutdown().await;
@@ -334,7 +334,8 @@ pub(super) async fn final_check(
 
 /// Injects the faults until the end of a load that has just started.
 pub(super) async fn under_load(
-    (load, mut acks): (Load, watch::Receiver<Acks>),
+    load: Load,
+    mut acks: watch::Receiver<Acks>,
     workload: &Workload,
     planned: &[ScheduledFault],
     nemesis: &mut Nemesis,
@@ -450,14 +451,15 @@ async fn agree(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
         for inspector in &mut *inspectors {
             applied.insert(inspector.status().await?);
         }
-        if applied.len() == 1 || deadline < Instant::now() {
+        if applied.len() == 1 || Instant::now() > deadline {
             return Ok(());
         }
         sleep(TRY_AGAIN).await;
     }
 }
 
-/// All nodes must vote, and no other nodes: a membership change that never ended would show here.
+/// Waits until the membership has settled. All nodes must vote, and no other nodes: a membership change that never
+/// ended would show here.
 async fn has_settled(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
     let wanted: BTreeSet<_> = inspectors.iter().map(|it| format!("n{}", it.node)).collect();
     let deadline = Instant::now() + AGREE_TIMEOUT;
@@ -467,7 +469,7 @@ async fn has_settled(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
         if voters == wanted {
             return Ok(());
         }
-        if deadline < Instant::now() {
+        if Instant::now() > deadline {
             return Err(format!("{voters:?} vote, and {wanted:?} run").into());
         }
         sleep(TRY_AGAIN).await;

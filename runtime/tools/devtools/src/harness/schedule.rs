@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tidings_types::seam::{Rng, SplitMix};
 
-/// No fault starts this shortly before the end of the load, because it needs load to show anything.
+/// The end of the load in which no fault starts. No fault starts this shortly before the end of the load, because it
+/// needs load to show anything.
 const LAST_BEFORE_END: Duration = Duration::from_millis(300);
 const SUSPENSION_MIN: Duration = Duration::from_millis(20);
 const SUSPENSION_MAX: Duration = Duration::from_millis(1_500);
@@ -15,12 +16,12 @@ const DOWN_MAX: Duration = Duration::from_secs(3);
 /// Longest time from a process start to a kill during the start.
 const START_MAX: Duration = Duration::from_millis(60);
 const PARTITION_MIN: Duration = Duration::from_millis(200);
-/// Longer than leases and elections, even with relaxed timeouts.
+/// The longest partition, which outlasts leases and elections, even with relaxed timeouts.
 const PARTITION_MAX: Duration = Duration::from_secs(8);
 const DELAY_MIN: Duration = Duration::from_millis(10);
-/// A round trip can then take longer than a lease.
+/// The longest delay of a link. A round trip can then take longer than a lease.
 const DELAY_MAX: Duration = Duration::from_millis(400);
-/// Long enough for all attempts of an event, and for many restarts of a worker.
+/// The longest fault of the database, which outlasts all attempts of an event, and many restarts of a worker.
 const DATABASE_FAULT_MAX: Duration = Duration::from_secs(5);
 
 /// The name of [`Fault::Break`] in a history.
@@ -362,7 +363,7 @@ fn moments(rng: &mut SplitMix, wall: Duration, interval: Duration) -> Vec<Durati
     let mut at = Duration::ZERO;
     loop {
         at += between(rng, interval.mul_f64(0.7), interval.mul_f64(1.3));
-        if end <= at {
+        if at >= end {
             return moments;
         }
         moments.push(at);

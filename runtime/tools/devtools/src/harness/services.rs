@@ -25,10 +25,11 @@ pub const GROUPS: [&str; 3] = [Plain::GROUP, Flaky::GROUP, Slow::GROUP];
 
 /// The group that fails only while its database does.
 pub(super) const DEPENDENT_GROUP: &str = Plain::GROUP;
-/// While the database is down, one event in this many crashes its worker, which then has to connect again.
+/// The number of events per crash. While the database is down, one event in this many crashes its worker, which then
+/// has to connect again.
 const CRASH_EVERY: u64 = 8;
 
-/// A plan has no arguments, and a process runs one node.
+/// The number of workers of the slow group. A plan has no arguments, and a process runs one node.
 static N_SLOW_WORKERS: AtomicUsize = AtomicUsize::new(0);
 
 /// Adds the services to a node. The slow one gets this many workers.

@@ -48,7 +48,7 @@ pub struct Stream {
     pub key: String,
     /// Template of the payload.
     pub data: String,
-    /// Fills the payload up to this size, for the run's own services.
+    /// The size to which the payload is filled up, for the run's own services.
     #[serde(skip)]
     pub size: Option<u64>,
 }
@@ -66,14 +66,14 @@ fn default_key() -> String {
 pub(super) struct PlannedEvent {
     /// Index of its stream.
     pub(super) stream: usize,
-    /// Equal for equal `key_text`.
+    /// The number of the key, which is equal for equal `key_text`.
     pub(super) key: Key,
     pub(super) key_text: String,
     pub(super) data: String,
 }
 
 impl Stream {
-    /// For the run's own services, whose payloads have a checksum. Some of its events get a hot, slow or
+    /// The stream for the run's own services, whose payloads have a checksum. Some of its events get a hot, slow or
     /// failing key instead of one of `keys`.
     pub fn of_own(rate: u64, keys: u64, size: u64) -> Self {
         let topic = TOPIC.to_owned();
@@ -185,7 +185,8 @@ fn fill(template: &str, event: u64, key: u64) -> String {
     filled.replace("{key}", &key.to_string()).replace("{uuid}", &uuid)
 }
 
-/// Order is promised for equal texts, whichever templates made them. A plain number stands for itself.
+/// The number that stands for a key in the history. Order is promised for equal texts, whichever templates made them. A
+/// plain number stands for itself.
 pub(super) fn key_of(text: &str) -> Key {
     let number = text.parse().ok().filter(|number: &Key| number.to_string() == text);
     number.unwrap_or_else(|| {

@@ -60,9 +60,11 @@ fn books_path(history: &Path) -> PathBuf {
 }
 
 impl BankReport {
-    /// `doubts` are the reasons for an inconclusive run that are not in its files.
+    /// Audits the books and the history of a run. `doubts` are the reasons for an inconclusive run that are not in its
+    /// files.
     pub(super) fn new(
-        (history, lines): (&Path, &[Line]),
+        history: &Path,
+        lines: &[Line],
         books: &[Books],
         mut doubts: Vec<String>,
     ) -> Self {
@@ -147,7 +149,8 @@ impl BankReport {
         text += &passed_check(self.final_check.as_ref());
         let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
         text + &last_lines(
-            (self.verdict, &[]),
+            self.verdict,
+            &[],
             reasons,
             &self.history,
             self.repeat_command.as_deref(),

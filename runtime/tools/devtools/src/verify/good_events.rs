@@ -19,8 +19,9 @@ pub(super) struct GoodEvents {
 }
 
 impl GoodEvents {
-    /// While nothing succeeds and too few events fail to open a circuit breaker, nobody can tell an outage from bad
-    /// events. So an event that has spent its attempts in such a time may be a dead letter.
+    /// Finds what became of the good events of a group. While nothing succeeds and too few events fail to open a
+    /// circuit breaker, nobody can tell an outage from bad events. So an event that has spent its attempts in such a
+    /// time may be a dead letter.
     pub(super) fn of(lines: &[Line], of_group: u32) -> Self {
         let mut found = Self::default();
         let mut excused = BTreeSet::new();

@@ -11,7 +11,8 @@ use crate::verify::good_events::is_database_fault;
 /// A pause that begins later than this after a kill has another cause.
 const WINDOW_US: u64 = 15_000_000;
 
-/// Scripts rely on the names: fields are added and never renamed.
+/// How long the kills of a run have interrupted publishing and delivery. Scripts rely on the names: fields are added
+/// and never renamed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Outages {
     /// Kills that were followed by successful publishes.
@@ -25,7 +26,7 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    /// `None` without a kill.
+    /// Measures the outages in a history. Returns `None` without a kill.
     pub(super) fn of(lines: &[Line]) -> Option<Self> {
         let mut kills = Vec::new();
         let mut published = Vec::new();

@@ -11,7 +11,7 @@ use tidings_types::name::{CredentialName, GroupName};
 
 use crate::verify::system::Deployment;
 
-/// Scaling can give a service this many instances more than its project file does.
+/// The number of instances that scaling can give a service beyond its project file.
 const SPARE_INSTANCES: u16 = 2;
 
 /// The value of `--deploy` or `--canary`.
@@ -80,7 +80,8 @@ fn why_left_out(service: &ProjectService) -> Option<&'static str> {
 /// The other services of a project. All their programs must exist.
 pub(super) fn deployments(
     project: &Project,
-    (deploys, canaries): (&[NewVersion], &[NewVersion]),
+    deploys: &[NewVersion],
+    canaries: &[NewVersion],
     is_scaled: bool,
 ) -> Result<Vec<Deployment>, CliError> {
     let services = project.services.iter().filter(|it| why_left_out(it).is_none());
@@ -121,7 +122,8 @@ pub(super) fn deployments(
 /// One service with the command line that runs the test services. Its groups read one topic, and may emit to it.
 pub(super) fn of_test_services(
     command: &[String],
-    (groups, topic): (&[&str], &str),
+    groups: &[&str],
+    topic: &str,
     n_instances: u16,
     is_scaled: bool,
 ) -> Deployment {

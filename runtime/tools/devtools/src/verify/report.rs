@@ -225,7 +225,8 @@ impl VerifyReport {
             self.unobserved_groups.iter().map(|name| format!("the handlers of {name}"));
         let without: Vec<_> = self.programs_left_out.keys().cloned().chain(unobserved).collect();
         *text += &last_lines(
-            (self.verdict, &without),
+            self.verdict,
+            &without,
             reasons,
             &self.history,
             self.repeat_command.as_deref(),
@@ -254,7 +255,8 @@ pub(super) fn left_out(run: &RunInfo) -> impl Iterator<Item = String> {
 
 /// The end of every report: its reasons, and the line with its verdict and the programs that it does not cover.
 pub(super) fn last_lines(
-    (verdict, without): (VerifyResult, &[String]),
+    verdict: VerifyResult,
+    without: &[String],
     [left_out, violations, inconclusive]: [&[String]; 3],
     history: &str,
     repeat_command: Option<&str>,

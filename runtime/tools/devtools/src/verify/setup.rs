@@ -21,7 +21,8 @@ pub(super) struct Dir {
 }
 
 impl Dir {
-    /// A used directory is refused: events of another run would be reported as never published.
+    /// Chooses the directories of a run. A used directory is refused: events of another run would be reported as never
+    /// published.
     pub(super) fn new(data: Option<&Path>) -> Result<Self, CliError> {
         let is_used = |path: &Path| path.read_dir().is_ok_and(|mut it| it.next().is_some());
         if let Some(path) = data.filter(|path| is_used(path)) {
@@ -43,7 +44,7 @@ impl Dir {
 /// A broker that stores the topics of a run.
 pub(super) struct Broker {
     pub(super) url: String,
-    /// As in the setting: each topic, and its name there.
+    /// Each topic and its name at the broker, as in the setting.
     pub(super) topics: String,
 }
 
@@ -94,7 +95,8 @@ pub(super) fn dead_letters(
     broker: &Broker,
     topic_there: &str,
     group: &str,
-    (dir, log): (&Dir, &Path),
+    dir: &Dir,
+    log: &Path,
 ) -> Result<NodeSetup, CliError> {
     let there = format!("{topic_there}.{group}.dead");
     // Names of streams have no dots.

@@ -28,12 +28,12 @@ pub(super) struct Deployment {
 /// Builds a [`System`], first its nodes and then its instances.
 pub(super) struct Builder<'a> {
     pub(super) dir: &'a Dir,
-    /// The logs of the processes are named after this path.
+    /// The path after which the logs of the processes are named.
     pub(super) log: &'a Path,
     /// Whether links go through proxies.
     pub(super) has_proxies: bool,
     pub(super) nodes: &'a [TemporaryNode],
-    /// Its dependencies have the ports of this run.
+    /// The project, whose dependencies have the ports of this run.
     pub(super) project: Option<&'a Project>,
     pub(super) system: System,
 }
@@ -68,12 +68,13 @@ impl Builder<'_> {
             let first = self.next_number();
             for (number, port) in (1..=n_instances_max).zip(&mut ports) {
                 let name = format!("{}.{number}", service.name);
-                self.add_instance((&service, new_version.as_ref()), name, port, &credential_file)?;
+                self.add_instance(&service, new_version.as_ref(), name, port, &credential_file)?;
             }
             let processes = first..self.next_number();
             for (canary, port) in canary.iter().zip(&mut ports) {
                 self.add_instance(
-                    (canary, None),
+                    canary,
+                    None,
                     format!("{}.canary", service.name),
                     port,
                     &credential_file,
@@ -113,7 +114,8 @@ impl Builder<'_> {
 
     fn add_instance(
         &mut self,
-        (service, new_version): (&ProjectService, Option<&ProjectService>),
+        service: &ProjectService,
+        new_version: Option<&ProjectService>,
         name: String,
         port: u16,
         credential_file: &Path,
@@ -186,7 +188,8 @@ pub(super) fn with_own_ports(
     Ok(project.with_ports(&free_ports(project.dependencies.len() as u16, nodes, Some(project))?)?)
 }
 
-/// At least so many ports. The ports of the nodes and of the project are still free, and must not be chosen again.
+/// Finds at least so many free ports. The ports of the nodes and of the project are still free, and must not be chosen
+/// again.
 fn free_ports(
     n_ports: u16,
     nodes: &[TemporaryNode],

@@ -7,11 +7,18 @@ use super::Scheduler;
 use crate::backlog::{
     BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
 };
-use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::breaker::Outage;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, QueuedKeys};
 use crate::dispatcher::tenants::prefix;
 use crate::dispatcher::tracked_events::{KeyId, Stage};
+
+/// The number of keys and of events that wait for one reason.
+#[derive(Default)]
+struct Tally {
+    n_keys: usize,
+    n_events: usize,
+}
 
 impl Scheduler {
     /// The parts of the backlog that the scheduler knows.
@@ -31,23 +38,21 @@ impl Scheduler {
 
     /// The first few event types for which a member is ejected.
     pub(in crate::dispatcher) fn ejections(&self, member: MemberIdx) -> Vec<OpenBreaker> {
-        let own = self.health.ejected().filter(|&((_, of), ..)| of == member);
-        let own = own.map(|((breaker, _), error, since_ms)| (breaker, error, since_ms));
-        self.describe_breakers(own.take(BACKLOG_NAMES_MAX))
+        self.describe_breakers(self.health.ejections(member).take(BACKLOG_NAMES_MAX))
     }
 
-    /// A type that fails in several topics is listed once.
-    fn describe_breakers<'a>(
-        &self,
-        breakers: impl Iterator<Item = (BreakerId, &'a str, u64)>,
-    ) -> Vec<OpenBreaker> {
+    /// Describes circuit breakers for operators. A type that fails in several topics is listed once.
+    fn describe_breakers<'a>(&self, outages: impl Iterator<Item = Outage<'a>>) -> Vec<OpenBreaker> {
         let mut names = BTreeSet::new();
-        let describe = |(breaker, last_error, since_ms): (BreakerId, &str, u64)| OpenBreaker {
+        let describe = |Outage { breaker, last_error, since_ms }: Outage<'_>| OpenBreaker {
             event_type: self.breaker_names.name(breaker).to_owned(),
             last_error: last_error.to_owned(),
             since_ms,
         };
-        breakers.filter(|it| names.insert(self.breaker_names.name(it.0))).map(describe).collect()
+        outages
+            .filter(|it| names.insert(self.breaker_names.name(it.breaker)))
+            .map(describe)
+            .collect()
     }
 
     fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
@@ -85,20 +90,23 @@ impl Scheduler {
     }
 
     fn reasons(&self, is_quota_full: bool) -> Vec<WaitingCount> {
-        let mut counts: BTreeMap<WaitReason, (usize, usize)> = BTreeMap::new();
+        let mut counts: BTreeMap<WaitReason, Tally> = BTreeMap::new();
         let mut n_behind = self.events().count(Stage::Waiting);
         for (queue, queued) in self.all_queues() {
             let count = counts.entry(self.reason(queue, is_quota_full)).or_default();
-            *count = (count.0 + queued.keys.len(), count.1 + queued.n_events);
+            count.n_keys += queued.keys.len();
+            count.n_events += queued.n_events;
             n_behind = n_behind.saturating_sub(queued.n_events);
         }
         if is_quota_full {
             let n_refused = self.events().count(Stage::DeadLettering);
             let count = counts.entry(WaitReason::DeadLetterQuota).or_default();
-            *count = (count.0 + n_refused, count.1 + n_refused);
+            count.n_keys += n_refused;
+            count.n_events += n_refused;
         }
-        counts.insert(WaitReason::EarlierEvent, (self.table.n_keys_behind_their_own(), n_behind));
-        let count = |(reason, (n_keys, n_events)): (WaitReason, (usize, usize))| WaitingCount {
+        let behind = Tally { n_keys: self.table.n_keys_behind_their_own(), n_events: n_behind };
+        counts.insert(WaitReason::EarlierEvent, behind);
+        let count = |(reason, Tally { n_keys, n_events }): (WaitReason, Tally)| WaitingCount {
             reason,
             n_keys: n_keys as u64,
             n_events: n_events as u64,

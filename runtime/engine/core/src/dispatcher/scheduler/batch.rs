@@ -17,6 +17,7 @@ use crate::declaration::{Batching, Declaration, Limit};
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
+use crate::dispatcher::member_health::Handlers;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::worker_batches::Delivery;
 
@@ -34,10 +35,10 @@ pub(in crate::dispatcher) enum BatchSize {
 pub(super) struct Filling {
     /// Since when first attempts are ready.
     since_ms: Option<u64>,
-    /// Events up to this order were read before a wait ended. If a limit or an earlier event of their
-    /// key has kept them out of that batch, they do not wait again.
+    /// The order up to which events were read before a wait ended. If a limit or an earlier event of their key has kept
+    /// these events out of that batch, they do not wait again.
     waited_order: u64,
-    /// A free worker is waiting for a full batch.
+    /// Whether a free worker is waiting for a full batch.
     pub(super) is_waiting: bool,
 }
 
@@ -65,7 +66,7 @@ impl Scheduler {
     }
 
     pub(super) const fn is_out_of_memory(&self) -> bool {
-        self.budget.in_flight_bytes() <= self.events().delivered_bytes()
+        self.events().delivered_bytes() >= self.budget.in_flight_bytes()
     }
 
     /// Whether ready events wait for memory. Another group may free some at any time.
@@ -78,10 +79,11 @@ impl Scheduler {
         queues.has_ready(Queue::Ready(AttemptKind::First)..) || !queues.is_empty(Queue::Isolation)
     }
 
-    /// A worker runs one call at a time, so the concurrency is the number of batches.
+    /// Whether the group has reached its concurrency or its rate. A worker runs one call at a time, so the concurrency
+    /// is the number of batches.
     pub(super) fn is_at_limit(&self) -> bool {
         let Limit { concurrency, per_second } = self.limit;
-        concurrency.is_some_and(|max| max.get() as usize <= self.batches.n_running())
+        concurrency.is_some_and(|max| self.batches.n_running() >= max.get() as usize)
             || self.bucket.n_tokens(per_second, self.mono_ms) == 0
     }
 
@@ -122,7 +124,7 @@ impl Scheduler {
         let first_order = |queue| self.get(self.table.key(queues.first(queue)?.1).first()?).order;
         let has_waited =
             ready().filter_map(first_order).any(|it| it.get() <= self.filling.waited_order);
-        let is_cache_full = self.budget.cache_bytes() / 2 <= self.events().cached().n_bytes;
+        let is_cache_full = self.events().cached().n_bytes >= self.budget.cache_bytes() / 2;
         let may_wait = n_ready < size && !is_cache_full && !has_waited;
         let due_ms = self.filling.since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
         if may_wait && due_ms <= self.now_ms {
@@ -135,7 +137,8 @@ impl Scheduler {
     /// Takes the events of the next batch, and marks them as in flight.
     pub(in crate::dispatcher) fn take_batch(
         &mut self,
-        (member, kind): (MemberIdx, AttemptKind),
+        member: MemberIdx,
+        kind: AttemptKind,
         size: BatchSize,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(size);
@@ -145,7 +148,7 @@ impl Scheduler {
         };
         while batch.ids.len() < n_events
             && let Some(key) = self.next_key(member, kind)
-            && self.take_events((member, key), &mut batch)
+            && self.take_events(member, key, &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
         // Events for a handler of single events must not start the wait of a batch again.
@@ -162,7 +165,7 @@ impl Scheduler {
         id: TrackedId,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(BatchSize::Adaptive { n_events: 1, n_with_last_key: 1 });
-        self.take_events((member, self.get(id).key), &mut batch);
+        self.take_events(member, self.get(id).key, &mut batch);
         self.count_delivered(batch.ids.len(), batch.n_bytes);
         batch.ids
     }
@@ -264,10 +267,11 @@ impl Scheduler {
         loop {
             let firsts =
                 self.queues_of(member, kind).filter_map(|it| self.table.queues().first(it));
-            let (_, key) = match self.table.queues().has_routed() {
-                true => firsts.chain(self.routes_of(member, kind).map(|(_, first)| first)).min(),
-                false => firsts.min(),
-            }?;
+            let (_, key) = if self.table.queues().has_routed() {
+                firsts.chain(self.routes_of(member, kind).map(|(_, first)| first)).min()?
+            } else {
+                firsts.min()?
+            };
             // A gate may have closed since the key became ready.
             let place = self.table.key(key).place();
             self.place(key);
@@ -278,8 +282,9 @@ impl Scheduler {
     }
 
     /// Adds the next events of a ready key to the batch. Returns whether other keys may follow.
-    fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
+    fn take_events(&mut self, member: MemberIdx, key: KeyId, batch: &mut OpenBatch) -> bool {
         let first = self.table.key(key).first().expect("a ready key has an event");
+        assert_eq!(self.table.key(key).n_in_flight(), 0, "a key is in one batch at a time");
         let probed = self.probed_route(member, key);
         let is_alone = probed.is_some() || self.get(first).n_crashes() > 0;
         batch.n_bytes += self.row_of(first).map_or(0, |row| row_bytes(row));
@@ -287,9 +292,9 @@ impl Scheduler {
             return false;
         }
         if let Some(Route { breaker, .. }) = probed {
-            let event = (self.get(first).topic, self.get(first).offset);
+            let event = self.get(first).address();
             self.history_mut(first).breaker = Some(breaker);
-            self.health.start_probe((breaker, member), event, self.now_ms);
+            self.health.start_probe(Handlers { breaker, member }, event, self.now_ms);
         }
         if let Some(turn) = self.table.key_mut(key).turn.take() {
             self.rounds.entry(AttemptKind::of(self.get(first))).or_default().start(turn);
@@ -345,6 +350,7 @@ impl Scheduler {
     }
 
     fn take_event(&mut self, id: TrackedId, batch: &mut OpenBatch) {
+        assert_eq!(self.get(id).stage(), Stage::Waiting, "only a waiting event is delivered");
         if self.has_limits() && self.is_limited(id) {
             batch.n_tokens = batch.n_tokens.saturating_sub(1);
             self.bucket.take(self.limit.per_second, self.mono_ms);

@@ -13,10 +13,10 @@
 use tidings_log::Block;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{READ_AHEAD_EVENTS, READ_PAST_AFTER, READ_STEP_BYTES};
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
 use super::Scheduler;
-use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
 use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
@@ -31,16 +31,18 @@ pub(super) struct Cache {
     /// The workers of all members.
     n_workers: usize,
     /// The current read for each kind of attempt.
-    loads: Vec<(AttemptKind, EventRef)>,
-    /// No read starts before this time.
+    loads: Vec<(AttemptKind, TopicOffset)>,
+    /// The time before which no read starts.
     load_after_ms: u64,
     /// The event whose read has failed and was reported.
-    unreadable: Option<EventRef>,
-    /// Events and bytes that were delivered since `turned_over_ms`.
-    n_delivered: (usize, usize),
+    unreadable: Option<TopicOffset>,
+    /// The number of events that were delivered since `turned_over_ms`.
+    n_delivered: usize,
+    /// The size of these events.
+    delivered_bytes: usize,
     /// When as many events as the scan reads ahead were last delivered.
     turned_over_ms: u64,
-    /// Until this time, the cache is known to empty quickly by itself.
+    /// The time until which the cache is known to empty quickly by itself.
     flows_until_ms: u64,
 }
 
@@ -52,7 +54,7 @@ impl Scheduler {
     /// Whether the group may read no further event. Events that members have reported before they were read do
     /// not count: they can start again only once the scan has reached them.
     pub(in crate::dispatcher) fn is_full(&self) -> bool {
-        self.budget.n_events + self.n_unread <= self.events().len()
+        self.events().len() >= self.budget.n_events + self.n_unread
     }
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
@@ -77,18 +79,20 @@ impl Scheduler {
     /// Counts delivered events, to know how fast the cache empties.
     pub(super) fn count_delivered(&mut self, n_events: usize, n_bytes: usize) {
         let cache = &mut self.cache;
-        cache.n_delivered = (cache.n_delivered.0 + n_events, cache.n_delivered.1 + n_bytes);
+        cache.n_delivered += n_events;
+        cache.delivered_bytes += n_bytes;
         let bytes_max = (self.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
-        if cache.n_delivered.0 >= READ_AHEAD_EVENTS || cache.n_delivered.1 >= bytes_max {
+        if cache.n_delivered >= READ_AHEAD_EVENTS || cache.delivered_bytes >= bytes_max {
             if self.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
                 cache.flows_until_ms = self.now_ms + millis(READ_PAST_AFTER);
             }
-            cache.n_delivered = (0, 0);
+            cache.n_delivered = 0;
+            cache.delivered_bytes = 0;
             cache.turned_over_ms = self.now_ms;
         }
     }
 
-    /// An event was read. Caches it if it is `needed` or there is room for it.
+    /// Takes an event that was read. Caches it if it is `needed` or there is room for it.
     pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
         self.learn_from(id, event);
         let key = self.get(id).key;
@@ -116,7 +120,8 @@ impl Scheduler {
         }
     }
 
-    /// A key was blocked. It keeps its payloads only if other keys do not need the memory.
+    /// Evicts the payloads of a key that was blocked, if the cache is crowded. It keeps its payloads only if other keys
+    /// do not need the memory.
     pub(super) fn evict_if_crowded(&mut self, key: KeyId) {
         if !self.has_room_for_blocked() {
             self.table.evict(key);
@@ -165,12 +170,12 @@ impl Scheduler {
             let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(kind);
             if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
                 && is_wanted
-                && self.cache.load_after_ms <= self.now_ms
+                && self.now_ms >= self.cache.load_after_ms
             {
                 let group = step.group;
                 let topic = tracked.topic;
                 let from = tracked.offset;
-                self.cache.loads.push((kind, (topic, from)));
+                self.cache.loads.push((kind, TopicOffset::new(topic, from)));
                 step.out.reads.push(EventRead { group, topic, from, max_bytes: READ_STEP_BYTES });
             }
         }
@@ -180,14 +185,14 @@ impl Scheduler {
     }
 
     /// Whether a deferred event is being read from this position.
-    pub(in crate::dispatcher) fn is_loading(&self, from: EventRef) -> bool {
+    pub(in crate::dispatcher) fn is_loading(&self, from: TopicOffset) -> bool {
         self.cache.loads.iter().any(|&(_, event)| event == from)
     }
 
-    /// The result of such a read. It also brings the payloads of the following events.
+    /// Takes the result of the read of a deferred event. It also brings the payloads of the following events.
     pub(in crate::dispatcher) fn end_load(
         &mut self,
-        from: EventRef,
+        from: TopicOffset,
         result: ReadResult,
         gaps: &mut Gaps,
         step: &mut StepContext<'_>,
@@ -201,11 +206,11 @@ impl Scheduler {
         let mut is_found = false;
         for block in blocks {
             if block.is_gap() {
-                is_found |= block.offset_range.contains(from.1);
+                is_found |= block.offset_range.contains(from.offset);
                 self.note_gap(&block, gaps);
             }
             for (offset, event) in block.events() {
-                let at = (from.0, offset);
+                let at = TopicOffset::new(from.topic, offset);
                 is_found |= at == from;
                 let is_read = |id: &TrackedId| self.get(*id).order.is_some();
                 if let Some(id) = self.find(at).filter(is_read) {
@@ -220,7 +225,8 @@ impl Scheduler {
         }
     }
 
-    /// The deferred events in a gap were removed after the scan. They hold up their keys until they are settled.
+    /// Adds the deferred events in a gap to the gaps of the group. They were removed after the scan. They hold up their
+    /// keys until they are settled.
     fn note_gap(&self, gap: &Block, gaps: &mut Gaps) {
         for id in self.index.range(gap.offset_range.topic, gap.offsets()) {
             let tracked = self.get(id);
@@ -230,19 +236,24 @@ impl Scheduler {
         }
     }
 
-    /// The same read is repeated later, unless the event was settled and purged meanwhile.
-    fn load_failed(&mut self, event: EventRef, message: String, step: &mut StepContext<'_>) {
+    /// Notes that the read of a deferred event has failed. The same read is repeated later, unless the event was
+    /// settled and purged meanwhile.
+    fn load_failed(&mut self, event: TopicOffset, message: String, step: &mut StepContext<'_>) {
         if self.find(event).is_some() {
             self.cache.load_after_ms = self.now_ms + PAUSE_AFTER_FAILURE_MS;
             if self.cache.unreadable.is_none() {
                 self.cache.unreadable = Some(event);
-                step.report_pause(PauseReason::ReadFailed { topic: event.0, at: event.1, message });
+                step.report_pause(PauseReason::ReadFailed {
+                    topic: event.topic,
+                    at: event.offset,
+                    message,
+                });
             }
         }
     }
 
     fn load_succeeded(&mut self, step: &mut StepContext<'_>) {
-        if let Some((topic, at)) = self.cache.unreadable.take() {
+        if let Some(TopicOffset { topic, offset: at }) = self.cache.unreadable.take() {
             step.report_resume(PauseReason::ReadFailed { topic, at, message: String::new() });
         }
     }

@@ -12,13 +12,14 @@ use crate::dispatcher::event_types::Restriction;
 use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
-/// Keys that leave a closed gate in one step. The end of an outage can release a million keys, and
-/// heartbeats must not wait for that.
+/// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
+/// and heartbeats must not wait for that.
 pub(super) const MOVES_PER_STEP: usize = 4_096;
-/// Keys that are ready for the members that accept one restricted type. Further keys wait without
+/// The maximum number of keys that are ready for the members that accept one restricted type. Further keys wait without
 /// their payloads, so that a slow canary cannot fill the memory that other members need.
 const READY_FOR_TYPE_MAX: usize = 256;
-/// The rank of a possible poison event is its number of crashes, followed by its order.
+/// The position of the crashes in a rank. The rank of a possible poison event is its number of crashes, followed by its
+/// order.
 const CRASHES_SHIFT: u32 = 56;
 
 const fn at(queue: Queue, rank: u64) -> Option<Place> {
@@ -81,7 +82,7 @@ impl Scheduler {
             return Some(place);
         }
         let turn = self.tenants.separator().map(|_| self.take_turn(key, kind));
-        self.unblocked_place((key, id), kind, (order, turn))
+        self.unblocked_place(key, id, kind, order, turn)
     }
 
     fn take_turn(&mut self, key: KeyId, kind: AttemptKind) -> u64 {
@@ -98,9 +99,11 @@ impl Scheduler {
     /// otherwise by their age.
     fn unblocked_place(
         &self,
-        (key, id): (KeyId, TrackedId),
+        key: KeyId,
+        id: TrackedId,
         kind: AttemptKind,
-        (order, turn): (u64, Option<u64>),
+        order: u64,
+        turn: Option<u64>,
     ) -> Option<Place> {
         let tracked = self.get(id);
         let found = self.table.key(key);
@@ -165,7 +168,7 @@ impl Scheduler {
             return at(Queue::BackOff, at_ms);
         } else if let Some((breaker, failure)) = breaker.zip(last_failure)
             && self.breakers.holds(breaker, failure)
-            && !self.breakers.is_probe(breaker, (tracked.topic, tracked.offset))
+            && !self.breakers.is_probe(breaker, tracked.address())
         {
             return at(Queue::Breaker(breaker), failure.0);
         }
@@ -225,8 +228,7 @@ impl Scheduler {
         }
     }
 
-    /// The event no longer needs its turn as a probe, as a possible poison event or as a dead
-    /// letter.
+    /// Ends the event's turn as a probe, as a possible poison event or as a dead letter.
     pub(super) fn end_turns(&mut self, id: TrackedId) {
         if self.get(id).history().is_some() {
             self.given_up.remove(&id);
@@ -282,8 +284,8 @@ impl Scheduler {
         }
     }
 
-    /// The queue is in the order of the last failures. So the retries that a success has released
-    /// come first, and probes take turns.
+    /// Lets the keys pass that a circuit breaker no longer holds, and starts its next probe. The queue is in the order
+    /// of the last failures. So the retries that a success has released come first, and probes take turns.
     fn open_breaker_gate(&mut self, breaker: BreakerId) {
         let queue = Queue::Breaker(breaker);
         self.let_pass(queue, |_| true);
@@ -292,7 +294,7 @@ impl Scheduler {
             && let Some((_, key)) = self.table.queues().first(queue)
             && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
         {
-            self.breakers.start_probe(breaker, (probe.topic, probe.offset));
+            self.breakers.start_probe(breaker, probe.address());
             self.place(key);
             self.n_moves_left -= 1;
         }
@@ -311,8 +313,9 @@ impl Scheduler {
         self.types.is_accepted(restriction) && n_keys < n_keys_max
     }
 
-    /// While possible poison events are held, none of them starts. So they give up the turns that they have
-    /// taken, because other events may need a turn as a probe or as a dead letter.
+    /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So
+    /// they give up the turns that they have taken, because other events may need a turn as a probe or as a dead
+    /// letter.
     pub(in crate::dispatcher) fn hold_poison_events(&mut self, is_held: bool) {
         if std::mem::replace(&mut self.holds_poison_events, is_held) || !is_held {
             return;

@@ -16,7 +16,7 @@ use super::Scheduler;
 use crate::dispatcher::event_history::FailedAt;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{Purpose, Route};
-use crate::dispatcher::member_health::Health;
+use crate::dispatcher::member_health::{Handlers, Health};
 use crate::dispatcher::tracked_events::{KeyId, TrackedId};
 
 /// How long a due retry waits for other members, before a healthy member where it has failed may take it.
@@ -85,7 +85,7 @@ impl Scheduler {
         if self.suits_best(member, route) {
             return Some(Access::Full);
         }
-        let handlers = (route.breaker, member);
+        let handlers = Handlers { breaker: route.breaker, member };
         match (route.purpose, self.health.of(handlers)) {
             (Purpose::Reaction | Purpose::AfterCrash, _) => None,
             (_, Health::Healthy) => self.has_waited_for_others(key).then_some(Access::Full),
@@ -124,9 +124,9 @@ impl Scheduler {
         route.restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
     }
 
-    /// The members with the lowest rank suit a route best.
+    /// The rank of a member for a route. The members with the lowest rank suit a route best.
     fn rank(&self, member: MemberIdx, route: Route) -> (Health, usize) {
-        match (route.purpose, self.health.of((route.breaker, member))) {
+        match (route.purpose, self.health.of(Handlers { breaker: route.breaker, member })) {
             (Purpose::First, Health::Suspect) => (Health::Healthy, 0),
             (Purpose::AfterCrash, health) => (health, self.is_young(member, route).into()),
             (_, health) => (health, route.failed_at.recency(member)),

@@ -27,14 +27,29 @@ use crate::task::{StoreQuery, StoreResult};
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     /// Each row with its key. Keys with the same hash take turns.
-    loaded: HashMap<u64, (Bytes, Bytes)>,
+    loaded: HashMap<u64, LoadedRow>,
     n_bytes: usize,
     locked: HashSet<u64>,
-    /// The keys whose rows could not grow: the order of the event that has tried it, and the bytes that it needs.
-    growths: HashMap<u64, (u64, u64)>,
+    /// The keys whose rows could not grow.
+    growths: HashMap<u64, Growth>,
     reader: StoreReader,
     /// The keys of the current read.
     reading: Vec<u64>,
+}
+
+/// A row in memory, with its key.
+#[derive(Debug)]
+struct LoadedRow {
+    key: Bytes,
+    row: Bytes,
+}
+
+/// The growth of a row for which there was no room.
+#[derive(Debug)]
+struct Growth {
+    /// The order of the event that has tried it.
+    order: u64,
+    n_bytes: u64,
 }
 
 impl Rows {
@@ -43,11 +58,11 @@ impl Rows {
     }
 
     pub(super) fn needs_room(&self, hash: u64, order: u64) -> bool {
-        self.growths.get(&hash).is_some_and(|&(of_event, _)| of_event == order)
+        self.growths.get(&hash).is_some_and(|growth| growth.order == order)
     }
 
     pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
-        self.loaded.get(&hash).filter(|(loaded, _)| loaded == key).map(|(_, row)| row)
+        self.loaded.get(&hash).filter(|loaded| loaded.key == key).map(|loaded| &loaded.row)
     }
 
     /// Frees the memory of a key that does not need its row now.
@@ -57,19 +72,19 @@ impl Rows {
         }
     }
 
-    fn insert(&mut self, hash: u64, (key, row): (Bytes, Bytes)) {
+    fn insert(&mut self, hash: u64, key: Bytes, row: Bytes) {
         self.remove(hash);
         self.n_bytes += key.len() + row.len();
-        self.loaded.insert(hash, (key, row));
+        self.loaded.insert(hash, LoadedRow { key, row });
     }
 
     fn remove(&mut self, hash: u64) {
-        self.n_bytes -= self.loaded.remove(&hash).map_or(0, |(key, row)| key.len() + row.len());
+        self.n_bytes -= self.loaded.remove(&hash).map_or(0, |it| it.key.len() + it.row.len());
     }
 }
 
 impl Scheduler {
-    /// From now on, events wait for their rows.
+    /// Makes events wait for their rows from now on.
     pub(in crate::dispatcher) fn require_rows(&mut self) {
         self.rows.get_or_insert_default();
     }
@@ -85,18 +100,18 @@ impl Scheduler {
         self.rows.as_ref()?.get(self.key_hash(id), self.payload(id)?.key())
     }
 
-    /// No event of the key starts, because its row is about to change.
+    /// Locks a key, so that none of its events starts while its row is about to change.
     pub(in crate::dispatcher) fn lock_key(&mut self, hash: u64) {
         self.rows.iter_mut().for_each(|rows| _ = rows.locked.insert(hash));
         self.place_hash(hash);
     }
 
-    /// The first event of a locked key does not start again until the state of the group has room for these bytes.
+    /// Holds back the first event of a locked key until the state of the group has room for these bytes.
     pub(in crate::dispatcher) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
         let hash = self.key_hash(id);
         let order = self.get(id).order;
         if let Some((rows, order)) = self.rows.as_mut().zip(order) {
-            rows.growths.insert(hash, (order.get(), n_bytes));
+            rows.growths.insert(hash, Growth { order: order.get(), n_bytes });
         }
     }
 
@@ -109,14 +124,13 @@ impl Scheduler {
         for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
             let oldest = self.table.queues().keys(Queue::StateLimit).next().filter(|_| n_bytes > 0);
             let Some((key, rows)) = oldest.zip(self.rows.as_mut()) else { return };
-            let (_, growth_bytes) =
-                rows.growths.remove(&self.table.key(key).hash).unwrap_or_default();
-            n_bytes = n_bytes.saturating_sub(growth_bytes);
+            let growth = rows.growths.remove(&self.table.key(key).hash);
+            n_bytes = n_bytes.saturating_sub(growth.map_or(0, |it| it.n_bytes));
             self.place(key);
         }
     }
 
-    /// The row of a locked key may have changed.
+    /// Forgets the row of a locked key, which may have changed.
     pub(in crate::dispatcher) fn forget_row(&mut self, hash: u64) {
         self.rows.iter_mut().for_each(|rows| rows.remove(hash));
     }
@@ -165,11 +179,11 @@ impl Scheduler {
     ) {
         let Some(rows) = self.rows.as_mut() else { return };
         let Some(found) = rows.reader.end_read(result, step) else { return };
-        for (hash, row) in mem::take(&mut rows.reading).into_iter().zip(found) {
+        for (hash, (key, row)) in mem::take(&mut rows.reading).into_iter().zip(found) {
             if let Some(rows) = &mut self.rows
                 && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
             {
-                rows.insert(hash, row);
+                rows.insert(hash, key, row);
                 self.place_hash(hash);
             }
         }

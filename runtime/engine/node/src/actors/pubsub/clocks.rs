@@ -15,15 +15,15 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 impl PubSubActor {
     /// Asks all linked nodes, if that is due.
     pub(super) fn compare_clocks(&self, now: Duration, state: &mut State) {
-        if state.compare_clocks_at <= now {
+        if now >= state.compare_clocks_at {
             state.compare_clocks_at = now + COMPARE_INTERVAL;
             state.peers.linked.iter().for_each(|&peer| self.ask_for_time(peer));
             self.agree_on_time(state);
         }
     }
 
-    /// This is the first message on a new link. So a node knows the clock of another node before it
-    /// gets its vote or its events.
+    /// Asks a peer for its time. This is the first message on a new link. So a node knows the clock of another node
+    /// before it gets its vote or its events.
     pub(super) fn ask_for_time(&self, peer: NodeId) {
         self.shared.send(peer, PeerMessage::AskTime { asked: self.shared.clock.now() });
     }
@@ -45,7 +45,7 @@ impl PubSubActor {
         reading: ClockReading,
         state: &mut State,
     ) {
-        state.clocks.measured(peer, reading, (asked, self.shared.clock.now()));
+        state.clocks.measured(peer, reading, asked..self.shared.clock.now());
         self.agree_on_time(state);
     }
 

@@ -28,7 +28,7 @@ pub(crate) enum Answer {
     Later(Wait),
 }
 
-/// `None` if the instance is closed or its credential is revoked.
+/// Answers the question of an instance; `None` if the instance is closed or its credential is revoked.
 pub(crate) fn answer(
     shared: &Shared,
     replica: &Replica,
@@ -73,7 +73,7 @@ pub(crate) fn answer(
 
 fn take_report(shared: &Shared, instance: NodeId, mut report: InstanceReport) -> ReportAnswer {
     let texts_since_ms = report.started_ms.max(report.erased_at_ms);
-    let erased_at_ms = Some(shared.erased_at_ms()).filter(|&at_ms| texts_since_ms < at_ms);
+    let erased_at_ms = Some(shared.erased_at_ms()).filter(|&at_ms| at_ms > texts_since_ms);
     if erased_at_ms.is_some() {
         report.forget_error_texts();
     }
@@ -117,8 +117,8 @@ fn view(
     }
 }
 
-/// A node that is a member counts as serving. If its handlers block too, it stays in the group, because the
-/// instance has left.
+/// The groups among `names` that a member other than `asker` serves. A node that is a member counts as serving. If its
+/// handlers block too, it stays in the group, because the instance has left.
 fn served_elsewhere(
     shared: &Shared,
     state: &StateMachine,
@@ -133,6 +133,6 @@ fn served_elsewhere(
     };
     let groups = names.iter().filter_map(|name| state.group(name));
     let served =
-        groups.filter(|group| group.members.iter().any(|&(member, _)| serves(member, &group.name)));
+        groups.filter(|group| group.members.iter().any(|member| serves(member.node, &group.name)));
     served.map(|group| (group.id, group.name)).collect()
 }

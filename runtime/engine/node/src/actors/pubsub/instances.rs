@@ -9,7 +9,7 @@ use tidings_core::{Input, Leader};
 use tidings_link::instances::End;
 use tidings_replica::Replica;
 use tidings_types::codec::decode_shared;
-use tidings_types::id::NodeId;
+use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::share::Share;
 use tidings_types::version::ClusterVersion;
@@ -37,7 +37,8 @@ impl PubSubActor {
     pub(super) fn instance_event(
         &self,
         myself: &ActorRef<ToPubSub>,
-        (link, event): (Arc<InstanceLink>, InstanceEvent),
+        link: Arc<InstanceLink>,
+        event: InstanceEvent,
         state: &mut State,
     ) {
         let instance = link.instance;
@@ -92,12 +93,15 @@ impl PubSubActor {
     pub(super) fn relayed_event(
         &self,
         myself: &ActorRef<ToPubSub>,
-        (host, id, event): (NodeId, RelayedLink, RelayedEvent),
+        host: NodeId,
+        id: RelayedLink,
+        event: RelayedEvent,
         state: &mut State,
     ) {
-        let (instance, incarnation) = id.process;
+        let ProcessId { node: instance, incarnation } = id.process;
         let open = self.shared.instances.get(instance);
-        let news = match (event, open.filter(|it| it.sender.relayed() == Some((host, id)))) {
+        let (link, event) = match (event, open.filter(|it| it.sender.relayed() == Some((host, id))))
+        {
             (RelayedEvent::Open, _) => {
                 let sender =
                     LinkSender::Relay { relay: Arc::clone(&self.shared.relay), host, link: id };
@@ -116,7 +120,7 @@ impl PubSubActor {
             }
             (_, None) => return,
         };
-        self.instance_event(myself, news, state);
+        self.instance_event(myself, link, event, state);
     }
 
     /// Links the instances that this node hosts to the leader.
@@ -128,7 +132,8 @@ impl PubSubActor {
         });
     }
 
-    /// An instance can send only these messages. The process authorizes each `PeerMessage::Process`.
+    /// Handles a message from an instance, which can send only some kinds of messages. The process authorizes each
+    /// `PeerMessage::Process`.
     fn instance_message(
         &self,
         myself: &ActorRef<ToPubSub>,
@@ -143,13 +148,13 @@ impl PubSubActor {
             PeerMessage::ShuttingDown { is_drained } => state.peers.set_drained(from, is_drained),
             PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
             PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
-                self.answer_instance((from, id), &question, state);
+                self.answer_instance(from, id, &question, state);
             }
             _ => self.close_link(from, "only nodes may send this message"),
         }
     }
 
-    fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &mut State) {
+    fn answer_instance(&self, from: NodeId, id: u64, question: &[u8], state: &mut State) {
         if question.len() > QUESTION_BYTES_MAX {
             let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
             return self.close_link(from, &reason);
@@ -164,16 +169,17 @@ impl PubSubActor {
             (Some(Answer::Ready(answer)), _) => {
                 send_parts(&self.shared, from, id, Bytes::from(answer.to_string()));
             }
-            (Some(Answer::Later(wait)), _) => self.answer_later((from, id), wait, state),
+            (Some(Answer::Later(wait)), _) => self.answer_later(from, id, wait, state),
             (Some(Answer::Key(lookup)), Some(leader)) => {
-                self.answer_from_store((from, id), lookup, leader);
+                self.answer_from_store(from, id, lookup, leader);
             }
             _ => self.shared.send(from, PeerMessage::Reply { id, reply: None }),
         }
     }
 
-    /// The instance asks again if the wait has not ended in time, or if too many calls of its credential wait.
-    fn answer_later(&self, (to, id): (NodeId, u64), wait: Wait, state: &mut State) {
+    /// Answers a question when its wait has ended. The instance asks again if the wait has not ended in time, or if too
+    /// many calls of its credential wait.
+    fn answer_later(&self, to: NodeId, id: u64, wait: Wait, state: &mut State) {
         let shared = Arc::clone(&self.shared);
         let instance = state.process.replica().and_then(|leader| leader.state().instance(to));
         let credential = instance.and_then(|instance| instance.credential.as_ref());
@@ -195,9 +201,9 @@ impl PubSubActor {
         });
     }
 
-    /// The instance asks again if the store has not reached the entry that is committed now, or if too many
-    /// reads of its credential are under way.
-    fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, leader: &Replica) {
+    /// Answers a question with the state of a key from the store. The instance asks again if the store has not reached
+    /// the entry that is committed now, or if too many reads of its credential are under way.
+    fn answer_from_store(&self, to: NodeId, id: u64, lookup: KeyLookup, leader: &Replica) {
         let shared = Arc::clone(&self.shared);
         let commit = leader.status().commit;
         let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
@@ -222,7 +228,7 @@ impl PubSubActor {
 
     /// Closes the links of instances that are closed, or whose secret is no longer valid.
     pub(super) fn check_instance_links(&self, now: Duration, state: &mut State) {
-        let Some(replica) = state.process.replica().filter(|_| state.check_instances_at <= now)
+        let Some(replica) = state.process.replica().filter(|_| now >= state.check_instances_at)
         else {
             return;
         };

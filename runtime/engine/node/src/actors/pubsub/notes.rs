@@ -88,7 +88,8 @@ impl Shared {
         self.note_error(message);
     }
 
-    /// A snapshot has no effects. The erasures that this node has missed are pending in its state.
+    /// Takes the names and the erasures from the state of a snapshot. A snapshot has no effects. The erasures that this
+    /// node has missed are pending in its state.
     pub(crate) fn note_snapshot(&self, state: &StateMachine) {
         self.read_names(state);
         if !state.erasures().is_empty() {

@@ -58,7 +58,7 @@ impl PubSubActor {
                 state.peers.requests.link_down(peer);
                 self.shared.relay.reset_window(peer);
                 for link in self.shared.instances.relayed_by(peer) {
-                    self.relayed_event(myself, (peer, link, RelayedEvent::Close), state);
+                    self.relayed_event(myself, peer, link, RelayedEvent::Close, state);
                 }
                 self.step(myself, Input::LinkDown(peer), state);
                 self.disconnect_removed_nodes(state);
@@ -99,7 +99,7 @@ impl PubSubActor {
             }
             PeerMessage::FromHosted(link, event) => {
                 self.shared.relay.received(from, &event);
-                self.relayed_event(myself, (from, link, event), state);
+                self.relayed_event(myself, from, link, event, state);
             }
             PeerMessage::ToHosted(link, event) => {
                 self.shared.relay.received(from, &event);
@@ -137,7 +137,8 @@ impl PubSubActor {
 
     pub(super) fn ask_peer(
         &self,
-        (peer, request): (NodeId, PeerRequest),
+        peer: NodeId,
+        request: PeerRequest,
         port: RpcReplyPort<PeerResult>,
         state: &mut State,
     ) {
@@ -165,7 +166,8 @@ impl PubSubActor {
         }
     }
 
-    /// This node was removed, so no node sends it events any more. It must not start again either.
+    /// Handles the news that this node was removed from its cluster. This node was removed, so no node sends it events
+    /// any more. It must not start again either.
     fn removed(&self, from: NodeId) {
         let node = self.shared.identity.node;
         let why = format!(

@@ -131,10 +131,8 @@ async fn forget_retired_types(
         );
         let group = known.id;
         let filters = EventFilters::from(vec![filter.clone()]);
-        let unsettled = node
-            .reader()
-            .unsettled_of_type(group, (&filters, handled), FORGET_SEARCH_BYTES)
-            .await?;
+        let unsettled =
+            node.reader().unsettled_of_type(group, &filters, handled, FORGET_SEARCH_BYTES).await?;
         match node
             .run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events })
             .await

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::node_test::TestNode;
 
-async fn publish(node: &TestNode, topic: &str, (id, key): (&str, &str), cause: Option<&str>) {
+async fn publish(node: &TestNode, topic: &str, id: &str, key: &str, cause: Option<&str>) {
     let publisher = node.core.handle.publisher();
     let topic = publisher.topic(&TopicName::new(topic).unwrap()).await.unwrap();
     let pairs = cause.into_iter().flat_map(|cause| [(CAUSE, cause), (SOURCE, "shop")]);
@@ -36,20 +36,20 @@ fn id(id: &str) -> ChainOf {
 #[tokio::test(start_paused = true)]
 async fn every_event_of_a_chain_leads_to_the_whole_chain() {
     let node = TestNode::start(TestOptions::default()).await;
-    publish(&node, "orders", ("cart", "ada"), None).await;
-    publish(&node, "orders", ("other", "bob"), None).await;
-    publish(&node, "orders", ("placed", "A-1"), Some("cart")).await;
-    publish(&node, "mail", ("offer", "ada"), Some("cart")).await;
-    publish(&node, "payments", ("paid", "P-1"), Some("placed")).await;
+    publish(&node, "orders", "cart", "ada", None).await;
+    publish(&node, "orders", "other", "bob", None).await;
+    publish(&node, "orders", "placed", "A-1", Some("cart")).await;
+    publish(&node, "mail", "offer", "ada", Some("cart")).await;
+    publish(&node, "payments", "paid", "P-1", Some("placed")).await;
     sleep(Duration::from_secs(70)).await;
-    publish(&node, "parcels", ("shipped", "A-1"), Some("paid")).await;
-    publish(&node, "orders", ("closed", "A-1"), Some("shipped")).await;
+    publish(&node, "parcels", "shipped", "A-1", Some("paid")).await;
+    publish(&node, "orders", "closed", "A-1", Some("shipped")).await;
     let whole =
         ["cart", "cart>placed", "placed>paid", "paid>shipped", "shipped>closed", "cart>offer"];
 
     let disk = node.core.crash().await;
     let node = TestNode::start(TestOptions { disk, ..TestOptions::default() }).await;
-    publish(&node, "orders", ("later", "bob"), None).await;
+    publish(&node, "orders", "later", "bob", None).await;
     for event in ["cart", "paid", "closed", "offer"] {
         assert_eq!(chain(&node, id(event)).await, whole, "from {event}");
     }
@@ -64,13 +64,13 @@ async fn every_event_of_a_chain_leads_to_the_whole_chain() {
 #[tokio::test(start_paused = true)]
 async fn a_chain_names_its_gaps() {
     let node = TestNode::start(TestOptions::default()).await;
-    publish(&node, "orders", ("import", ""), Some("deleted")).await;
+    publish(&node, "orders", "import", "", Some("deleted")).await;
     assert_eq!(
         chain(&node, id("import")).await,
         ["import", "the cause of import is not in the log"]
     );
     for n in 0..EVENTS_MAX {
-        publish(&node, "orders", (&format!("e-{n}"), "ada"), Some("import")).await;
+        publish(&node, "orders", &format!("e-{n}"), "ada", Some("import")).await;
     }
     let all = chain(&node, id("e-99")).await;
     assert_eq!(all[EVENTS_MAX + 1], "the chain has more than 100 events");
@@ -82,8 +82,8 @@ async fn a_chain_names_its_gaps() {
 
 #[test]
 fn repeated_ids_and_circles_lose_no_event() {
-    let link = |id, cause| (id, Some((cause, "shop")));
-    let repeated = [("a", None), link("a", "a"), link("b", "a")];
+    let link = |id, cause| Link { id, cause: Some(Cause { id: cause, group: "shop" }) };
+    let repeated = [Link { id: "a", cause: None }, link("a", "a"), link("b", "a")];
     assert_eq!(tree_order(&repeated), [(0, None), (1, Some(0)), (2, Some(1))]);
     let circle = [link("a", "b"), link("b", "a"), link("c", "c")];
     assert_eq!(tree_order(&circle), [(2, None), (0, None), (1, Some(1))]);

@@ -27,7 +27,8 @@ pub(super) struct Timer {
 }
 
 impl Admin {
-    /// `None` unless the event is a timer. Only the leader appends to timer topics, so nobody can forge one.
+    /// The timer that an event stands for; `None` unless the event is a timer. Only the leader appends to timer topics,
+    /// so nobody can forge one.
     pub(super) fn timer_of(&self, stored: &StoredEvent) -> Option<Timer> {
         if !stored.event.is_kind(TIMER_TYPE) {
             return None;
@@ -57,7 +58,7 @@ impl Admin {
         let spans = self.spans_of_group_until(&timer.group, stored_ms).await?;
         let what = format!("the event that set the timer {}", timer.name);
         let has_set = |topic, event: &Event| self.has_set(topic, event, timer);
-        self.find_in_turns(spans, (what, has_set), (self.node.now(), limit)).await
+        self.find_in_turns(spans, what, has_set, self.node.now(), limit).await
     }
 
     /// The timers that these groups have set while they handled an event, and that are no events of the chain yet.

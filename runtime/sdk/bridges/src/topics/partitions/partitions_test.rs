@@ -50,7 +50,7 @@ impl World {
         let events = (0..n_events).map(|n| self.next.plus(n)).collect::<Vec<_>>();
         let read = events.iter().map(|offset| (*offset, *offset));
         let session = self.session;
-        if self.partitions.read((0, session), read).is_none() {
+        if self.partitions.read(PartitionSession { partition: 0, session }, read).is_none() {
             return;
         }
         for offset in events {
@@ -192,9 +192,19 @@ fn events_of_an_earlier_session_are_not_copied() {
     let earlier = world.session;
     world.gain();
     let late = [(Offset::new(8), Offset::new(8))];
-    assert_eq!(world.partitions.read((0, earlier), late.into_iter()), None);
+    assert_eq!(
+        world
+            .partitions
+            .read(PartitionSession { partition: 0, session: earlier }, late.into_iter()),
+        None
+    );
     assert_eq!(world.partitions.n_open(0), 0);
-    assert_eq!(world.partitions.read((0, world.session), late.into_iter()), Some(0));
+    assert_eq!(
+        world
+            .partitions
+            .read(PartitionSession { partition: 0, session: world.session }, late.into_iter()),
+        Some(0)
+    );
 }
 
 /// While the events that earlier handlers emitted are on their way to the broker, a later event is
@@ -208,7 +218,9 @@ fn a_refused_event_is_not_committed_before_its_report() {
     let settled = world.partitions.settle(&world.progress());
     let session = world.session;
     let offset = Offset::new(2);
-    world.partitions.read((0, session), [(offset, offset)].into_iter());
+    world
+        .partitions
+        .read(PartitionSession { partition: 0, session }, [(offset, offset)].into_iter());
     let position = EventPosition { partition: 0, offset };
     world.partitions.refuse(Origin { session, position, fence: 0 });
     world.partitions.confirm(settled);
@@ -240,7 +252,8 @@ fn the_window_is_used_by_unsettled_events_only() {
     partitions.set_window(10, 4 << 20);
     let session = partitions.gain(3, 0, Instant::now());
     let offsets = || (0..10).map(Offset::new);
-    partitions.read((3, session), offsets().map(|offset| (offset, ())));
+    partitions
+        .read(PartitionSession { partition: 3, session }, offsets().map(|offset| (offset, ())));
     for offset in offsets() {
         let position = EventPosition { partition: 3, offset };
         partitions.copied(offset, Origin { session, position, fence: 0 }, 1 << 20);
@@ -261,7 +274,7 @@ fn events_that_the_broker_repeats_are_acknowledged_and_not_copied_again() {
     let mut world = World::new();
     world.read(2);
     let partitions = &mut world.partitions;
-    let session = (0, world.session);
+    let session = PartitionSession { partition: 0, session: world.session };
     assert!(world.log.iter().all(|(copy, _)| partitions.try_start(*copy, world.now)));
     let unsettled = vec![AckRange { start: Offset::ZERO, len: 1 }];
     let settled = partitions.settle(&Progress { end: Offset::new(2), unsettled });

@@ -22,7 +22,7 @@ impl Service for Impatient {
 
 impl Impatient {
     async fn placed(&mut self, _: Placed, _: &mut Cx) -> Handled {
-        (self.outage_end <= Instant::now()).then_some(()).ok_or("refused").unavailable()
+        (Instant::now() >= self.outage_end).then_some(()).ok_or("refused").unavailable()
     }
 }
 

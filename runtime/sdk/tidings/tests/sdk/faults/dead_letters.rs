@@ -144,14 +144,18 @@ async fn dead_letters_are_found_by_filters() {
 }
 
 /// A node whose first events are dead letters, each of its own key.
-async fn with_dead_letters(n_events: usize) -> (TestNode, Journal, GroupName) {
+async fn with_dead_letters(n_events: usize) -> (TestNode, Journal) {
     let journal = Journal::default();
     let for_workers = journal.clone();
     let node = TestNode::start(move || Strict { journal: for_workers.clone() }).await;
     let events: Vec<_> = (0..n_events).map(|n| dose(&format!("who-{n}"), 150)).collect();
     node.publisher().publish_all(&events).await.expect("the node runs");
     node.wait_until_settled("strict").await;
-    (node, journal, GroupName::new("strict").expect("the name is valid"))
+    (node, journal)
+}
+
+fn strict_group() -> GroupName {
+    GroupName::new("strict").expect("the name is valid")
 }
 
 /// A redrive of more than the window must wait for room, and must take each dead letter once, although
@@ -159,7 +163,8 @@ async fn with_dead_letters(n_events: usize) -> (TestNode, Journal, GroupName) {
 #[tokio::test(start_paused = true)]
 async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
     const N_DEAD: usize = GROUP_REDRIVEN_EVENTS_MAX + 100;
-    let (node, journal, group) = with_dead_letters(N_DEAD).await;
+    let (node, journal) = with_dead_letters(N_DEAD).await;
+    let group = strict_group();
     let admin = node.admin();
     let doses = TopicName::new("doses").unwrap();
     for (behind, first) in [(None, 0), (Some((doses, Offset::new(49).into())), 50)] {
@@ -195,7 +200,8 @@ async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
 /// Operators who act on the same dead letters at the same time must share them.
 #[tokio::test(start_paused = true)]
 async fn each_dead_letter_goes_to_one_of_several_operators() {
-    let (node, _, group) = with_dead_letters(20).await;
+    let (node, _) = with_dead_letters(20).await;
+    let group = strict_group();
     let admin = node.admin();
     let all = || DeadLetterSelection::All;
     admin.pause(&group).await.unwrap();
@@ -213,7 +219,8 @@ async fn each_dead_letter_goes_to_one_of_several_operators() {
 /// A seek must delete the dead letters from its offset on, and free exactly their quota.
 #[tokio::test(start_paused = true)]
 async fn seek_deletes_later_dead_letters() {
-    let (node, _, group) = with_dead_letters(8).await;
+    let (node, _) = with_dead_letters(8).await;
+    let group = strict_group();
     let admin = node.admin();
     let doses = TopicName::new("doses").unwrap();
     let bytes_before = admin.pause(&group).await.unwrap().dead_letter_bytes;
@@ -228,7 +235,8 @@ async fn seek_deletes_later_dead_letters() {
 /// At the quota, only the key of a failing event may wait, the status must say so, and a discard must end it.
 #[tokio::test(start_paused = true)]
 async fn full_quota_blocks_only_failing_keys_and_shows_in_the_status() {
-    let (node, journal, group) = with_dead_letters(2).await;
+    let (node, journal) = with_dead_letters(2).await;
+    let group = strict_group();
     let admin = node.admin();
     let n_bytes = admin.group(&group).await.unwrap().dead_letter_bytes;
     node.handle()

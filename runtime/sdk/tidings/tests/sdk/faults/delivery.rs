@@ -81,7 +81,7 @@ impl<P: Version> Jobs<P> {
     }
 
     async fn react(&mut self, job: Job, last: &FinalError, _: &mut Cx) -> Handled {
-        self.0.1.strike(&job.key).await?;
+        self.0.defect.strike(&job.key).await?;
         self.0.state().reactions.push(last.reason.as_str());
         Ok(())
     }
@@ -133,7 +133,10 @@ struct Call {
 
 /// What the handlers of all nodes did, and the defect of one process.
 #[derive(Clone, Default)]
-struct Calls(Arc<Mutex<CallsState>>, Arc<members::Defect>);
+struct Calls {
+    state: Arc<Mutex<CallsState>>,
+    defect: Arc<members::Defect>,
+}
 
 #[derive(Default)]
 struct CallsState {
@@ -148,7 +151,7 @@ struct CallsState {
 
 impl Calls {
     fn state(&self) -> std::sync::MutexGuard<'_, CallsState> {
-        self.0.lock().expect(LOCK)
+        self.state.lock().expect(LOCK)
     }
 
     fn service<P: Version>(&self) -> TestNodeBuilder {
@@ -159,7 +162,7 @@ impl Calls {
     /// The first task decides for a batch.
     async fn run(&self, tasks: Vec<Task>) -> Handled {
         let &Task { ref key, sleep_ms, ending, .. } = tasks.first().expect("a call has a task");
-        self.1.strike(key).await?;
+        self.defect.strike(key).await?;
         let idx = {
             let calls = &mut self.state().calls;
             calls.push(Call { tasks: tasks.clone(), started: Instant::now(), ended: None });
@@ -213,7 +216,7 @@ impl Calls {
         let mut wrong = BTreeSet::new();
         for (key, number) in &self.state().done {
             let next = next_by_key.entry(key.clone()).or_insert(0);
-            if *next < *number {
+            if *number > *next {
                 wrong.insert(key.clone());
             }
             *next = (number + 1).max(*next);

@@ -4,7 +4,7 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use super::pages::{CrashPolicy, PAGE, Page, ZEROS};
 
-/// A disk writes a sector completely or not at all. Writes are also torn at any byte, to be on the
+/// The size of a sector, which a disk writes completely or not at all. Writes are also torn at any byte, to be on the
 /// safe side.
 const SECTOR: usize = 512;
 const SECTORS: usize = PAGE / SECTOR;

@@ -125,7 +125,7 @@ impl<T> DirEntries<T> {
         self.dirs.contains(path)
     }
 
-    /// Folders are durable at once, as the contract of the disk says.
+    /// Creates a folder. Folders are durable at once, as the contract of the disk says.
     pub(super) fn make_dir(&mut self, path: &str) {
         self.dirs.insert(path.to_owned());
     }

@@ -11,7 +11,7 @@ pub(super) const PAGE: usize = 4096;
 const SPARE_MAX: usize = 16;
 
 type Bytes = Box<[u8; PAGE]>;
-/// A page is `None` if only zeros were written to it.
+/// The content of a page, or `None` if only zeros were written to it.
 pub(super) type Page = Option<Bytes>;
 pub(super) static ZEROS: [u8; PAGE] = [0; PAGE];
 

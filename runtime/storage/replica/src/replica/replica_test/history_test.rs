@@ -1,6 +1,7 @@
 //! Damaged last batches, and disks that were restored from old copies.
 
 use tidings_types::layout::frame::FrameHeader;
+use tidings_types::offset::EntryId;
 
 use super::snapshot_test::purge;
 use super::*;
@@ -241,7 +242,7 @@ fn snapshot_does_not_replace_another_history() {
             let from = id(leader);
             let to = id(newest);
             let term = state.term.get();
-            let position = (index, state.term);
+            let position = EntryId { index, term: state.term };
             let bytes =
                 snapshot_wire::encode(&SnapshotMessage { from, to, term, position, at, payload });
             let replica = &mut world.nodes[newest].running.as_mut().unwrap().replica;

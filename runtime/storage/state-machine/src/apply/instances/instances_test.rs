@@ -1,5 +1,6 @@
 //! Credentials and instances, through their commands.
 
+use crate::support_test::events_size;
 use tidings_types::credential::{Permissions, Verifier};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
@@ -41,10 +42,12 @@ fn with_credential() -> StateMachine {
     state
 }
 
-fn open(state: &mut StateMachine, number: u128) -> Result<(NodeId, Incarnation), Refused> {
+fn open(state: &mut StateMachine, number: u128) -> Result<ProcessId, Refused> {
     let nonce = InstanceNonce::new(number.to_le_bytes());
     match run(state, Command::OpenInstance { credential: Some(billing()), nonce, host: None })? {
-        CommandReply::Instance { instance, incarnation } => Ok((instance, incarnation)),
+        CommandReply::Instance { instance, incarnation } => {
+            Ok(ProcessId { node: instance, incarnation })
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -67,19 +70,20 @@ fn create_group(
 fn a_closed_instance_cannot_act_for_the_next_one_with_its_id() {
     let mut state = with_credential();
     let group = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
-    let (instance, old) = open(&mut state, 1).unwrap();
-    assert_eq!(open(&mut state, 1), Ok((instance, old)), "a repeat gets the same reply");
+    let first = open(&mut state, 1).unwrap();
+    let ProcessId { node: instance, incarnation: old } = first;
+    assert_eq!(open(&mut state, 1), Ok(first), "a repeat gets the same reply");
     let close = Command::CloseInstance { instance, incarnation: old };
     run(&mut state, close.clone()).unwrap();
     let own = create_group(&mut state, "view.i1", GroupStart::Earliest);
     assert_eq!(own, Err(Refused::InstanceClosed));
 
-    let (same_id, new) = open(&mut state, 2).unwrap();
-    assert!(same_id == instance && old < new);
+    let second = open(&mut state, 2).unwrap();
+    assert!(second.node == instance && second.incarnation > old);
     let join = Command::join(group, instance, old, 0);
     assert_eq!(run(&mut state, join), Err(Refused::InstanceClosed));
     run(&mut state, close).unwrap();
-    assert!(state.is_open((instance, new)));
+    assert!(state.is_open(second));
 }
 
 #[test]
@@ -111,7 +115,7 @@ fn a_group_that_needs_the_whole_history_is_refused_after_a_purge() {
     let name = TopicName::new("orders").unwrap();
     let topic = state.topic_id(&name).unwrap();
     let start = Offset::new(3);
-    state.topics.assign_offsets(topic, 3, (99, 99), state.ts_ms);
+    state.topics.assign_offsets(topic, events_size(3, 99), state.ts_ms);
     state.topics.move_start(topic, start);
     assert_eq!(create_group(&mut state, "old", GroupStart::Beginning), Ok(group));
     let refused = create_group(&mut state, "new", GroupStart::Beginning);
@@ -129,7 +133,7 @@ mod slow {
         let shared = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
         let n_bytes = state.encode().len();
         for number in 0..10_000 {
-            let (instance, incarnation) = open(&mut state, number).unwrap();
+            let ProcessId { node: instance, incarnation } = open(&mut state, number).unwrap();
             let own = create_group(&mut state, &format!("view.{instance}"), GroupStart::Earliest);
             for group in [shared, own.unwrap()] {
                 run(&mut state, Command::join(group, instance, incarnation, 0)).unwrap();

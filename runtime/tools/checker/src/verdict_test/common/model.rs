@@ -228,18 +228,14 @@ impl Model {
                 1 | 2 => HandlerOutcome::Again,
                 _ => HandlerOutcome::Done,
             };
-            self.ended((group, node, worker, offset as u64), outcome);
+            self.ended(group, node, worker, offset as u64, outcome);
             self.mail.get_mut(&group).expect("known")[offset].state =
                 State::Reported { node, worker, outcome };
             return;
         }
     }
 
-    fn ended(
-        &mut self,
-        (group, node, worker, offset): (u32, u32, u64, u64),
-        outcome: HandlerOutcome,
-    ) {
+    fn ended(&mut self, group: u32, node: u32, worker: u64, offset: u64, outcome: HandlerOutcome) {
         self.seen.push(HistoryEvent::Ended { group, node, worker, topic: TOPIC, offset, outcome });
     }
 
@@ -387,7 +383,7 @@ impl Model {
         // If the same worker started it again, the two handlings could not be told apart.
         let state = self.mail[&group][offset as usize].state;
         if !matches!(state, State::Running { node: of_mail, .. } if of_mail == node) {
-            self.ended((group, node, worker, offset), HandlerOutcome::Done);
+            self.ended(group, node, worker, offset, HandlerOutcome::Done);
         }
     }
 

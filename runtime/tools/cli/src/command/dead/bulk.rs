@@ -22,7 +22,8 @@ pub(super) enum Action {
 /// Sends one request. Returns its number of dead letters, and the cursor if work is left.
 async fn step(
     client: &NodeClient,
-    (group, action): (&str, Action),
+    group: &str,
+    action: Action,
     body: &SelectionRequest,
 ) -> Result<(u32, Option<String>), ClientError> {
     match action {
@@ -42,18 +43,22 @@ async fn step(
 /// If a request fails. The work of earlier requests stays done.
 pub(super) async fn run(
     context: &Context,
-    target @ (group, _): (&str, Action),
+    group: &str,
+    action: Action,
     mut request: SelectionRequest,
     rate: Option<u32>,
 ) -> Result<u32, CliError> {
     let client = context.client()?;
     let output = &context.output;
     if request.dry_run {
-        return count(&client, target, request).await;
+        return count(&client, group, action, request).await;
     }
     // Only the progress bar needs the number.
-    let n_all =
-        if output.is_for_people() { count(&client, target, request.clone()).await? } else { 0 };
+    let n_all = if output.is_for_people() {
+        count(&client, group, action, request.clone()).await?
+    } else {
+        0
+    };
     let mut ticks = rate.map(|rate| {
         let n_each = (rate / 10).max(1);
         request.limit = NonZeroU32::new(n_each);
@@ -68,7 +73,7 @@ pub(super) async fn run(
         if let Some(ticks) = &mut ticks {
             ticks.tick().await;
         }
-        let (n_now, cursor) = step(&client, target, &request).await.inspect_err(|_| {
+        let (n_now, cursor) = step(&client, group, action, &request).await.inspect_err(|_| {
             bar.finish_and_clear();
             let done = count_noun(n_done.into(), "dead letter");
             output.hint(&format!("stopped after {done}; repeat the command for the rest"));
@@ -94,13 +99,14 @@ pub(super) async fn run(
 /// Counts the dead letters that a request selects.
 async fn count(
     client: &NodeClient,
-    target: (&str, Action),
+    group: &str,
+    action: Action,
     mut request: SelectionRequest,
 ) -> Result<u32, CliError> {
     request.dry_run = true;
     let mut n_all = 0;
     loop {
-        let (n_now, cursor) = step(client, target, &request).await?;
+        let (n_now, cursor) = step(client, group, action, &request).await?;
         n_all += n_now;
         let Some(cursor) = cursor else { return Ok(n_all) };
         request.cursor = Some(cursor);

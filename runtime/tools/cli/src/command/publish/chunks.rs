@@ -131,8 +131,8 @@ pub(super) fn unreadable(path: impl AsRef<Path>, error: &io::Error) -> CliError 
     CliError::File { path: path.as_ref().to_owned(), reason: error.to_string() }
 }
 
-/// `serde_json` errors end in a position. Lines are parsed one by one, so its line is always 1 and
-/// would contradict the real line number. Only the column is kept.
+/// Removes the line number from the text of a JSON error. `serde_json` errors end in a position. Lines are parsed one
+/// by one, so its line is always 1 and would contradict the real line number. Only the column is kept.
 pub(super) fn without_line(said: &str) -> String {
     let place = said.rsplit_once(" at line ");
     let place = place.and_then(|(what, place)| Some((what, place.split_once(" column ")?)));

@@ -19,13 +19,15 @@ use tidings_config::config::{Config, OutboxConfig, Secret};
 use tidings_node::lifecycle::node::{Extensible, Retention};
 use tokio::sync::oneshot;
 
-/// The data is deleted anyway, so no outcome is worth a long wait.
+/// The time that a test node waits for its handlers when it stops. The data is deleted anyway, so no outcome is worth a
+/// long wait.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The name in the database by which a test node recognises the rows of earlier tests.
 const OUTBOX_NAME: &str = "tidings-serve-test";
 const OUTBOX_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The node has the default settings, so that the settings of a real cluster cannot reach a test.
+/// Runs a node for tests. The node has the default settings, so that the settings of a real cluster cannot reach a
+/// test.
 pub(super) async fn run(
     context: &Context,
     port: Option<u16>,

@@ -7,9 +7,10 @@ use tidings::Event;
 
 /// The balance of an account before its first event.
 pub(super) const OPENING_CENTS: i64 = 10_000;
-/// Each hold has a timer, and a key can have only 16 timers.
+/// The most holds of an account. Each hold has a timer, and a key can have only 16 timers.
 const HOLDS_MAX: usize = 12;
-/// The hash of an account stays below 2^53 at each step, so that JavaScript can compute it too.
+/// The factor of the hash chain. The hash of an account stays below 2^53 at each step, so that JavaScript can compute
+/// it too.
 const CHAIN_FACTOR: u64 = 48_271;
 const CHAIN_MODULUS: u64 = (1 << 31) - 1;
 
@@ -22,7 +23,7 @@ pub(super) struct Posting {
     pub(super) action: Action,
 }
 
-/// Times are wall time in milliseconds since 1970.
+/// What a posting does to an account. Times are wall time in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Action {
@@ -57,7 +58,7 @@ impl Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) cents: i64,
-    /// By the number of their transfer.
+    /// The open holds, by the number of their transfer.
     pub(super) holds: BTreeMap<u64, Hold>,
     pub(super) n_events: u64,
     /// A hash of all applied events in their order. The balance alone would hide a transfer that ran twice on
@@ -69,7 +70,7 @@ pub(super) struct Account {
 pub(super) struct Hold {
     to: u32,
     pub(super) cents: i64,
-    /// Its timer cannot be due before this time, because the hold was handled after it was sent.
+    /// The earliest time at which its timer can be due, because the hold was handled after it was sent.
     pub(super) earliest_ms: u64,
 }
 

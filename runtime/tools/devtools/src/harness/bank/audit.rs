@@ -60,7 +60,7 @@ pub struct Audit {
     /// Transfers whose payer and payee are in different cells; absent without cells.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crossed: Option<u64>,
-    /// The bridges into the cells have dropped at least this many repeats; absent without cells.
+    /// A lower bound of the repeats that the bridges into the cells have dropped; absent without cells.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeats_dropped: Option<u64>,
     /// The first violation of each rule, and how often the rule is violated.
@@ -170,8 +170,8 @@ impl Audit {
         for (offset, Logged { posting, seen_ms }) in books.own_log() {
             let replay = replays.entry(posting.account).or_default();
             // Each timer precedes its own refund, so no timer is left after the last posting.
-            while let Some(timer) = replay.timers.remove(&replay.account.n_events) {
-                emit(self.expire(replay, posting.account, timer));
+            while let Some((transfer, expiry)) = replay.timers.remove(&replay.account.n_events) {
+                emit(self.expire(replay, posting.account, transfer, expiry));
             }
             if seen_ms + CLOCK_ERROR_MS < replay.last_due_ms {
                 let case = format!("a timer has overtaken {posting:?} at offset {offset}");
@@ -200,8 +200,13 @@ impl Audit {
     }
 
     /// Applies a timer, and returns its refund.
-    fn expire(&mut self, replay: &mut Replay, number: u32, timer: (u64, Expiry)) -> Posting {
-        let (transfer, expiry) = timer;
+    fn expire(
+        &mut self,
+        replay: &mut Replay,
+        number: u32,
+        transfer: u64,
+        expiry: Expiry,
+    ) -> Posting {
         match replay.account.holds.get(&transfer) {
             None => {
                 let case = format!("account {number} had no hold {transfer} at {expiry:?}");

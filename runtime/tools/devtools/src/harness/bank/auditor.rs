@@ -20,10 +20,10 @@ use crate::harness::load::Address;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that needs longer for a page may be suspended or cut off.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this time without progress, an unsettled event is stuck and a pending timer is lost.
+/// The time without progress after which an unsettled event is stuck and a pending timer is lost.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE_ACCOUNTS: usize = 250;
-/// The bridges of a cell are asked at one poll in this many.
+/// The number of polls between two queries of the bridges of a cell.
 const COUNT_EVERY: u64 = 5;
 
 /// Reads one cluster.
@@ -115,7 +115,7 @@ impl Auditor {
         }
         self.read_log(port).await?;
         let has_holds = self.books.accounts.values().flatten().any(|it| !it.holds.is_empty());
-        Ok((has_holds || n_events < self.books.log.len()).then_some(group.lag))
+        Ok((has_holds || self.books.log.len() > n_events).then_some(group.lag))
     }
 
     /// The offset of the first event that is retained.

@@ -15,7 +15,7 @@ use crate::harness::nemesis::Flood;
 
 const BATCH_EVENTS: usize = 250;
 const BURST_EVENTS: usize = 2_000;
-/// The service has no handler for this type.
+/// An event type for which the service has no handler.
 const OTHER_TYPE: &str = "bank.other.v1";
 
 /// The empty books of a cell.
@@ -75,7 +75,7 @@ pub(super) async fn close(
                     is_settled &= auditor.read_log(*port).await.is_ok();
                     auditor.count_repeats(*port).await;
                 }
-                if n_before < n_events(auditors) {
+                if n_events(auditors) > n_before {
                     n_least = u64::MAX;
                     progress_at = Instant::now();
                 } else if is_settled {

@@ -16,7 +16,7 @@ use crate::harness::bank::books::Books;
 use crate::harness::bank::transfers::Transfers;
 use crate::harness::journal::Journal;
 
-/// A fault can interrupt a backup. The next backup continues with its files.
+/// The number of tries of a backup. A fault can interrupt a backup. The next backup continues with its files.
 const BACKUP_TRIES: u32 = 5;
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The directory of the backup, and the lone node that gets it.
 pub struct Restore {
     pub backups: PathBuf,
-    /// Runs the service and its route.
+    /// The command that runs the service and its route.
     pub command: NodeCommand,
     pub port: u16,
     pub data: PathBuf,

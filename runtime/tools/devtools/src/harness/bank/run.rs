@@ -33,9 +33,9 @@ pub struct BankPlan {
     pub n_accounts: u32,
     /// The age at which the topic loses its events.
     pub retention: Option<Duration>,
-    /// Set if a backup is taken after two thirds of the load, and checked.
+    /// The restore of a backup that is taken after two thirds of the load, if the run checks one.
     pub restore: Option<Restore>,
-    /// Empty for a plain cluster.
+    /// The cells of the run; empty for a plain cluster.
     pub cells: Vec<Cell>,
     /// The number of other ids in each of the two floods.
     pub n_ids: Option<u32>,
@@ -47,7 +47,8 @@ pub struct BankPlan {
 /// # Errors
 /// If the history cannot be written.
 pub async fn run(
-    (plan, bank): (RunPlan, &BankPlan),
+    plan: RunPlan,
+    bank: &BankPlan,
     screen: Screen<'_>,
     end: impl Future<Output = ()>,
 ) -> io::Result<(Vec<Books>, InconclusiveReasons)> {
@@ -56,7 +57,7 @@ pub async fn run(
     let logs = plan.system.processes.iter().map(|node| &node.command.log);
     let logs: Vec<_> = logs.chain(bank.restore.iter().map(|it| &it.command.log)).cloned().collect();
     let work = async |recorder: Recorder, doubts: &mut InconclusiveReasons| {
-        if let Err(error) = Box::pin(all((plan, bank), &recorder, screen, &mut books)).await {
+        if let Err(error) = Box::pin(all(plan, bank, &recorder, screen, &mut books)).await {
             doubts.push(format!("{error}; {}", last_line(&logs)));
         }
         (1..).zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
@@ -66,7 +67,8 @@ pub async fn run(
 }
 
 async fn all(
-    (plan, bank): (RunPlan, &BankPlan),
+    plan: RunPlan,
+    bank: &BankPlan,
     recorder: &Recorder,
     screen: Screen<'_>,
     books: &mut Vec<Books>,
@@ -95,8 +97,8 @@ async fn all(
 
     let transfers = Transfers::new(Arc::clone(&workload), bank.n_accounts, recorder.clone());
     let mut auditors = auditors(bank);
-    let load = transfers.start(journal.addresses(), auditors.len());
-    let faults = under_load(load, &workload, &plan.planned, &mut nemesis, screen);
+    let (load, acks) = transfers.start(journal.addresses(), auditors.len());
+    let faults = under_load(load, acks, &workload, &plan.planned, &mut nemesis, screen);
     let backup = async {
         let restore = bank.restore.as_ref()?;
         sleep(workload.wall * 2 / 3).await;

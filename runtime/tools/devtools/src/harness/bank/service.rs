@@ -87,7 +87,7 @@ impl Bank {
     }
 }
 
-/// A failed call must leave neither state nor timers nor events behind.
+/// Fails the first attempt of some events. A failed call must leave neither state nor timers nor events behind.
 fn fail_sometimes(cx: &Cx) -> Handled {
     let fails = cx.attempt() == 1 && cx.offset().get().is_multiple_of(FAIL_EVERY);
     if fails { Err(Failure::retryable("failed on purpose")) } else { Ok(()) }

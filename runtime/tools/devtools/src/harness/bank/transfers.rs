@@ -21,9 +21,10 @@ use crate::harness::workload::{Workload, id_of};
 
 /// The longest hold. Each capture comes after half of it, so some captures race their timers.
 pub(super) const HOLD_MS_MAX: u64 = 2_000;
-/// Of this many publishes, the first is a hold, the second is a capture, and the rest are debits.
+/// The length of the cycle of publishes. Of this many publishes, the first is a hold, the second is a capture, and the
+/// rest are debits.
 const CYCLE: u64 = 5;
-/// The first accounts are hot: together they are a quarter of all payers and payees.
+/// The number of hot accounts. The first accounts are hot: together they are a quarter of all payers and payees.
 const N_HOT: u64 = 4;
 const PUBLISHERS: u32 = 48;
 const REPEAT_AFTER: Duration = Duration::from_millis(20);
@@ -34,7 +35,7 @@ pub(super) struct Transfers {
     workload: Arc<Workload>,
     n_accounts: u32,
     recorder: Recorder,
-    /// Each with the index of the cell that has acknowledged it, and its offset there.
+    /// The acknowledged postings, each with the index of the cell that has acknowledged it, and its offset there.
     acknowledged: Arc<Mutex<Vec<(usize, usize, Posting)>>>,
 }
 
@@ -101,7 +102,7 @@ impl Transfers {
     /// The posting with this number. Only its time does not follow from the seed.
     fn posting(&self, number: u64) -> Posting {
         let n_since_hold = self.workload.rate() * HOLD_MS_MAX / 2_000 / CYCLE * CYCLE + 1;
-        if number % CYCLE == 1 && n_since_hold <= number {
+        if number % CYCLE == 1 && number >= n_since_hold {
             return Posting { action: Action::Capture, ..self.posting(number - n_since_hold) };
         }
         let mut rng =

@@ -34,13 +34,14 @@ impl Nemesis {
         Ok(format!("{}  withdrawn", names.join(", ")))
     }
 
-    /// Events that only a withdrawn canary can handle wait for an operator. This does the operator's part if there
-    /// are such events, and says so. The old version must handle all other events without that help.
+    /// Makes the groups forget the event types that only their canaries handle. Events that only a withdrawn canary can
+    /// handle wait for an operator. This does the operator's part if there are such events, and says so. The old
+    /// version must handle all other events without that help.
     pub(in crate::harness) async fn forget_types_of_canaries(&self, tell: impl Fn(String)) {
         let with_canary = self.services.iter().filter(|it| it.canary.is_some());
         for group in with_canary.flat_map(|it| it.service.permissions.consume.keys()) {
             for handler in self.journal.added_handlers(group.as_str()) {
-                let kind = &handler.1;
+                let kind = &handler.kind;
                 match self.forget_patiently(group.as_str(), &handler).await {
                     Ok(0) => {}
                     Ok(n_events) => {
@@ -67,7 +68,7 @@ impl Nemesis {
     async fn forget_if_awaited(
         &self,
         group: &str,
-        (topic, kind): &Handler,
+        Handler { topic, kind }: &Handler,
     ) -> Result<u64, ClientError> {
         let client = self.client();
         let body =

@@ -23,9 +23,9 @@ const FIRST_COPIES: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub struct Flood {
     pub topic: &'static str,
-    /// They are published to cell 1 just before the fault, so that it has sends in flight.
+    /// The events that are published to cell 1 just before the fault, so that it has sends in flight.
     pub burst: Vec<String>,
-    /// They are published to cell 2 during the fault, and push older ids out of its window.
+    /// The events that are published to cell 2 during the fault, and push older ids out of its window.
     pub others: Vec<String>,
 }
 
@@ -78,7 +78,7 @@ impl Nemesis {
             while let PublishOutcome::Refused { error } | PublishOutcome::Unknown { error } =
                 client.publish(topic, true, batch.clone()).await
             {
-                if deadline < Instant::now() {
+                if Instant::now() > deadline {
                     return Err(io::Error::other(format!("a batch was not stored: {error}")));
                 }
                 sleep(POLL_INTERVAL).await;

@@ -98,7 +98,7 @@ impl Nemesis {
         })
     }
 
-    /// A node is lost with its data, and a new node replaces it.
+    /// Destroys a node with its data, and replaces it with a new node.
     pub(super) async fn replace(&mut self, node: u32) -> Result<(u32, Duration), NodeFailure> {
         self.kill(node, "loss of the disk")?;
         self.node(node).should_run = false;

@@ -17,7 +17,7 @@ pub struct Dependency {
     pub command: NodeCommand,
     pub checks: Vec<ReadyCheck>,
     pub stop_signal: StopSignal,
-    /// `None` while it does not run.
+    /// The process, or `None` while it does not run.
     pub process: Option<NodeProcess>,
 }
 
@@ -56,7 +56,7 @@ impl Nemesis {
         for (dependency, started) in starting {
             while let Some(check) = first_failure(&dependency.checks, started, &client).await {
                 dependency.check_running()?;
-                if deadline < Instant::now() {
+                if Instant::now() > deadline {
                     let name = dependency.name.clone();
                     return Err(NodeFailure::NotReady { name, reason: check.detail });
                 }
@@ -87,7 +87,7 @@ impl Nemesis {
         Ok(format!("{name}  {what:<32}  ready again after {:.0?}", began.elapsed()))
     }
 
-    /// Their exit codes do not count, because the dependencies are not under test.
+    /// Stops the dependencies. Their exit codes do not count, because the dependencies are not under test.
     pub(super) async fn stop_dependencies(&mut self) -> Result<(), NodeFailure> {
         for dependency in &mut self.dependencies {
             let Some(mut process) = dependency.process.take() else { continue };

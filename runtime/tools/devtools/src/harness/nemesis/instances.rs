@@ -58,7 +58,7 @@ impl Nemesis {
         self.service_of_client(process).is_some()
     }
 
-    /// The secret of a client is known only once the nodes run.
+    /// The command that starts a process. The secret of a client is known only once the nodes run.
     pub(super) fn command_of(&mut self, process: u32) -> io::Result<NodeCommand> {
         let command = self.node(process).setup.command.clone();
         let Some(setup) = self.service_of_client(process) else { return Ok(command) };
@@ -109,7 +109,7 @@ impl Nemesis {
         self.record_fault(None, what.to_owned());
         for (idx, process) in (0..).zip(processes) {
             self.node(process).should_run = idx < n_after;
-            if n_after <= idx {
+            if idx >= n_after {
                 self.stop(process).await?;
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Nemesis, NodeFailure};
-use crate::harness::network::Disturbance;
+use crate::harness::network::{Direction, Disturbance};
 use crate::harness::schedule::Partition;
 
 impl Nemesis {
@@ -24,8 +24,8 @@ impl Nemesis {
             let other = peers.iter().copied().find(|peer| *peer != victim);
             peers = leader.or(other).into_iter().collect();
         }
-        let outgoing: Vec<_> = peers.iter().map(|peer| (victim, *peer)).collect();
-        let incoming: Vec<_> = peers.iter().map(|peer| (*peer, victim)).collect();
+        let outgoing: Vec<_> = peers.iter().map(|&to| Direction { from: victim, to }).collect();
+        let incoming: Vec<_> = peers.iter().map(|&from| Direction { from, to: victim }).collect();
         let both = [outgoing.as_slice(), &incoming].concat();
         let (directions, how, what) = match kind {
             Partition::AllLinks => (both, Disturbance::Cut, "cut of all links"),

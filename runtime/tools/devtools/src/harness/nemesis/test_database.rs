@@ -18,8 +18,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Nemesis {
-    /// Every call fails in the process that `choice` decides. Calls take time in the other processes, so the broken
-    /// process always looks the least busy. Returns a description for the user.
+    /// Makes every call to the database fail in the process that `choice` decides. Calls take time in the other
+    /// processes, so the broken process always looks the least busy. Returns a description for the user.
     pub(super) async fn break_process(
         &mut self,
         choice: u64,
@@ -37,7 +37,7 @@ impl Nemesis {
         ))
     }
 
-    /// The database is down for all processes. The next fault waits until the service has recovered, because a
+    /// Takes the database down for all processes. The next fault waits until the service has recovered, because a
     /// restart would hide a service that has given up.
     pub(super) async fn outage(&mut self, lasts: Duration) -> Result<String, NodeFailure> {
         let hosts = self.hosts();
@@ -55,7 +55,7 @@ impl Nemesis {
             let Some(group) = self.dependent_group().await else { continue };
             let running = group.workers_by_node.into_iter().filter(|it| it.state == "running");
             complete.extend(running.filter(|it| it.running == it.workers).map(|it| it.node));
-            if hosts.len() <= complete.len() && (group.lag == 0 || n_before < self.n_succeeded()) {
+            if complete.len() >= hosts.len() && (group.lag == 0 || self.n_succeeded() > n_before) {
                 return Ok(format!(
                     "the database is down for {lasts:.1?}; all workers are back {:.1?} later",
                     ended.elapsed()

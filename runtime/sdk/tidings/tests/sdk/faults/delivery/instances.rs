@@ -133,7 +133,7 @@ async fn an_event_that_crashes_its_instances_becomes_the_only_dead_letter() {
     let mut instance = platform.start::<Plain>().await;
     while platform.node().dead_letters().await.is_empty() {
         assert!(n_crashes <= 3, "the event has crashed {n_crashes} instances");
-        if n_crashes < platform.calls.of("poison").len() {
+        if platform.calls.of("poison").len() > n_crashes {
             n_crashes += 1;
             instance.crash().await;
             instance = platform.start::<Plain>().await;

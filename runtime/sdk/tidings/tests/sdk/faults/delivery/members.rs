@@ -43,7 +43,8 @@ impl Defect {
 impl Platform {
     async fn start_broken<P: Version>(&self, symptom: Symptom) -> (TestInstance, Arc<Defect>) {
         let defect = Arc::new(Defect { symptom, is_present: true.into(), ..Defect::default() });
-        let service = Calls(Arc::clone(&self.calls.0), Arc::clone(&defect)).service::<P>();
+        let calls = Calls { state: Arc::clone(&self.calls.state), defect: Arc::clone(&defect) };
+        let service = calls.service::<P>();
         let instance = self.cluster.start_instance(&self.credential, service).await;
         let instance = instance.expect("the credential is valid");
         until(|| instance.not_ready().is_none()).await;

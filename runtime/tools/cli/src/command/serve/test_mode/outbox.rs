@@ -11,7 +11,8 @@ use super::OUTBOX_NAME;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A new node would publish the whole log of earlier tests again, and their inbox would hide events with fixed ids.
+/// The statements that empty the outbox and the inbox. A new node would publish the whole log of earlier tests again,
+/// and their inbox would hide events with fixed ids.
 const FORGET_EARLIER_TESTS: &str = "
     delete from tidings.outbox; delete from tidings.outbox_log; delete from tidings.inbox;
     update tidings.relay set deleted_through = 0, clusters = '{}'";
