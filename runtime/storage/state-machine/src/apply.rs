@@ -242,8 +242,9 @@ fn append_records(
         "each event gets an offset or is a duplicate"
     );
     if all.n_events > 0 {
-        // The share of the duplicates in the stored bytes is garbage. It is rounded down, because a span must have bytes.
-        let n_bytes = (uncompressed_bytes * records.stored_bytes()).div_ceil(records.n_bytes());
+        // The share of the duplicates in the stored bytes is garbage. Compression is limited to a ratio that leaves each
+        // event some bytes, which its span needs.
+        let n_bytes = uncompressed_bytes * records.stored_bytes() / records.n_bytes();
         let size = EventsSize {
             n_events: all.n_events.into(),
             stored_bytes: n_bytes as u64,

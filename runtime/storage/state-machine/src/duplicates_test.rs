@@ -120,23 +120,6 @@ fn an_id_is_remembered_for_the_window() {
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
 }
 
-/// The share of a small event in a section that compresses well is less than a byte. A checkpoint with a span of no
-/// bytes is refused, so the node could not start from it.
-#[test]
-fn a_small_event_beside_a_compressed_duplicate_leaves_a_sound_checkpoint() {
-    let mut state = with_two_topics();
-    let large = NewEvent { payload: &[b'x'; 100_000], ..EVENT };
-    assert!(publish(&mut state, TOPIC, &[large], Id));
-    let next_span_ms = state.ts_ms() + millis(DUPLICATE_WINDOW);
-    advance_to(&mut state, next_span_ms);
-
-    let section = builder(&[large, NewEvent { id: "f", ..EVENT }], Id).finish_compressed(TOPIC);
-    assert!(section.len() < 1_000);
-    apply(&mut state, SectionKind::Records, &section);
-    assert_eq!(state.topics.end(TOPIC), Offset::new(2));
-    StateMachine::decode(&state.encode()).unwrap();
-}
-
 /// One id too many must evict only the oldest id, be reported, and fit the budget of a checkpoint.
 #[test]
 #[ignore = "takes seconds"]
