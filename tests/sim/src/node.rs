@@ -9,9 +9,9 @@ use tidings_core::producer::OpenBatches;
 use tidings_core::{Input, Process, Task};
 use tidings_log::{Reader, WriteJob, Writer};
 use tidings_replica::Replica;
-use tidings_types::id::{GroupId, InstanceNonce, NodeId, TopicId};
+use tidings_types::id::{GroupId, InstanceNonce, NodeId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
 use crate::disk::SimDisk;

@@ -312,7 +312,8 @@ impl Member {
     /// Gives up all events if no link could carry the resume. That takes many emitted
     /// events and a log that has not committed for long. Returns whether it has given them up.
     pub(crate) fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
-        let is_too_large = self.resume().iter().map(Resume::n_bytes).sum() > RESUME_BYTES_MAX;
+        let is_too_large =
+            self.resume().iter().map(Resume::n_bytes).sum::<usize>() > RESUME_BYTES_MAX;
         if is_too_large {
             for group in self.groups.keys().copied().collect::<Vec<_>>() {
                 self.void_all(now, group, |_| true, out);

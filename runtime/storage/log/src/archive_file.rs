@@ -254,7 +254,9 @@ impl Head {
             return Err(reader.malformed("it has another format version"));
         }
         let sizes = || head.chunks.iter().map(|chunk| chunk.uncompressed_bytes);
-        if sizes().any(|n_bytes| n_bytes > CHUNK_BYTES_MAX) || sizes().sum() > FILE_BYTES_MAX {
+        if sizes().any(|n_bytes| n_bytes > CHUNK_BYTES_MAX)
+            || sizes().sum::<usize>() > FILE_BYTES_MAX
+        {
             return Err(reader.malformed("its uncompressed size exceeds the limit"));
         }
         Ok(head)

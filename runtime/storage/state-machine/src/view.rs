@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_types::credential::Credential;
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, ProcessId, TopicId};
+use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};

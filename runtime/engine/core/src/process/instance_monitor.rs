@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_state_machine::StateMachine;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId};
+use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 

@@ -115,7 +115,7 @@ impl OpenInstance {
         };
         let services: Vec<_> = services
             .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
-            .filter(is_credible)
+            .filter(|(group, service)| is_credible(group, service))
             .collect();
         let info = InstanceInfo {
             id: id.to_string(),

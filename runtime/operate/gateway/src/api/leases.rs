@@ -79,7 +79,7 @@ async fn wait(
     caller: &Caller,
     consumer: &Consumer,
     crash: Option<&CrashRequest>,
-    (terms, hosting): LeaseTerms,
+    terms: LeaseTerms,
     hosting: Hosting,
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));

@@ -245,7 +245,7 @@ impl<'a> Appender<'a> {
     async fn push(
         &mut self,
         topic: TopicId,
-        (event, check): &NewEvent<'_>,
+        event: &NewEvent<'_>,
         check: DuplicateCheck,
     ) -> Result<(), Failure> {
         let destination = Destination { topic, is_scheduled: false };

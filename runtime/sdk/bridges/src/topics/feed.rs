@@ -287,7 +287,7 @@ impl<P: Rebalancing> Feed<P> {
         let Self { group, is_broadcast, replay, .. } = self;
         let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
         let replay = replay.unwrap_or_default();
-        if is_broadcast {
+        if *is_broadcast {
             format!("tidings-{group}-{}{replay}", node.cluster_id())
         } else {
             format!("tidings-{group}")

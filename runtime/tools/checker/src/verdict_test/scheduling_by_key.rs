@@ -187,8 +187,8 @@ fn i10_further_attempts_need_a_breaker_that_can_be_open() {
         let mut story = begin(|_| ());
         store(&mut story, FIRST, KEY);
         for other in 0..n_others {
-            store(&mut story, (OTHER_TOPIC, other), 10 + other);
-            attempt(&mut story, (OTHER_TOPIC, other), 10 + other, 1, Again);
+            store(&mut story, Place { topic: OTHER_TOPIC, offset: other }, 10 + other);
+            attempt(&mut story, Place { topic: OTHER_TOPIC, offset: other }, 10 + other, 1, Again);
         }
         for number in 1..=n_attempts {
             attempt(&mut story, FIRST, KEY, number, Again);
@@ -302,11 +302,11 @@ fn only_an_ignorable_event_that_nobody_has_started_may_be_overtaken() {
         let mut story = begin(|_| {});
         story.seen.push(HistoryEvent::Ignorable { group: GROUP, events });
         store(&mut story, FIRST, KEY);
-        store(&mut story, (TOPIC, 1), KEY);
+        store(&mut story, Place { topic: TOPIC, offset: 1 }, KEY);
         if is_started {
             attempt(&mut story, FIRST, KEY, 1, Again);
         }
-        attempt(&mut story, (TOPIC, 1), KEY, 1, Done);
+        attempt(&mut story, Place { topic: TOPIC, offset: 1 }, KEY, 1, Done);
         story
     };
     overtaken(vec![event(FIRST)], false).breaks(&[]);

@@ -677,7 +677,7 @@ mod tests {
         while journal.n_garbled() == 0 {
             std::thread::yield_now();
         }
-        journal.report((1, 1), Position { floor: 6, end: 8, lag: 2 });
+        journal.report(Subscription { group: 1, topic: 1 }, Position { floor: 6, end: 8, lag: 2 });
         drop(stream);
         journal.crashed(2, false);
         assert_eq!(journal.address(2), Address { incarnation: 1, port: None });
