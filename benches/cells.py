@@ -148,8 +148,9 @@ class Node(Server):
         self.binary, self.url = binary, f"http://127.0.0.1:{self.port}"
         settings = {"HTTP__PORT": self.port, "NODE__DATA_DIR": self.folder / "data"}
         if broker:
-            settings |= {"BROKER__URL": broker.url, "BROKER__TOPICS": "bench"}
-            settings |= {"BROKER__CELL": cell, "BROKER__PARTITIONS": N_PARTITIONS}
+            number, count = cell.split("/")
+            settings |= {"CELL__NUMBER": number, "CELL__COUNT": count, "CELL__URL": broker.url}
+            settings |= {"CELL__TOPICS": "bench", "CELL__PARTITIONS": N_PARTITIONS}
         variables = {f"TIDINGS_{name}": str(value) for name, value in settings.items()}
         self.start([binary, "bench", "member", "--stateful"], variables)
         if broker:

@@ -611,7 +611,7 @@ fn settings_are_documented() {
             let parts: Vec<_> = name.split("__").collect();
             let is_of_bridge = matches!(*parts, [table @ ("TIDINGS_BRIDGE" | "TIDINGS_OUTBOX" | "TIDINGS_WEBHOOK"), _, key, ..]
                 if variables.contains(&format!("{table}__{key}")));
-            let is_option = name.starts_with("TIDINGS_BROKER__OPTIONS__");
+            let is_option = matches!(*parts, ["TIDINGS_BROKER" | "TIDINGS_CELL", "OPTIONS", _, ..]);
             if name != "TIDINGS_" && !variables.contains(name) && !is_of_bridge && !is_option {
                 wrong.push(format!("{}: {name} does not exist", path.display()));
             }
@@ -963,7 +963,14 @@ fn config_fields() -> BTreeSet<String> {
             _ => {}
         }
     }
-    fields
+    // The fields of a connection are written into each table that has one.
+    let connection: Vec<_> =
+        fields.iter().filter_map(|key| key.strip_prefix("connection.")).collect();
+    let keys_of = |key: &String| match key.strip_suffix(".connection") {
+        Some(table) => connection.iter().map(|field| full_key(table, field)).collect(),
+        None => vec![key.clone()],
+    };
+    fields.iter().filter(|key| !key.starts_with("connection.")).flat_map(keys_of).collect()
 }
 
 fn full_key(table: &str, key: &str) -> String {
@@ -984,7 +991,7 @@ fn toml_keys(text: &str) -> BTreeSet<String> {
             let mut parts = name.split('.');
             table = parts.next().unwrap_or_default();
             // A further table is a setting, after the name of a bridge.
-            let name = parts.nth(usize::from(table != "broker"));
+            let name = parts.nth(usize::from(!matches!(table, "broker" | "cell")));
             keys.extend(name.map(|key| format!("{table}.{key}")));
             has_free_keys = name.is_some();
         } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key))

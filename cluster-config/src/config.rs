@@ -19,6 +19,7 @@ use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
+const PARTITIONS_DEFAULT: u16 = 12;
 
 /// Default HTTP port of a node.
 #[doc(hidden)]
@@ -61,6 +62,7 @@ pub struct Config {
     pub retention: RetentionConfig,
     pub log: LogConfig,
     pub broker: BrokerConfig,
+    pub cell: CellConfig,
     /// Settings of the commands that talk to a node.
     #[doc(hidden)]
     pub client: ClientConfig,
@@ -297,28 +299,20 @@ pub struct ClientConfig {
     pub timeout: Duration,
 }
 
-/// A broker that stores some of the topics.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+/// The address of a broker, and how to log in there. Its settings are written directly into the table that has it, as
+/// in `broker.url`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 #[non_exhaustive]
-pub struct BrokerConfig {
+pub struct ConnectionConfig {
     /// The broker's servers, separated by commas; empty if there is no broker.
     pub url: String,
-    /// Topics that the broker stores, each with its name at the broker.
-    #[serde(with = "value")]
-    pub topics: BTreeMap<String, String>,
-    /// Partitions of the topics that tidings creates there.
-    #[serde(with = "value")]
-    pub partitions: u16,
-    /// Replicas of the topics that tidings creates there; 0: as [`BridgeConfig::replicas`] says.
-    #[serde(with = "value")]
-    pub replicas: u16,
-    /// The cell that this cluster is, such as `2/4`; empty if processes without state share the partitions.
-    pub cell: String,
     pub user: String,
     pub password: Secret,
+    /// For NATS: a file with a token and a key.
     #[serde(with = "value")]
     pub credentials_file: PathBuf,
+    /// PEM file with the authorities that the broker is checked against; empty: the system's authorities.
     #[serde(with = "value")]
     pub ca_file: PathBuf,
     /// Settings of the client for Kafka.
@@ -327,32 +321,92 @@ pub struct BrokerConfig {
 }
 
 #[doc(hidden)]
+impl ConnectionConfig {
+    /// Names the kind of broker: `kafka` in `kafka://10.0.0.1:9092`.
+    pub fn scheme(&self) -> &str {
+        self.url.split_once("://").map(|(scheme, _)| scheme).unwrap_or_default()
+    }
+}
+
+/// A broker that stores some topics in place of the log. Processes without state share their partitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BrokerConfig {
+    #[serde(flatten)]
+    pub connection: ConnectionConfig,
+    /// Topics that the broker stores, each with its name at the broker.
+    #[serde(with = "value")]
+    pub topics: BTreeMap<String, String>,
+    /// Partitions of the topics that tidings creates there.
+    #[serde(with = "value")]
+    pub partitions: u16,
+    /// Replicas of the topics that tidings creates there; 0: three in a cluster of NATS, and the default of Kafka.
+    #[serde(with = "value")]
+    pub replicas: u16,
+}
+
+#[doc(hidden)]
 impl BrokerConfig {
-    /// The cell; `None` if the setting is empty or invalid.
-    pub fn cell(&self) -> Option<Cell> {
-        let (number, n_cells) = self.cell.split_once('/')?;
-        let number = number.parse().ok()?;
-        let n_cells = n_cells.parse().ok()?;
-        let partitioner = Partitioner::of_url(&self.url);
-        Some(Cell { number, n_cells, n_partitions: self.partitions, partitioner })
-            .filter(Cell::is_valid)
+    /// Whether it names a broker or topics.
+    pub fn is_set(&self) -> bool {
+        !self.connection.url.is_empty() || !self.topics.is_empty()
+    }
+}
+
+/// The place of this cluster among several cells, and the broker that carries events between them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CellConfig {
+    /// The number of this cell, from 1 to `count`; 0 if this cluster is no cell.
+    #[serde(with = "value")]
+    pub number: u16,
+    /// The number of cells.
+    #[serde(with = "value")]
+    pub count: u16,
+    #[serde(flatten)]
+    pub connection: ConnectionConfig,
+    /// Topics whose keys the cells divide, each with its name at the broker.
+    #[serde(with = "value")]
+    pub topics: BTreeMap<String, String>,
+    /// Partitions of each of these topics; at least `count`.
+    #[serde(with = "value")]
+    pub partitions: u16,
+    /// Replicas of the topics that tidings creates there; 0: three in a cluster of NATS, and the default of Kafka.
+    #[serde(with = "value")]
+    pub replicas: u16,
+}
+
+#[doc(hidden)]
+impl CellConfig {
+    /// Whether it names a cell, a broker or topics.
+    pub fn is_set(&self) -> bool {
+        self.number > 0
+            || self.count > 0
+            || !self.connection.url.is_empty()
+            || !self.topics.is_empty()
     }
 
-    /// A bridge to this broker that has no names yet.
-    pub fn connection(&self) -> BridgeConfig {
-        let Self { url, user, password, credentials_file, ca_file, options, .. } = self.clone();
-        let none = BridgeConfig { replicas: self.replicas, ..BridgeConfig::default() };
-        BridgeConfig { url, user, password, credentials_file, ca_file, options, ..none }
+    /// The cell; `None` if its numbers are not set or invalid.
+    pub fn cell(&self) -> Option<Cell> {
+        let cell = Cell {
+            number: self.number,
+            n_cells: self.count,
+            n_partitions: self.partitions,
+            partitioner: Partitioner::of_url(&self.connection.url),
+        };
+        cell.is_valid().then_some(cell)
     }
 }
 
 /// Copies events between a topic and another broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 #[doc(hidden)]
 pub struct BridgeConfig {
-    /// Servers of the broker, with commas.
-    pub url: String,
+    #[serde(flatten)]
+    pub connection: ConnectionConfig,
     /// Where events are read from. Empty if the bridge writes.
     pub read: String,
     /// Where events are written to. Empty if the bridge reads.
@@ -372,22 +426,6 @@ pub struct BridgeConfig {
     /// Whether NATS stores a batch of events completely or not at all.
     #[serde(with = "value")]
     pub atomic: bool,
-    pub user: String,
-    pub password: Secret,
-    #[serde(with = "value")]
-    pub credentials_file: PathBuf,
-    #[serde(with = "value")]
-    pub ca_file: PathBuf,
-    /// Settings of the client for Kafka.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub options: BTreeMap<String, Secret>,
-}
-
-impl BridgeConfig {
-    /// Names the kind of broker: `kafka` in `kafka://10.0.0.1:9092`.
-    pub fn scheme(&self) -> &str {
-        self.url.split_once("://").map(|(scheme, _)| scheme).unwrap_or_default()
-    }
 }
 
 /// Publishes the rows that services insert into the outbox of a PostgreSQL database.
@@ -584,16 +622,23 @@ impl Default for HttpConfig {
 impl Default for BrokerConfig {
     fn default() -> Self {
         Self {
-            url: String::new(),
+            connection: ConnectionConfig::default(),
             topics: BTreeMap::new(),
-            partitions: 12,
+            partitions: PARTITIONS_DEFAULT,
             replicas: 0,
-            cell: String::new(),
-            user: String::new(),
-            password: Secret::default(),
-            credentials_file: PathBuf::new(),
-            ca_file: PathBuf::new(),
-            options: BTreeMap::new(),
+        }
+    }
+}
+
+impl Default for CellConfig {
+    fn default() -> Self {
+        Self {
+            number: 0,
+            count: 0,
+            connection: ConnectionConfig::default(),
+            topics: BTreeMap::new(),
+            partitions: PARTITIONS_DEFAULT,
+            replicas: 0,
         }
     }
 }

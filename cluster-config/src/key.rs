@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use crate::config::{BridgeConfig, Config, OutboxConfig, Secret, WebhookConfig};
+use crate::config::{BridgeConfig, Config, ConnectionConfig, OutboxConfig, Secret, WebhookConfig};
 use crate::file::entries_of;
 
 /// Prefix of all environment variables that are settings.
@@ -20,10 +20,12 @@ const NAMED_KINDS: [&str; 3] = ["bridge", "outbox", "webhook"];
 /// All keys, each with its default as it is written in a file.
 static DEFAULTS: LazyLock<Vec<(String, String)>> = LazyLock::new(|| {
     let options = || [(NAME.to_owned(), Secret::default())].into();
-    let bridge = BridgeConfig { options: options(), ..BridgeConfig::default() };
+    let connection = ConnectionConfig { options: options(), ..ConnectionConfig::default() };
+    let bridge = BridgeConfig { connection: connection.clone(), ..BridgeConfig::default() };
     let webhook = WebhookConfig { headers: options(), ..WebhookConfig::default() };
     let mut config = Config::default();
-    config.broker.options = options();
+    config.broker.connection = connection.clone();
+    config.cell.connection = connection;
     config.bridges.insert(NAME.to_owned(), bridge);
     config.outboxes.insert(NAME.to_owned(), OutboxConfig::default());
     config.webhooks.insert(NAME.to_owned(), webhook);
@@ -99,7 +101,9 @@ pub(crate) fn is_secret(key: &str) -> bool {
 fn is_option(key: &str) -> bool {
     matches!(
         *path(key),
-        ["broker", "options", _] | ["bridge", _, "options", _] | ["webhook", _, "headers", _]
+        ["broker" | "cell", "options", _]
+            | ["bridge", _, "options", _]
+            | ["webhook", _, "headers", _]
     )
 }
 
@@ -158,7 +162,9 @@ mod tests {
             line.starts_with("    pub ")
                 && (line.ends_with(" Secret,") || line.ends_with(" Secret>,"))
         });
-        let secret_keys = DEFAULTS.iter().filter(|(key, _)| is_secret(key));
+        // Three tables have the fields of one connection.
+        let is_repeated = |key: &str| key.starts_with("broker.") || key.starts_with("cell.");
+        let secret_keys = DEFAULTS.iter().filter(|(key, _)| is_secret(key) && !is_repeated(key));
         assert_eq!(secret_fields.count(), secret_keys.count());
     }
 }

@@ -41,6 +41,8 @@ mod validate;
 
 mod validate_bridges;
 
+mod validate_brokers;
+
 #[doc(hidden)]
 pub mod load;
 

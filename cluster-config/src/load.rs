@@ -13,6 +13,7 @@ use crate::origin::Origin;
 use crate::source::{FILE_VARIABLE, Setting, from_file, from_text, from_variables};
 use crate::validate::{validate, validate_instance, validate_node};
 use crate::validate_bridges::validate_bridges;
+use crate::validate_brokers::validate_brokers;
 
 /// Stands for the node's name in paths.
 const NODE_PLACEHOLDER: &str = "{node}";
@@ -133,6 +134,7 @@ pub fn load_from(
         wrong.extend(validate_instance(&loaded.config));
     }
     let wrong = wrong.into_iter().map(|(key, reason)| (key.to_owned(), reason));
+    let wrong = wrong.chain(validate_brokers(&loaded.config, options.is_client));
     let problem = |(key, reason): (String, _)| ConfigProblem::BadValue {
         origin: loaded.origin(&key),
         key,
@@ -257,7 +259,7 @@ mod tests {
         let Row { key, value, default, origin } =
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 43);
+        assert_eq!(rows.len(), 52);
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.
@@ -360,7 +362,7 @@ mod tests {
         let set: Vec<_> = set.iter().map(|name| (name.as_str(), "sesame")).collect();
         let loaded = load_from(&options, &variables(&set)).unwrap();
         let Config { bridges, broker, .. } = &loaded.config;
-        for options in [&bridges["a"].options, &broker.options] {
+        for options in [&bridges["a"].connection.options, &broker.connection.options] {
             let options = options.iter().map(|(name, it)| (name.as_str(), it.expose()));
             let expected = [
                 ("fetch.min.bytes", "5"),
@@ -375,8 +377,63 @@ mod tests {
 
         // The name of one option can be the start of another name.
         let short = ("TIDINGS_BROKER__OPTIONS__FETCH__MIN", "1");
-        let broker = load_from(&options, &variables(&[short])).unwrap().config.broker;
+        let broker = load_from(&options, &variables(&[short])).unwrap().config.broker.connection;
         assert!(["fetch.min", "fetch.min.bytes"].iter().all(|it| broker.options.contains_key(*it)));
+    }
+
+    const CELL: &str = r#"
+        [cell]
+        number = 2
+        count = 4
+        url = "kafka://a:9092"
+        topics = ["orders=ORDERS"]
+    "#;
+
+    #[test]
+    fn a_cell_has_its_own_table() {
+        let (_dir, options) = with_file(CELL);
+        let set = [
+            ("TIDINGS_CELL__NUMBER", "3"),
+            ("TIDINGS_CELL__PASSWORD", "sesame"),
+            ("TIDINGS_CELL__OPTIONS__SASL__PASSWORD", "sesame"),
+        ];
+        let loaded = load_from(&options, &variables(&set)).unwrap();
+        let Config { cell, broker, .. } = &loaded.config;
+        assert_eq!(cell.cell().unwrap().to_string(), "3/4");
+        assert_eq!(cell.topics["orders"], "ORDERS");
+        assert_eq!(cell.connection.options["sasl.password"].expose(), "sesame");
+        assert!(!broker.is_set());
+        assert!(!format!("{loaded:?} {:?}", loaded.rows()).contains("sesame"));
+        let (_dir, options) = with_file(&file_of(&loaded.config));
+        assert_eq!(load_from(&options, &[]).unwrap().config, loaded.config);
+    }
+
+    #[test]
+    fn mistakes_in_a_cell_say_what_to_write() {
+        let (_dir, options) = with_file(CELL);
+        for (name, value, expected) in [
+            ("BROKER__URL", "nats://a", "broker.url: [broker] and [cell] exclude each other"),
+            ("BROKER__TOPICS", "users", "broker.topics: [broker] and [cell] exclude each other"),
+            ("BROKER__CELL", "2/4", "TIDINGS_CELL__NUMBER=2 and TIDINGS_CELL__COUNT=4"),
+            ("CELL__NUMBER", "2/4", "cell.number: \"2/4\" is not a whole number"),
+            ("CELL__NUMBER", "5", "cell.number: 5 is not within 1 to 4"),
+            ("CELL__COUNT", "13", "each needs one of the 12 partitions"),
+            ("CELL__URL", "", "cell.url: must name the broker"),
+            ("CELL__URL", "amqp://a", "cell.url: \"amqp\" is not nats, tls or kafka"),
+            ("CELL__TOPICS", "", "cell.topics: must name the topics"),
+        ] {
+            let name = format!("TIDINGS_{name}");
+            let text = complaint(&options, &[(&name, value)]);
+            assert!(text.starts_with(&name) && text.contains(expected), "{text}");
+        }
+        let (_dir, options) = with_file("[broker]\ncell = \"2/4\"");
+        let text = complaint(&options, &[]);
+        assert!(text.contains("write [cell] in place of [broker]"), "{text}");
+
+        // `tidings up` gives its nodes the numbers, so its own file has none.
+        let (_dir, options) = with_file("[cell]\nurl = \"nats://a\"\ntopics = [\"orders\"]");
+        assert!(complaint(&options, &[]).contains("cell.number: must be set"));
+        assert!(load_from(&options.for_client(), &[]).is_ok());
     }
 
     /// The user chooses the names of bridges, in files and in variables.
@@ -390,7 +447,7 @@ mod tests {
         let names: Vec<_> = loaded.config.bridges.keys().map(String::as_str).collect();
         assert_eq!(names, ["mail", "orders-in"]);
         assert!(loaded.config.bridges["mail"].create);
-        assert_eq!(loaded.config.bridges["orders-in"].password.expose(), "sesame");
+        assert_eq!(loaded.config.bridges["orders-in"].connection.password.expose(), "sesame");
         assert!(!format!("{loaded:?} {:?}", loaded.rows()).contains("sesame"));
         let line = format!("{}:3", dir.path().join("node.toml").display());
         assert_eq!(loaded.origin("bridge.orders-in.read").to_string(), line);

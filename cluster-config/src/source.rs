@@ -79,7 +79,7 @@ fn from_table(
                 Ok(text) => settings.push(Setting { key, text, origin }),
                 Err(reason) => return Err(ConfigProblem::BadValue { origin, key, reason }),
             },
-            _ => return Err(ConfigProblem::UnknownKey { origin, nearest: nearest_key(&key), key }),
+            _ => return Err(unknown_key(origin, &key, nearest_key(&key))),
         }
     }
     Ok(settings)
@@ -112,12 +112,27 @@ pub(crate) fn from_variables(
                 let reason = format!("{} bytes that are not valid UTF-8", value.len());
                 Err(ConfigProblem::BadValue { origin, key, reason })
             }
-            (Err(nearest), _) => {
-                Err(ConfigProblem::UnknownKey { origin, key: name.to_owned(), nearest })
-            }
+            (Err(nearest), _) => Err(unknown_key(origin, name, nearest)),
         }
     };
     named.filter(|(name, _)| is_ours(name, is_kubernetes)).map(setting).collect()
+}
+
+/// The problem of a key or a variable that does not exist.
+fn unknown_key(origin: Origin, name: &str, nearest: String) -> ConfigProblem {
+    // The most similar name would lead to topics at a broker, which are another design.
+    let reason = match name {
+        "broker.cell" => {
+            "a cell has its own table: write [cell] in place of [broker], with number = 2 and count = 4 for the \
+             second of four cells"
+        }
+        "TIDINGS_BROKER__CELL" => {
+            "a cell has its own variables: write TIDINGS_CELL__* in place of TIDINGS_BROKER__*, with \
+             TIDINGS_CELL__NUMBER=2 and TIDINGS_CELL__COUNT=4 for the second of four cells"
+        }
+        _ => return ConfigProblem::UnknownKey { origin, key: name.to_owned(), nearest },
+    };
+    ConfigProblem::BadValue { origin, key: "broker.cell".to_owned(), reason: reason.to_owned() }
 }
 
 /// Whether an environment variable is meant for tidings. Kubernetes gives each pod variables about other services. For

@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use tidings_types::cell::CELLS_MAX;
 use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
-use tidings_types::name::TopicName;
 
-use crate::config::{BrokerConfig, Config, HttpConfig, NodeConfig, Secret};
+use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
-use crate::validate_bridges::check_replicas;
 
 const TOKEN_BYTES_MIN: usize = 16;
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const ARCHIVE_AFTER_MIN: Duration = Duration::from_secs(1);
-const PARTITIONS_MAX: u16 = 256;
 /// The smallest pool of memory for delivery. A group caches waiting events in an eighth of the pool, and the largest
 /// event must fit there.
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
@@ -102,7 +98,6 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         too_short(config.client.timeout, TIMEOUT_MIN),
     );
     validate_tls(http, &mut check);
-    validate_broker(&config.broker, &mut check);
     wrong
 }
 
@@ -149,7 +144,8 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
         ),
         (!config.cluster.nodes.is_empty(), "cluster.nodes", only_for_nodes()),
         (config.instances.listen.is_some(), "instances.listen", only_for_nodes()),
-        (!config.broker.url.is_empty(), "broker.url", only_for_nodes()),
+        (config.broker.is_set(), "broker.url", only_for_nodes()),
+        (config.cell.is_set(), "cell.url", only_for_nodes()),
         (
             config.bridge_tables().next().is_some(),
             "connect",
@@ -164,47 +160,6 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
         .collect()
 }
 
-fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, bool, String)) {
-    let BrokerConfig { url, topics, partitions, cell, .. } = broker;
-    if url.is_empty() {
-        check("broker.cell", cell.is_empty(), "needs broker.url, too".to_owned());
-        return check("broker.topics", topics.is_empty(), "needs broker.url, too".to_owned());
-    }
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-    let is_known = ["nats", "tls", "kafka"].contains(&scheme);
-    let expected = format!("{scheme:?} is not nats, tls or kafka: only these store topics");
-    check("broker.url", is_known, expected);
-    let has_password = url.contains('@');
-    let reason = "set user and password by themselves, so that they stay secret";
-    check("broker.url", !has_password, reason.to_owned());
-    let has_options = scheme == "kafka" || broker.options.is_empty();
-    check("broker.options", has_options, "only Kafka has options".to_owned());
-    if let Err(reason) = check_replicas(scheme, broker.replicas) {
-        check("broker.replicas", false, reason);
-    }
-    check("broker.topics", !topics.is_empty(), "must name the topics that it stores".to_owned());
-    for (topic, there) in topics {
-        let error = TopicName::new(topic).err();
-        let reason = error.map_or_else(String::new, |error| format!("{topic:?}: {error}"));
-        check("broker.topics", reason.is_empty(), reason);
-        // Groups and partitions are appended to the name.
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        let is_name = there.bytes().all(is_allowed) && !there.split('.').any(str::is_empty);
-        check("broker.topics", is_name, format!("{there:?} is not a name that brokers allow"));
-    }
-    let reason = format!(
-        "{cell:?} is not a cell such as \"2/4\", which is the second of four; there can be {CELLS_MAX} cells, and \
-         each needs one of the {partitions} partitions (broker.partitions)"
-    );
-    check("broker.cell", cell.is_empty() || broker.cell().is_some(), reason);
-    let is_in_bounds = (1..=PARTITIONS_MAX).contains(partitions);
-    check(
-        "broker.partitions",
-        is_in_bounds,
-        format!("{partitions} is not within 1 to {PARTITIONS_MAX}"),
-    );
-}
-
 /// The violated rules that only matter to a process that runs a node.
 pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static str, String)> {
     let node = config.node.id;
@@ -213,9 +168,9 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         return Vec::new();
     }
     let mut wrong = Vec::new();
-    if !config.broker.url.is_empty() && config.broker.cell.is_empty() {
+    if config.broker.is_set() {
         let reason = "processes that share a broker are no cluster: unset cluster.nodes, and start \
-                      the program several times; or set broker.cell";
+                      the program several times; or, for one of several cells, write [cell] in place of [broker]";
         wrong.push(("broker.url", reason.to_owned()));
     }
     let names: Vec<_> = nodes.keys().map(ToString::to_string).collect();

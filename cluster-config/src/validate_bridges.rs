@@ -26,7 +26,7 @@ const WEBHOOK_TIMEOUTS: RangeInclusive<Duration> =
 const CONCURRENCY_MAX: u16 = 256;
 
 /// Takes a key of one table, whether its rule holds, and the reason if it does not.
-type Check<'a> = &'a mut dyn FnMut(&str, bool, String);
+pub(crate) type Check<'a> = &'a mut dyn FnMut(&str, bool, String);
 
 /// The violated rules of all these tables, each with the key to change.
 pub(crate) fn validate_bridges(config: &Config) -> Vec<(String, String)> {
@@ -72,8 +72,8 @@ fn validate_outbox(config: &Config, outbox: &OutboxConfig, check: Check<'_>) {
         is_one_set(&outbox.url, &outbox.url_file),
         "set either url or url_file".to_owned(),
     );
-    let reason = "an outbox publishes to the log of tidings, so it cannot run beside [broker] without a cell";
-    check("url", config.broker.url.is_empty() || !config.broker.cell.is_empty(), reason.to_owned());
+    let reason = "an outbox publishes to the log of tidings, so it cannot run beside [broker]";
+    check("url", !config.broker.is_set(), reason.to_owned());
     validate_topics(&outbox.topics, check);
     validate_duration("poll_interval", outbox.poll_interval, &POLL_INTERVALS, check);
     let reason = "an inbox that keeps no rows recognises no duplicates; write forever for no limit";
@@ -130,16 +130,18 @@ fn validate_duration(
 }
 
 fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
-    let scheme = bridge.scheme();
+    let connection = &bridge.connection;
+    let scheme = connection.scheme();
     let is_url = |url: &str| {
         // Kafka's servers are usually listed after one scheme.
         let server = url.strip_prefix(scheme).and_then(|rest| rest.strip_prefix("://"));
         server.or((scheme == "kafka").then_some(url)).is_some_and(|server| !server.is_empty())
     };
-    let has_url = SCHEMES.contains(&scheme) && bridge.url.split(',').all(|url| is_url(url.trim()));
-    let url = if bridge.url.contains('@') { "a URL with a password" } else { &bridge.url };
+    let has_url =
+        SCHEMES.contains(&scheme) && connection.url.split(',').all(|url| is_url(url.trim()));
+    let url = if connection.url.contains('@') { "a URL with a password" } else { &connection.url };
     check("url", has_url, format!("{url:?} is not a URL such as nats://host:port"));
-    let has_secret = bridge.url.contains('@');
+    let has_secret = connection.url.contains('@');
     check(
         "url",
         !has_secret,
@@ -167,10 +169,10 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
     let has_credentials = !["kafka", "amqp", "amqps"].contains(&scheme);
     check(
         "credentials_file",
-        has_credentials || bridge.credentials_file.as_os_str().is_empty(),
+        has_credentials || connection.credentials_file.as_os_str().is_empty(),
         "only bridges to NATS have it; set user and password".to_owned(),
     );
-    let has_options = scheme == "kafka" || bridge.options.is_empty();
+    let has_options = scheme == "kafka" || connection.options.is_empty();
     check("options", has_options, "only bridges to Kafka have options".to_owned());
     check("type", is_type(&bridge.r#type), format!("{:?} is not an event type", bridge.r#type));
     let topic = TopicName::new(&bridge.topic);

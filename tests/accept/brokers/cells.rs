@@ -36,9 +36,10 @@ impl Broker {
     /// The command for a cell that runs these services of `test-node`, and shares the topic `marks`.
     pub(super) fn cell_command(&self, node: &Node, services: &str, cell: &str) -> Command {
         let mut command = relaxed(test_node(services, node.folder.path()));
-        command.env("TIDINGS_BROKER__URL", &self.url).env("TIDINGS_BROKER__TOPICS", "marks");
-        command.env("TIDINGS_BROKER__PARTITIONS", N_PARTITIONS.to_string());
-        command.env("TIDINGS_BROKER__CELL", cell);
+        command.env("TIDINGS_CELL__URL", &self.url).env("TIDINGS_CELL__TOPICS", "marks");
+        command.env("TIDINGS_CELL__PARTITIONS", N_PARTITIONS.to_string());
+        let (number, count) = cell.split_once('/').unwrap();
+        command.env("TIDINGS_CELL__NUMBER", number).env("TIDINGS_CELL__COUNT", count);
         command
     }
 
@@ -220,7 +221,7 @@ fn events_wait_if_the_broker_has_another_number_of_partitions() {
     publish(&one, 0..1);
     one.bridge_becomes("broker.marks", json!({ "copied": N_KEYS }));
     let mut command = broker.cell_command(&two, "marks", "2/2");
-    command.env("TIDINGS_BROKER__PARTITIONS", "4");
+    command.env("TIDINGS_CELL__PARTITIONS", "4");
     two.start(command);
     let failing =
         json!({ "state": "failing", "last_error": "partitions", "copied": 0, "refused": 0 });
@@ -240,13 +241,13 @@ fn a_data_directory_starts_only_as_the_cell_that_it_was() {
     one.publish(1).unwrap();
     one.stop();
     for (setting, value, reason) in [
-        ("CELL", "2/2", "belongs to cell 1/2"),
-        ("CELL", "1/3", "belongs to cell 1/2"),
+        ("NUMBER", "2", "belongs to cell 1/2"),
+        ("COUNT", "3", "belongs to cell 1/2"),
         ("PARTITIONS", "4", "belongs to cell 1/2"),
         ("TOPICS", "marks,t", "already has events"),
     ] {
         let mut command = broker.cell_command(&one, "marks", "1/2");
-        command.env(format!("TIDINGS_BROKER__{setting}"), value);
+        command.env(format!("TIDINGS_CELL__{setting}"), value);
         assert_start_fails(&mut one, command, reason);
     }
     assert_start_fails(&mut one, tidings("serve"), "belongs to cell 1/2");
@@ -412,7 +413,7 @@ fn a_topic_that_is_no_longer_listed_is_a_problem_and_its_events_wait() {
     publish(&one, 0..1);
     assert_both_have(&broker, [&one, &two], 0..1);
     let mut command = broker.cell_command(&one, "marks", "1/2");
-    command.env("TIDINGS_BROKER__TOPICS", "other");
+    command.env("TIDINGS_CELL__TOPICS", "other");
     one.start(command);
     publish(&one, 1..2);
     one.status_shows(&["marks is cut off"]);

@@ -72,7 +72,7 @@ fn a_project_runs_in_each_cell() {
         free_port()
     );
     cells.folder.write("tidings.project.toml", project);
-    cells.folder.write("cells.toml", format!("[broker]\ntopics = [\"users={}\"]", new_place()));
+    cells.folder.write("cells.toml", format!("[cell]\ntopics = [\"users={}\"]", new_place()));
     cells.run(&format!("up --port 0 --cells 2 --broker {} --config cells.toml", broker.url));
     assert_eq!(text_of(cells.folder.join("steps")), "build\nsetup\n");
     assert_eq!(running(&cells, "db"), [1]);

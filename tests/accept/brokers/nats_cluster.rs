@@ -241,7 +241,7 @@ fn dead_letters_get_the_replicas_of_their_topic_and_services_and_cells_report_a_
     let mut cell = Node::new();
     node.start_payment(&cluster.broker_table());
     let mut command = cluster.servers[0].cell_command(&cell, "marks", "1/1");
-    command.env("TIDINGS_BROKER__REPLICAS", "1");
+    command.env("TIDINGS_CELL__REPLICAS", "1");
     cell.start(command);
 
     assert_eq!(cluster.stream(DEAD_LETTERS)["config"]["num_replicas"], 1);

@@ -108,7 +108,7 @@ impl Market {
     fn config(&self) -> Config {
         let mut config = Config::default();
         config.http.port = 0;
-        config.broker.url.clone_from(&self.broker.url);
+        config.broker.connection.url.clone_from(&self.broker.url);
         config.broker.partitions = 4;
         config.broker.topics.insert("prices".to_owned(), self.prices_stream.clone());
         config.broker.topics.insert("orders".to_owned(), self.orders_stream.clone());
@@ -175,7 +175,12 @@ async fn orders_wait_for_the_prices_that_the_broker_holds_for_a_cell() {
     let market = Market::new(Broker::any(Kind::chosen_with_log()));
     market.fill().await;
     let mut config = market.config();
-    config.broker.cell = "1/1".to_owned();
+    let broker = std::mem::take(&mut config.broker);
+    config.cell.number = 1;
+    config.cell.count = 1;
+    config.cell.connection = broker.connection;
+    config.cell.topics = broker.topics;
+    config.cell.partitions = broker.partitions;
     let mut shop = Shop::start(config, &Prices::default()).await;
     shop.assert_charges(N_ORDERS, LAST_PRICE).await;
     shop.running.stop().await;

@@ -160,13 +160,13 @@ pub struct ForeignKey {
 pub enum CellConflict {
     #[error(
         "the data belongs to cell {stored:#}, but the settings name {}; state cannot move between cells, so \
-         restore broker.cell and broker.partitions",
+         restore cell.number, cell.count and cell.partitions",
         given.map_or_else(|| "no cell".to_owned(), |cell| format!("cell {cell:#}"))
     )]
     OtherCell { stored: Cell, given: Option<Cell> },
     #[error(
         "the topic {topic} already has events, whose keys were not divided among cells; take it out of \
-         broker.topics, or start the cell with new data directories"
+         cell.topics, or start the cell with new data directories"
     )]
     HasEvents { topic: TopicName },
 }

@@ -61,13 +61,13 @@ impl Bridge {
         // The broker does not tell how a queue was declared.
         let is_unordered = reads
             && !config.create
-            && BrokerProperties::of(config.scheme()).is_some_and(|it| !it.order);
+            && BrokerProperties::of(config.connection.scheme()).is_some_and(|it| !it.order);
         let note = "RabbitMQ gives messages to several nodes at once, in any order, unless the queue was \
                     declared with x-single-active-consumer";
         let status = BridgeStatus::new(BridgeInfo {
             name: name.clone(),
             direction: if reads { "in" } else { "out" }.to_owned(),
-            url: config.url.clone(),
+            url: config.connection.url.clone(),
             remote: if reads { &config.read } else { &config.write }.clone(),
             topic: config.topic.clone(),
             note: is_unordered.then(|| note.to_owned()),
@@ -118,7 +118,7 @@ impl Bridge {
         match self.cell {
             Some(Cell { n_partitions, .. }) if n_found != usize::from(n_partitions) => {
                 Err(BrokerError::Unreachable(format!(
-                    "{read}{write} has {n_found} partitions at the broker, but broker.partitions is {n_partitions}; \
+                    "{read}{write} has {n_found} partitions at the broker, but cell.partitions is {n_partitions}; \
                  all topics and all cells need the same number"
                 )))
             }

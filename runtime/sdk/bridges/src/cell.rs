@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings::{Error, Node, Result};
-use tidings_config::config::{BridgeConfig, BrokerConfig};
+use tidings_config::config::{BridgeConfig, CellConfig};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::node::{Extensible, NodeOptions};
@@ -33,23 +33,31 @@ use crate::{inbound, outbound};
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes the cluster of this node a cell.
-pub(crate) fn connect<R: Rebalancing, W: Writer>(node: Node, config: BrokerConfig) -> Node {
+pub(crate) fn connect<R: Rebalancing, W: Writer>(node: Node, config: CellConfig) -> Node {
     node.extend(move |options| add_bridges::<R, W>(&config, options))
 }
 
 fn add_bridges<R: Rebalancing, W: Writer>(
-    config: &BrokerConfig,
+    config: &CellConfig,
     options: &mut NodeOptions,
 ) -> Result<()> {
     let invalid = |reason| Error::Broker { reason };
-    let cell =
-        config.cell().ok_or_else(|| invalid(format!("{:?} is not a valid cell", config.cell)))?;
+    let CellConfig { number, count, partitions, .. } = config;
+    let cell = config.cell().ok_or_else(|| {
+        invalid(format!("there can be no cell {number} of {count} with {partitions} partitions"))
+    })?;
     let settings = options.cell.insert(CellSettings { cell, topics: [].into() });
     for (topic, remote) in &config.topics {
         TopicName::new(format!("{SENDER_PREFIX}{topic}.refused")).map_err(|error| {
             invalid(format!("the bridges of the topic {topic} have no name: {error}"))
         })?;
-        let both = BridgeConfig { topic: topic.clone(), create: true, ..config.connection() };
+        let both = BridgeConfig {
+            connection: config.connection.clone(),
+            topic: topic.clone(),
+            create: true,
+            replicas: config.replicas,
+            ..BridgeConfig::default()
+        };
         let sender =
             bridge(cell, SENDER_PREFIX, BridgeConfig { write: remote.clone(), ..both.clone() });
         let reader = bridge(cell, READER_PREFIX, BridgeConfig { read: remote.clone(), ..both });

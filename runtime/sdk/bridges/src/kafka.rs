@@ -8,7 +8,7 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use tidings_config::config::BridgeConfig;
+use tidings_config::config::ConnectionConfig;
 use tokio::task::spawn_blocking;
 
 use crate::broker::{Bridge, BrokerError};
@@ -79,8 +79,8 @@ const PRODUCER: [(&str, &str); 8] = [
 ];
 
 /// All settings of a client. Later ones override earlier ones.
-fn client_config(config: &BridgeConfig, own: &[(&str, &str)]) -> ClientConfig {
-    let BridgeConfig { url, user, password, ca_file, options, .. } = config;
+fn client_config(connection: &ConnectionConfig, own: &[(&str, &str)]) -> ClientConfig {
+    let ConnectionConfig { url, user, password, ca_file, options, .. } = connection;
     let mut client = ClientConfig::new();
     // By default, the client would keep its warnings to itself.
     client.set_log_level(RDKafkaLogLevel::Info);
@@ -114,9 +114,8 @@ fn client_config(config: &BridgeConfig, own: &[(&str, &str)]) -> ClientConfig {
 }
 
 /// Whether the client can be created with these settings.
-pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
-    let own: &[_] = if config.read.is_empty() { &PRODUCER } else { &CONSUMER };
-    let config = client_config(config, own).create_native_config();
+pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
+    let config = client_config(connection, &[]).create_native_config();
     config.map(drop).map_err(|error| match error {
         KafkaError::ClientConfig(_, reason, ..)
             if reason.contains("at build time") && reason.contains("OpenSSL") =>
@@ -157,7 +156,7 @@ struct Placement {
 /// Where a topic is stored; `None` if it does not exist.
 async fn find_topic(bridge: &Bridge, name: &str) -> Result<Option<Placement>, BrokerError> {
     let reports = Reports::new(bridge);
-    let client = client_config(&bridge.config, &[]).create_with_context(reports.clone());
+    let client = client_config(&bridge.config.connection, &[]).create_with_context(reports.clone());
     let client: BaseConsumer<Reports> = client.map_err(unreachable)?;
     let topic = name.to_owned();
     let find = move || -> KafkaResult<Option<Placement>> {
@@ -187,7 +186,7 @@ async fn add_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
     };
     let n_replicas = model.map_or(usize::from(bridge.config.replicas), |it| it.n_replicas);
     let admin: AdminClient<DefaultClientContext> =
-        client_config(&bridge.config, &[]).create().map_err(unreachable)?;
+        client_config(&bridge.config.connection, &[]).create().map_err(unreachable)?;
     // Numbers below zero: the defaults of the broker.
     let n_partitions = if bridge.n_partitions == 0 { -1 } else { bridge.n_partitions.into() };
     let n_replicas = i32::try_from(n_replicas).ok().filter(|n| *n > 0).unwrap_or(-1);
@@ -214,15 +213,16 @@ mod tests {
 
     #[test]
     fn settings_of_the_client_are_checked_at_the_start() {
-        let option = |name: &str| BridgeConfig {
-            read: "orders".to_owned(),
-            options: [(name.to_owned(), Secret::new("5"))].into(),
-            ..BridgeConfig::default()
+        let option = |name: &str| {
+            let mut connection = ConnectionConfig::default();
+            connection.options.insert(name.to_owned(), Secret::new("5"));
+            connection
         };
         assert_eq!(check(&option("fetch.min.bytes")), Ok(()));
         assert!(check(&option("fetch.min.beans")).unwrap_err().contains("fetch.min.beans"));
-        let with_user = check(&BridgeConfig { user: "ada".to_owned(), ..BridgeConfig::default() });
-        let names_feature = with_user.is_err_and(|reason| reason.contains("kafka-tls"));
+        let mut with_user = ConnectionConfig::default();
+        with_user.user = "ada".to_owned();
+        let names_feature = check(&with_user).is_err_and(|reason| reason.contains("kafka-tls"));
         assert_eq!(names_feature, !cfg!(feature = "kafka-tls"));
     }
 }

@@ -101,17 +101,17 @@ use std::mem;
 use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
-use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookConfig};
+use tidings_config::config::{BridgeConfig, BrokerConfig, CellConfig, OutboxConfig, WebhookConfig};
 use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
 #[doc(hidden)]
 pub use crate::properties::BrokerProperties;
 
-/// Adds the configured bridges to a node, and the broker that stores some of its topics.
+/// Adds the configured bridges to a node, and the broker that stores some of its topics or connects its cell.
 pub trait Bridges: Sized {
-    /// Runs each `[bridge.NAME]`, `[outbox.NAME]` and `[webhook.NAME]` of the configuration, and connects to its
-    /// `[broker]`.
+    /// Runs each `[bridge.NAME]`, `[outbox.NAME]` and `[webhook.NAME]` of the configuration, and connects to the
+    /// broker of its `[broker]` or `[cell]`.
     ///
     /// # Errors
     /// [`Error::Bridge`] or [`Error::Broker`] if the settings do not suit the broker, or if this program
@@ -125,33 +125,42 @@ impl Bridges for Node {
         let config = self.config_mut();
         let bridges = mem::take(&mut config.bridges);
         let broker = mem::take(&mut config.broker);
+        let cell = mem::take(&mut config.cell);
         let specs = bridges.into_iter().map(|(name, bridge)| spec(name, bridge));
         let outboxes = mem::take(&mut config.outboxes).into_iter();
         let specs = specs.chain(outboxes.map(|(name, outbox)| outbox_spec(&name, outbox)));
         let webhooks = mem::take(&mut config.webhooks);
         let specs = specs.chain(webhooks.iter().map(|(name, webhook)| webhook_spec(name, webhook)));
         let mut specs = specs.collect::<Result<Vec<_>>>()?;
-        if broker.cell().is_some_and(|cell| cell.number != 1) {
+        if cell.number > 1 {
             specs.iter_mut().filter(|it| !it.is_subscriber()).for_each(leave_to_first_cell);
         }
         let node = self.extend(move |options| {
             options.services.extend(specs);
             Ok(())
         });
-        if broker.url.is_empty() { Ok(node) } else { with_broker(node, broker) }
+        match (broker.is_set(), cell.is_set()) {
+            (false, false) => Ok(node),
+            (true, false) => store_topics(node, broker),
+            (false, true) => join_cells(node, cell),
+            (true, true) => {
+                let reason = "[broker] and [cell] exclude each other; a cell needs only [cell]";
+                Err(Error::Broker { reason: reason.to_owned() })
+            }
+        }
     }
 }
 
 /// Stores topics at a broker, with the client that its URL asks for.
-fn with_broker(node: Node, config: BrokerConfig) -> Result<Node> {
-    match config.connection().scheme() {
+fn store_topics(node: Node, config: BrokerConfig) -> Result<Node> {
+    match config.connection.scheme() {
         #[cfg(feature = "nats")]
-        "nats" | "tls" => Ok(connect::<nats::NatsReader, nats::NatsWriter>(node, config)),
+        "nats" | "tls" => Ok(topics::connect::<nats::NatsWriter, nats::NatsReader>(node, config)),
         #[cfg(feature = "kafka")]
-        "kafka" => match kafka::check(&config.connection()) {
-            Ok(()) => Ok(connect::<kafka::KafkaReader, kafka::KafkaWriter>(node, config)),
-            Err(reason) => Err(Error::Broker { reason }),
-        },
+        "kafka" => {
+            kafka::check(&config.connection).map_err(|reason| Error::Broker { reason })?;
+            Ok(topics::connect::<kafka::KafkaWriter, kafka::KafkaReader>(node, config))
+        }
         scheme => {
             let _ = node;
             Err(Error::Broker { reason: missing_client(scheme) })
@@ -159,15 +168,20 @@ fn with_broker(node: Node, config: BrokerConfig) -> Result<Node> {
     }
 }
 
-#[cfg(any(feature = "nats", feature = "kafka"))]
-fn connect<R: topics::feed::Rebalancing, W: broker::Writer>(
-    node: Node,
-    config: BrokerConfig,
-) -> Node {
-    if config.cell.is_empty() {
-        topics::connect::<W, R>(node, config)
-    } else {
-        cell::connect::<R, W>(node, config)
+/// Makes the cluster a cell, with the client that the URL of its broker asks for.
+fn join_cells(node: Node, config: CellConfig) -> Result<Node> {
+    match config.connection.scheme() {
+        #[cfg(feature = "nats")]
+        "nats" | "tls" => Ok(cell::connect::<nats::NatsReader, nats::NatsWriter>(node, config)),
+        #[cfg(feature = "kafka")]
+        "kafka" => {
+            kafka::check(&config.connection).map_err(|reason| Error::Broker { reason })?;
+            Ok(cell::connect::<kafka::KafkaReader, kafka::KafkaWriter>(node, config))
+        }
+        scheme => {
+            let _ = node;
+            Err(Error::Broker { reason: missing_client(scheme) })
+        }
     }
 }
 
@@ -214,11 +228,11 @@ fn webhook_spec(name: &str, config: &WebhookConfig) -> Result<ServiceSpec> {
 
 /// The service that runs a bridge, with the client that its URL asks for.
 fn spec(name: String, config: BridgeConfig) -> Result<ServiceSpec> {
-    match config.scheme() {
+    match config.connection.scheme() {
         #[cfg(feature = "nats")]
         "nats" | "tls" => Ok(bridge_service::<nats::NatsReader, nats::NatsWriter>(name, config)),
         #[cfg(feature = "kafka")]
-        "kafka" => match kafka::check(&config) {
+        "kafka" => match kafka::check(&config.connection) {
             Ok(()) => Ok(bridge_service::<kafka::KafkaReader, kafka::KafkaWriter>(name, config)),
             Err(reason) => Err(Error::Bridge { table: format!("bridge.{name}"), reason }),
         },

@@ -28,7 +28,7 @@ use lapin::{
     ExchangeKind,
 };
 use tidings_cloudevents::Binding;
-use tidings_config::config::BridgeConfig;
+use tidings_config::config::{BridgeConfig, ConnectionConfig};
 use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -104,7 +104,7 @@ fn publish_error(failure: &Error) -> BrokerError {
 /// The first server that answers.
 async fn connect(bridge: &Bridge) -> Result<(Connection, Channel), BrokerError> {
     let mut reasons = Vec::new();
-    for url in bridge.config.url.split(',') {
+    for url in bridge.config.connection.url.split(',') {
         match timeout(REQUEST_TIMEOUT, open(bridge, url.trim())).await {
             Ok(Ok(opened)) => return Ok(opened),
             Ok(Err(error)) => reasons.push(error),
@@ -115,7 +115,7 @@ async fn connect(bridge: &Bridge) -> Result<(Connection, Channel), BrokerError> 
 }
 
 async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), String> {
-    let BridgeConfig { user, password, ca_file, .. } = &bridge.config;
+    let ConnectionConfig { user, password, ca_file, .. } = &bridge.config.connection;
     let mut uri: AMQPUri = url.parse()?;
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     if uri.vhost.is_empty() {

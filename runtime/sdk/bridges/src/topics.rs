@@ -68,7 +68,8 @@ fn add_store<W: Writer, P: Rebalancing>(
         feeds.extend(add_feeds::<W, P>(config, &names, &mut service, options)?);
         options.services.push(service);
     }
-    options.store = Some(Arc::new(BrokerStore { url: config.url.clone(), publishers, feeds }));
+    options.store =
+        Some(Arc::new(BrokerStore { url: config.connection.url.clone(), publishers, feeds }));
     Ok(())
 }
 
@@ -163,16 +164,23 @@ fn bridge_of(topic: &str) -> GroupName {
 }
 
 fn writing(config: &BrokerConfig, topic: &TopicName, write: String) -> Bridge {
-    let topic = topic.to_string();
-    let bridge = BridgeConfig { write, topic, create: true, ..config.connection() };
-    let name = bridge_name(&bridge.topic);
-    Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
+    let bridge = BridgeConfig { write, ..bridge_config(config, topic) };
+    Bridge { n_partitions: config.partitions, ..Bridge::new(bridge_name(topic.as_str()), bridge) }
 }
 
 fn reading(config: &BrokerConfig, topic: &TopicName, there: &str, group: &GroupName) -> Bridge {
     let name = bridge_name(&format!("{topic}.{group}"));
-    let read = there.to_owned();
-    let topic = topic.to_string();
-    let bridge = BridgeConfig { read, topic, create: true, ..config.connection() };
+    let bridge = BridgeConfig { read: there.to_owned(), ..bridge_config(config, topic) };
     Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
+}
+
+/// The settings that the bridges of both directions have.
+fn bridge_config(config: &BrokerConfig, topic: &TopicName) -> BridgeConfig {
+    BridgeConfig {
+        connection: config.connection.clone(),
+        topic: topic.to_string(),
+        create: true,
+        replicas: config.replicas,
+        ..BridgeConfig::default()
+    }
 }

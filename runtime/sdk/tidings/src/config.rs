@@ -16,8 +16,9 @@ use tidings_config::load::{Options, load};
 use crate::error::Result;
 
 pub use tidings_config::config::{
-    BrokerConfig, ClusterConfig, Config, DeliveryConfig, HttpConfig, InstancesConfig, LogConfig,
-    LogFormat, NodeConfig, ReplicaConfig, RetentionConfig, Secret, TimeoutProfile,
+    BrokerConfig, CellConfig, ClusterConfig, Config, ConnectionConfig, DeliveryConfig, HttpConfig,
+    InstancesConfig, LogConfig, LogFormat, NodeConfig, ReplicaConfig, RetentionConfig, Secret,
+    TimeoutProfile,
 };
 pub use tidings_types::id::NodeId;
 

@@ -70,7 +70,7 @@ pub enum Error {
         /// Why it cannot run.
         reason: String,
     },
-    /// The broker that stores topics cannot be used.
+    /// The broker that stores topics, or that connects the cells, cannot be used.
     #[error("broker: {reason}")]
     Broker {
         /// Why not.

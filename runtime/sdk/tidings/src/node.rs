@@ -295,7 +295,7 @@ impl Node {
             let reason = "this program runs no bridges; add `.bridges()?` to its node".to_owned();
             return Err(Error::Bridge { table: format!("{kind}.{name}"), reason });
         }
-        if !self.config.broker.url.is_empty() {
+        if self.config.broker.is_set() || self.config.cell.is_set() {
             let reason = "this program connects to no broker; add `.bridges()?` to its node";
             return Err(Error::Broker { reason: reason.to_owned() });
         }

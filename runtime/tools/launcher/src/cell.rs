@@ -25,15 +25,20 @@ pub struct CellSetting {
 
 impl CellFlags {
     /// The settings that these flags stand for.
-    pub fn settings(&self) -> [CellSetting; 3] {
+    pub fn settings(&self) -> [CellSetting; 4] {
         [
             CellSetting {
                 flag: "--cells",
-                key: "broker.cell",
-                value: Some(format!("{}/{}", self.number, self.n_cells)),
+                key: "cell.number",
+                value: Some(self.number.to_string()),
             },
-            CellSetting { flag: "--broker", key: "broker.url", value: self.broker.clone() },
-            CellSetting { flag: "--topics", key: "broker.topics", value: self.topics.clone() },
+            CellSetting {
+                flag: "--cells",
+                key: "cell.count",
+                value: Some(self.n_cells.to_string()),
+            },
+            CellSetting { flag: "--broker", key: "cell.url", value: self.broker.clone() },
+            CellSetting { flag: "--topics", key: "cell.topics", value: self.topics.clone() },
         ]
     }
 }

@@ -220,8 +220,8 @@ pub enum StartError {
     Cell(#[from] CellConflict),
     /// With a broker each process has its own log, so the state could not follow a partition.
     #[error(
-        "service {group} is stateful, so with [broker] it needs fixed partitions; set broker.cell, for \
-         example to \"1/2\" (docs/operations/cells.md)"
+        "service {group} is stateful, so it needs fixed partitions; write [cell] in place of \
+         [broker] (docs/operations/cells.md)"
     )]
     StatefulWithBroker { group: String },
     /// With a broker each process has its own log, and would get its own ticks.

@@ -18,7 +18,7 @@ pub(crate) fn unlisted_topics(
     };
     let describe = |topic| ProblemInfo {
         detail: format!(
-            "The leader {leader} does not have it in broker.topics, so its events wait here and at the broker. List it \
+            "The leader {leader} does not have it in cell.topics, so its events wait here and at the broker. List it \
              again on every node. If it is not needed, remove the topic from all cells."
         ),
         command: format!("tidings topic show {topic}"),
@@ -40,7 +40,7 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
         let topic = unshared.iter().find(|it| !group.is_own_topic(it))?;
         unshared.iter().any(|it| group.is_timer_topic(it)).then(|| ProblemInfo {
             detail: format!(
-                "It also reads {topic}, which is not in broker.topics. An event of that topic changes the state in the \
+                "It also reads {topic}, which is not in cell.topics. An event of that topic changes the state in the \
                  cell where it is published, whichever cell owns its key."
             ),
             group: Some(group.to_string()),

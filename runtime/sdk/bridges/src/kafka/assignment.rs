@@ -59,7 +59,7 @@ pub(super) struct FixedConsumer {
 impl FixedConsumer {
     pub(super) fn new(bridge: &Bridge, claim: Option<Claim>) -> Result<Self, BrokerError> {
         let group = claim.map_or_else(|| bridge.consumer(), |claim| claim.to_string());
-        let mut config = client_config(&bridge.config, &CONSUMER);
+        let mut config = client_config(&bridge.config.connection, &CONSUMER);
         // Only its debug lines tell that a topic was created again; see `Reports::log`.
         let debug =
             config.get("debug").map_or_else(|| "topic".to_owned(), |it| format!("{it},topic"));
@@ -115,7 +115,7 @@ impl FixedConsumer {
             let other: BaseConsumer = self.config.clone().set("group.id", group).create()?;
             if self.committed(&other, n_partitions)?.iter().any(|(_, offset)| offset.is_some()) {
                 return Ok(Some(format!(
-                    "{conflict}; check broker.cell. Only if that cluster is gone for good, delete its group \
+                    "{conflict}; check cell.number and cell.count. Only if that cluster is gone for good, delete its group \
                      {group} of the topic {topic}"
                 )));
             }

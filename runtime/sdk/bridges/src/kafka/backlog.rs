@@ -65,7 +65,7 @@ struct Backlog {
 
 impl Probe {
     fn new(bridge: &Bridge, group: &str) -> KafkaResult<Self> {
-        let mut config = client_config(&bridge.config, &[]);
+        let mut config = client_config(&bridge.config.connection, &[]);
         config.set("group.id", group);
         for (name, value) in PROBE {
             config.set(name, value);

@@ -31,7 +31,7 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
     pub(super) fn join(bridge: &Bridge, group: &str, context: C) -> Result<Self, BrokerError> {
         let member = Self::new(
             bridge,
-            client_config(&bridge.config, &CONSUMER).set("group.id", group),
+            client_config(&bridge.config.connection, &CONSUMER).set("group.id", group),
             context,
         )?;
         member.client.subscribe(&[&member.topic]).map_err(unreachable)?;

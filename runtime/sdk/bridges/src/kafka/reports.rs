@@ -49,7 +49,7 @@ pub(super) struct Reports {
 impl Reports {
     pub(super) fn new(bridge: &Bridge) -> Self {
         let unsafe_options = UNSAFE_OPTIONS.iter().filter_map(|(name, values)| {
-            let value = bridge.config.options.get(*name)?.expose().to_ascii_lowercase();
+            let value = bridge.config.connection.options.get(*name)?.expose().to_ascii_lowercase();
             values.contains(&&*value).then(|| format!("{name}={value}"))
         });
         let options = unsafe_options.collect::<Vec<_>>().join(", ");

@@ -55,7 +55,7 @@ impl Writer for KafkaWriter {
             create_topic(bridge, &topic).await?;
         }
         let reports = Reports::new(bridge);
-        let mut config = client_config(&bridge.config, &PRODUCER);
+        let mut config = client_config(&bridge.config.connection, &PRODUCER);
         let needs_small_batches = Arc::clone(&bridge.needs_small_batches);
         if needs_small_batches.load(Ordering::Relaxed) {
             match batch_bytes_max(bridge, &topic).await {
@@ -243,7 +243,7 @@ impl KafkaWriter {
 /// The number of bytes that the topic accepts in one request, if the broker reports it.
 async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
     let admin: AdminClient<DefaultClientContext> =
-        client_config(&bridge.config, &[]).create().ok()?;
+        client_config(&bridge.config.connection, &[]).create().ok()?;
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let found = admin.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await;
     // Dropping the client waits for its thread.

@@ -16,7 +16,7 @@ use async_nats::jetstream::{self, Context};
 use async_nats::{Client, ConnectOptions, Event};
 use bytes::Bytes;
 use serde_json::Value;
-use tidings_config::config::BridgeConfig;
+use tidings_config::config::ConnectionConfig;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -128,7 +128,8 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
         recorded.record(&event);
         std::future::ready(())
     };
-    let BridgeConfig { url, user, password, credentials_file, ca_file, .. } = &bridge.config;
+    let ConnectionConfig { url, user, password, credentials_file, ca_file, .. } =
+        &bridge.config.connection;
     let mut options = ConnectOptions::new()
         .name(format!("tidings bridge {}", bridge.name))
         .event_callback(on_event)

@@ -76,7 +76,7 @@ pub(super) async fn source_of_cell(
         while let Some(name) = names.try_next().await.map_err(unreachable)? {
             if let Some(conflict) = claim.conflict_with(&name) {
                 return Err(unreachable(format!(
-                    "{conflict}; check broker.cell. Only if that cluster is gone for good, delete its consumer \
+                    "{conflict}; check cell.number and cell.count. Only if that cluster is gone for good, delete its consumer \
                      {name} of the stream {stream}"
                 )));
             }

@@ -1,14 +1,16 @@
 //! The reports of bridges about Kafka, and which of Kafka's refusals are final.
 
 use rdkafka::message::{Header, OwnedHeaders};
+use tidings_config::config::BrokerConfig;
 
 use super::*;
 
 /// A node with only this bridge, named `it`, for the topic `orders` in its log.
 async fn start_only(dir: &TempDir, brokers: &str, bridge: BridgeConfig) -> Running {
     let mut config = config(dir, brokers);
-    let url = std::mem::take(&mut config.broker).url;
-    let bridge = BridgeConfig { url, topic: "orders".to_owned(), ..bridge };
+    config.broker = BrokerConfig::default();
+    let connection = connection_to(brokers);
+    let bridge = BridgeConfig { connection, topic: "orders".to_owned(), ..bridge };
     config.bridges.insert("it".to_owned(), bridge);
     start(Node::with(config)).await
 }
@@ -35,9 +37,9 @@ async fn the_end_of_a_transaction_is_no_lag() {
 
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = super::config(&dir, &brokers);
-    let url = config.broker.url.clone();
+    let connection = connection_to(&brokers);
     let topic = "copied".to_owned();
-    config.bridges.insert("in".to_owned(), BridgeConfig { url, topic, ..reading() });
+    config.bridges.insert("in".to_owned(), BridgeConfig { connection, topic, ..reading() });
     let (running, _calls) = operations::start_payments::<false>(config).await;
     for name in ["in", "broker.orders.shop"] {
         wait_for_bridge(&running, name, |it| (it.copied, it.lag) == (1, Some(0))).await;

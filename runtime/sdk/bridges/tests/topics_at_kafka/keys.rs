@@ -55,7 +55,7 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
     let cluster = cluster(1);
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &cluster.bootstrap_servers());
-    config.broker.options.clear();
+    config.broker.connection.options.clear();
     config.broker.partitions = 1;
     let (done, mut received) = unbounded_channel();
     let crowd = Crowd { all_busy: Arc::new(Barrier::new(N_WORKERS)), done };
@@ -90,7 +90,7 @@ async fn a_graceful_stop_finishes_the_backlog_that_other_keys_have_passed() {
     let brokers = cluster.bootstrap_servers();
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &brokers);
-    config.broker.options.clear();
+    config.broker.connection.options.clear();
     config.broker.partitions = 1;
     config.node.drain_timeout = 30.secs();
     let (done, mut received) = unbounded_channel();

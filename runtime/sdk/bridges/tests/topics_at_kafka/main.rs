@@ -15,7 +15,7 @@ use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_admin::NodeInternals;
 use tidings_bridges::Bridges;
-use tidings_config::config::{BridgeConfig, Config, Secret};
+use tidings_config::config::{BridgeConfig, Config, ConnectionConfig, Secret};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
@@ -70,10 +70,16 @@ fn config(dir: impl AsRef<Path>, brokers: &str) -> Config {
     let mut config = Config::default();
     config.http.port = 0;
     config.node.data_dir = dir.as_ref().to_owned();
-    config.broker.url = format!("kafka://{brokers}");
+    config.broker.connection = connection_to(brokers);
     config.broker.topics.insert("orders".to_owned(), "orders".to_owned());
-    config.broker.options.insert("message.max.bytes".to_owned(), Secret::new("1000"));
+    config.broker.connection.options.insert("message.max.bytes".to_owned(), Secret::new("1000"));
     config
+}
+
+fn connection_to(brokers: &str) -> ConnectionConfig {
+    let mut connection = ConnectionConfig::default();
+    connection.url = format!("kafka://{brokers}");
+    connection
 }
 
 async fn start(node: Node) -> Running {
@@ -190,7 +196,7 @@ async fn events_do_not_overtake_a_refused_request() {
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &cluster.bootstrap_servers());
     for name in ["batch.num.messages", "max.in.flight"] {
-        config.broker.options.insert(name.to_owned(), Secret::new("1"));
+        config.broker.connection.options.insert(name.to_owned(), Secret::new("1"));
     }
     let running = start(Node::with(config)).await;
     let publisher = running.publisher();
@@ -235,10 +241,12 @@ fn produce<'a>(brokers: &str, payloads: impl IntoIterator<Item = &'a str>) {
 /// A node whose bridge `in` copies the topic `source`.
 async fn start_bridge(dir: &TempDir, brokers: &str, topic: &str) -> Running {
     let mut config = config(dir, brokers);
-    let url = config.broker.url.clone();
+    let connection = connection_to(brokers);
     let read = "source".to_owned();
     let topic = topic.to_owned();
-    config.bridges.insert("in".to_owned(), BridgeConfig { url, read, topic, ..Default::default() });
+    config
+        .bridges
+        .insert("in".to_owned(), BridgeConfig { connection, read, topic, ..Default::default() });
     start(Node::with(config)).await
 }
 

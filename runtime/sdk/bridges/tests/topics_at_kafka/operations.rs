@@ -98,7 +98,11 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
     if let (Ok(brokers), Ok(dir)) = (env::var("TEST_BROKERS"), env::var("TEST_DATA_DIR")) {
         let mut config = config(dir, &brokers);
         // The group waits so long for the process that crashed.
-        config.broker.options.insert("session.timeout.ms".to_owned(), Secret::new("3000"));
+        config
+            .broker
+            .connection
+            .options
+            .insert("session.timeout.ms".to_owned(), Secret::new("3000"));
         let (running, _calls) = start_payments::<false>(config).await;
         wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
         return running.stop().await;
@@ -262,7 +266,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let cluster = cluster(1);
     let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
-    config.broker.options.clear();
+    config.broker.connection.options.clear();
     let (running, mut calls) = start_payments::<false>(config).await;
     let node = running.admin();
     let publisher = running.publisher();

@@ -12,8 +12,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 // The tool checks the fields of the settings in the crate that defines them.
 use tidings::config::{
-    BrokerConfig, ClusterConfig, Config, DeliveryConfig, HttpConfig, InstancesConfig, LogConfig,
-    LogFormat, NodeConfig, NodeId, ReplicaConfig, RetentionConfig, Secret, TimeoutProfile,
+    BrokerConfig, CellConfig, ClusterConfig, Config, ConnectionConfig, DeliveryConfig, HttpConfig,
+    InstancesConfig, LogConfig, LogFormat, NodeConfig, NodeId, ReplicaConfig, RetentionConfig,
+    Secret, TimeoutProfile,
 };
 use tidings::error::ServiceFailure;
 use tidings::failure::{DeadReason, FinalError};

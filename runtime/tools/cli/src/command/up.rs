@@ -61,10 +61,10 @@ pub(crate) struct Args {
     /// Start this many clusters as cells, each with -n nodes; each further cell adds 100 to the ports
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CELLS_MAX)))]
     cells: Option<u16>,
-    /// Broker between the cells, such as nats://127.0.0.1:4222; by default broker.url
+    /// Broker between the cells, such as nats://127.0.0.1:4222; by default cell.url
     #[arg(long, value_name = "URL", requires = "cells")]
     broker: Option<String>,
-    /// Topics whose keys the cells divide, such as orders,payments; by default broker.topics
+    /// Topics whose keys the cells divide, such as orders,payments; by default cell.topics
     #[arg(long, value_name = "NAMES", requires = "cells")]
     topics: Option<String>,
     #[command(flatten)]
@@ -130,7 +130,9 @@ fn plan_cells(
         let topics = args.topics.clone().or_else(|| known?.topics.clone());
         let cell = CellFlags { number, n_cells, broker, topics };
         // Wrong settings must leave no cell behind, because it would fix the number of cells.
-        if known.is_none() && load_settings(context, Some(&cell))?.config.broker.url.is_empty() {
+        if known.is_none()
+            && load_settings(context, Some(&cell))?.config.cell.connection.url.is_empty()
+        {
             let what = "cells need a broker".to_owned();
             return Err(CliError::Usage { what, help: "add --broker URL and --topics NAMES" });
         }

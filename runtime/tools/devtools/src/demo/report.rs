@@ -36,7 +36,9 @@ impl Place {
             urls: nodes.iter().flat_map(Config::server_urls).collect(),
             clients: nodes.iter().map(NodeClient::new).collect(),
             outboxes: nodes.iter().map(|it| it.node.data_dir.join(OUTBOX)).collect(),
-            is_shared: nodes.iter().any(|it| it.broker.topics.contains_key("users")),
+            is_shared: nodes.iter().any(|it| {
+                it.broker.topics.contains_key("users") || it.cell.topics.contains_key("users")
+            }),
         }
     }
 }

@@ -50,9 +50,7 @@ pub fn run(args: Args) -> Result<(), CliError> {
     process::run(async move {
         let mut config = loaded.config;
         config.clear_bridge_tables();
-        if config.broker.cell.is_empty()
-            && !matches!(args.services, Services::Events { broker: true, .. })
-        {
+        if !matches!(args.services, Services::Events { broker: true, .. }) {
             config.broker = BrokerConfig::default();
         }
         let database = Database::beside(&config.log.handlers);

@@ -74,12 +74,16 @@ pub(super) fn nodes(
         let command = NodeCommand::new(program, arguments, log).attached(&tidings);
         let mut command = node.configure(command).setting("log.handlers", journal.display());
         if let Some(Broker { url, topics }) = broker {
-            command = command.setting("broker.url", url).setting("broker.topics", topics);
+            let table = if cell.is_some() { "cell" } else { "broker" };
+            command = command
+                .setting(&format!("{table}.url"), url)
+                .setting(&format!("{table}.topics"), topics);
         }
         if let Some(cell) = cell {
             command = command
-                .setting("broker.cell", cell)
-                .setting("broker.partitions", cell.n_partitions);
+                .setting("cell.number", cell.number)
+                .setting("cell.count", cell.n_cells)
+                .setting("cell.partitions", cell.n_partitions);
         }
         let name = id;
         let port = node.port;
