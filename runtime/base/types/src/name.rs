@@ -276,16 +276,6 @@ impl GroupName {
 /// so users can neither create nor address a copy.
 const COPY_SEPARATOR: char = '/';
 
-/// Where the events of a topic in the log come from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TopicSource {
-    /// Publishers and handlers append them.
-    Publishers,
-    /// They are copied for one group from a topic that a broker stores. Each of them has an
-    /// [`Origin`](crate::layout::headers::Origin).
-    Copy { of: TopicName, group: GroupName },
-}
-
 impl TopicName {
     /// The [`AUDIT_TOPIC`].
     pub fn audit() -> Self {
@@ -321,10 +311,17 @@ impl TopicName {
         check_length(&name).map(|()| Self(name))
     }
 
-    pub fn source(&self) -> TopicSource {
-        self.0.split_once(COPY_SEPARATOR).map_or(TopicSource::Publishers, |(of, group)| {
-            TopicSource::Copy { of: Self(of.to_owned()), group: GroupName(group.to_owned()) }
-        })
+    /// Whether its events are copied for one group from a topic that a broker stores. Each of them has an
+    /// [`Origin`](crate::layout::headers::Origin).
+    pub fn is_copy(&self) -> bool {
+        self.0.contains(COPY_SEPARATOR)
+    }
+
+    /// The topic of the log through which the dead letters of a copy reach the broker. `None` if this is no copy, or
+    /// the name would be too long.
+    pub fn dead_letter_topic(&self) -> Option<Self> {
+        let (topic, group) = self.0.split_once(COPY_SEPARATOR)?;
+        Self::new(format!("{topic}.{group}.dead")).ok()
     }
 
     /// Whether the topic belongs to tidings itself, as timer topics do. Only the leader creates such a topic and
@@ -376,11 +373,10 @@ mod tests {
     fn copies_are_shown_as_their_original() {
         let (topic, group) = orders_and_mail();
         let copy = topic.copy_for(&group).unwrap();
-        assert_eq!((topic.shown(), topic.source()), ("orders.eu", TopicSource::Publishers));
-        assert_eq!(
-            (copy.shown(), copy.source()),
-            ("orders.eu", TopicSource::Copy { of: topic, group })
-        );
+        assert_eq!([topic.shown(), copy.shown()], ["orders.eu"; 2]);
+        assert!(copy.is_copy() && !topic.is_copy());
+        assert_eq!(copy.dead_letter_topic().unwrap().as_str(), "orders.eu.mail.dead");
+        assert_eq!(topic.dead_letter_topic(), None);
     }
 
     /// A seek on a copy would commit events that no handler has got.

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;
-use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, Records, emitted_bytes};
 use tidings_types::layout::row::{Row, row_bytes};
@@ -134,10 +133,7 @@ impl Claims {
 
     fn add_event(&mut self, event: &Event) -> Option<()> {
         let new = event.as_new();
-        let is_valid = new.check().is_ok()
-            // With another hash, the event would overtake the earlier events of its key.
-            && event.key_hash == key_hash(new.key, new.id)
-            && event.origin().is_none();
+        let is_valid = new.check().is_ok() && !event.is_forged();
         let headers = headers::parse(new.headers).ok().filter(|_| is_valid)?;
         self.emitters.extend(headers::claimed_emitters(&headers));
         if let Some(publisher) = event.publisher() {

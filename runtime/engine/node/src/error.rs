@@ -76,6 +76,9 @@ pub enum ReadError {
     /// Another broker stores the topic.
     #[error("topic {name} is stored at {url}: use the tools of that broker")]
     AtBroker { name: String, url: String },
+    /// The search for an event ran out of time, so the event may exist.
+    #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
+    Incomplete { what: String, limit: Duration },
     /// The events are on disk, and the process has no file descriptor left to read them.
     #[error("no file descriptor is free to read old events")]
     OutOfDescriptors,
@@ -106,6 +109,7 @@ impl ReadError {
         match self {
             Self::NoSuchTopic { .. } | Self::BelowStart { .. } => RetryClass::AfterRefresh,
             Self::AtBroker { .. } => RetryClass::Never,
+            Self::Incomplete { .. } => RetryClass::Unknown,
             Self::OutOfDescriptors | Self::Log { .. } | Self::Store { .. } => {
                 RetryClass::SameRequest
             }

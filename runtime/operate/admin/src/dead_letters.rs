@@ -126,7 +126,7 @@ impl Admin {
             || FindError::NotFound { what: format!("event {topic}@{position} of group {group}") };
         let topic_id = self.node.read_state(move |state| topic_of(state, id, &topic_name)).await?;
         let topic_id = topic_id.ok_or_else(no_event)?;
-        let offset = self.offset_at(id, topic_id, position).await?.ok_or_else(no_event)?;
+        let offset = self.reader.offset_at(id, topic_id, position).await?.ok_or_else(no_event)?;
         let query = move |state: &StateMachine| {
             // `None` if the event was settled before.
             let attempts = match state.event_state(id, topic_id, offset) {
@@ -154,8 +154,10 @@ impl Admin {
             attempts: attempts.unwrap_or_default(),
             records: records.to_vec(),
         };
-        if attempts.is_some() {
-            self.tell_store(&dead_letter).await?;
+        if attempts.is_some()
+            && let Some(store) = self.node.topic_store()
+        {
+            store.give_up(&dead_letter, &self.node.publisher()).await?;
         }
         let wall_ms = self.node.wall_ms();
         self.node.run(Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true }).await?;

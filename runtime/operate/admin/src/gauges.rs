@@ -7,7 +7,7 @@ use tidings_api::{BridgeInfo, OverviewInfo};
 use tidings_node::handle::reports::NodeReport;
 use tidings_node::shared::bridge_status::bridge_name;
 use tidings_state_machine::StateMachine;
-use tidings_types::name::{GroupName, TopicSource};
+use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
@@ -83,13 +83,12 @@ impl Admin {
     }
 
     async fn refresh_topics(&self) {
-        let ends = |state: &StateMachine| {
-            let originals = state.topics().filter(|it| it.name.source() == TopicSource::Publishers);
-            originals.map(|topic| (topic.name.to_string(), topic.end.get())).collect()
-        };
-        if let Ok(ends) = self.node.read_state(ends).await {
-            self.metrics.of_topics.set(ends);
-        }
+        let query = |state: &StateMachine| state.topics().collect::<Vec<_>>();
+        let Ok(topics) = self.node.read_state(query).await else { return };
+        let ends = topics.into_iter().filter_map(|topic| {
+            Some((topic.name.to_string(), self.reader.shown_offset(topic.id, topic.end)?.get()))
+        });
+        self.metrics.of_topics.set(ends.collect());
     }
 
     async fn refresh_node(&self) {

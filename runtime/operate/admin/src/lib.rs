@@ -30,7 +30,6 @@ mod topics;
 
 // The parts that these methods share.
 mod backlog;
-mod copies;
 mod erasure_jobs;
 mod history;
 mod lock;
@@ -45,7 +44,7 @@ pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
 pub use events::chain::ChainOf;
-pub use events::search::{EventFilter, SearchPage};
+pub use events::search::EventFilter;
 pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;
 pub use groups::seek::SeekTo;

@@ -38,8 +38,11 @@ impl Admin {
             }
         };
         let info = |(topic, types): (String, TopicTypes)| {
-            let readers: Vec<_> =
-                types.readers.iter().filter(|it| !self.only_forwards(&it.group, &topic)).collect();
+            let readers: Vec<_> = types
+                .readers
+                .iter()
+                .filter(|it| !self.reader.only_forwards(&it.group, &topic))
+                .collect();
             let names = readers
                 .iter()
                 .flat_map(|it| &it.types)

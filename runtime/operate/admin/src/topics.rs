@@ -133,7 +133,7 @@ impl Admin {
             readers.filter_map(|group| Some(state.group_topics(group)?.0.clone())).collect()
         };
         let mut readers: Vec<GroupName> = self.node.read_state(query).await?;
-        readers.retain(|group| !self.only_forwards(group, topic.name.as_str()));
+        readers.retain(|group| !self.reader.only_forwards(group, topic.name.as_str()));
         let view = self.view_of(Scope::topic(&topic.name)).await?;
         let info =
             self.topic_infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
@@ -150,7 +150,7 @@ impl Admin {
         for group in groups {
             for subscription in &group.subscriptions {
                 let topic = self.reader.topic_text(subscription.topic);
-                if !self.only_forwards(&group.name, &topic) {
+                if !self.reader.only_forwards(&group.name, &topic) {
                     readers.entry(topic).or_default().push(group.name.to_string());
                 }
             }
@@ -173,7 +173,7 @@ impl Admin {
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
         };
-        self.shown_topics(topics, published).into_iter().map(info).collect()
+        self.reader.shown_topics(topics, published).into_iter().map(info).collect()
     }
 }
 

@@ -243,6 +243,7 @@ impl From<&ReadError> for Problem {
                 Self { start: Some(*start), ..Self::new(error_codes::GONE, error.to_string()) }
             }
             ReadError::AtBroker { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
+            ReadError::Incomplete { .. } => Self::new(error_codes::INCOMPLETE, error.to_string()),
             ReadError::OutOfDescriptors => {
                 Self::new(error_codes::OUT_OF_DESCRIPTORS, error.to_string())
             }

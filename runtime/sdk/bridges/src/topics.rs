@@ -92,7 +92,7 @@ fn add_feeds<W: Writer, P: Rebalancing>(
         };
         check(service, &topic)?;
         let copy = topic.copy_for(&service.group).map_err(|_| too_long(&topic, &service.group))?;
-        let dead = dead_letter::topic_of(&copy).ok_or_else(|| too_long(&topic, &service.group))?;
+        let dead = copy.dead_letter_topic().ok_or_else(|| too_long(&topic, &service.group))?;
         let dead_there = [there, service.group.as_str(), "dead"].join(&P::SEPARATOR.to_string());
         let dead_letters = Arc::new(Bridge {
             dead_letters_of: Some(there.clone()),

@@ -17,9 +17,10 @@ use bytes::{Buf, BufMut};
 use super::byte_reader::Malformed;
 use super::records::{Event, REPLY_ADDRESS_MARK};
 use crate::event::BadEvent;
+use crate::key::key_hash;
 use crate::limits::HEADERS_BYTES_MAX;
 use crate::name::GroupName;
-use crate::offset::{EventPosition, Offset};
+use crate::offset::{EventPosition, GroupEpoch, Offset};
 
 /// Header with the id of the event whose handler emitted this event. Named as in CloudEvents.
 pub const CAUSE: &str = "causationid";
@@ -36,7 +37,7 @@ pub const HEX: &str = "hex";
 const ORIGIN_MARK: [u8; 2] = u16::MAX.to_le_bytes();
 const ORIGIN_BYTES: usize = 28;
 
-/// Where the original of an event in a [copy](crate::name::TopicSource::Copy) is stored.
+/// Where the original of an event in a [copy](crate::name::TopicName::is_copy) is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
     /// The session in which the event was read. A process gets a new session each time that it takes over a partition,
@@ -182,6 +183,17 @@ impl Event {
     /// position of its original.
     pub fn position(&self, offset: Offset) -> EventPosition {
         self.origin().map_or(offset.into(), |origin| origin.position)
+    }
+
+    /// The fencing token of the event in a group with this epoch. A copy has the token of its session.
+    pub fn fence(&self, epoch: GroupEpoch) -> u64 {
+        self.origin().map_or(epoch.get().into(), |origin| origin.fence)
+    }
+
+    /// Whether the event has a part that no publisher may choose: an origin, or a hash that does not belong to its
+    /// key. With such a hash, the event would overtake the earlier events of its key.
+    pub fn is_forged(&self) -> bool {
+        self.key_hash != key_hash(self.key(), self.id()) || self.origin().is_some()
     }
 }
 

@@ -59,7 +59,7 @@ impl Delivery {
 
     /// The fencing token, which grows whenever the event may have moved to another process.
     pub fn fence(&self) -> u64 {
-        self.event.origin().map_or_else(|| self.epoch.get().into(), |origin| origin.fence)
+        self.event.fence(self.epoch)
     }
 }
 

@@ -1,5 +1,9 @@
 //! Reads events from the log: new events from memory, older events from disk.
 
+pub mod search;
+
+mod shown;
+
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -16,7 +20,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
-use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::error::{CallError, ReadError};
@@ -59,35 +63,6 @@ pub struct EventReader {
 }
 
 impl EventReader {
-    /// The name that users know a topic by, or its id if this node knows no name.
-    pub fn topic_text(&self, topic: TopicId) -> String {
-        self.shared.topic_text(topic)
-    }
-
-    /// The address at which the topic is stored; `None` if the log stores it.
-    pub fn address_of(&self, topic: &TopicName) -> Option<&str> {
-        self.shared.store.as_ref()?.address_of(topic)
-    }
-
-    /// An offset of the log as users know it. `None` in a copy, where only the event has its
-    /// [position](Event::position).
-    pub fn shown_offset(&self, topic: TopicId, offset: Offset) -> Option<Offset> {
-        match self.shared.topics.name(topic).map(|name| name.source()) {
-            Some(TopicSource::Copy { .. }) => None,
-            Some(TopicSource::Publishers) | None => Some(offset),
-        }
-    }
-
-    /// Fails if a broker stores the topic, or the topic is a copy.
-    pub fn check_in_log(&self, name: &TopicName) -> Result<(), ReadError> {
-        let original = match name.source() {
-            TopicSource::Publishers => name.clone(),
-            TopicSource::Copy { of, .. } => of,
-        };
-        let Some(url) = self.address_of(&original) else { return Ok(()) };
-        Err(ReadError::AtBroker { name: original.into(), url: url.to_owned() })
-    }
-
     /// The id and the retained offsets of a topic in the log.
     pub async fn topic(&self, name: &TopicName) -> Result<TopicView, ReadError> {
         self.check_in_log(name)?;

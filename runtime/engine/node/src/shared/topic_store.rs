@@ -5,7 +5,7 @@
 //!   handler emits ──▶ the topic in the log ──▶ store
 //! ```
 //!
-//! The store fills the [copies](tidings_types::name::TopicSource::Copy) with services of its own, and gives
+//! The store fills the [copies](tidings_types::name::TopicName::is_copy) with services of its own, and gives
 //! each service that reads one an [`EventSource`](crate::service::EventSource). The node delivers the
 //! events of a copy like all others.
 
@@ -16,12 +16,12 @@ use tidings_core::error::PublishError;
 use tidings_state_machine::StateMachine;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::command::DeadLetter;
-use tidings_types::layout::headers::Origin;
-use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 use tidings_types::sync::Permit;
 
+use crate::error::CommandError;
+use crate::handle::publish::RawPublisher;
 use crate::shared::bridge_status::bridge_name;
 
 /// The result of publishing a batch: a position for each event, in order.
@@ -48,14 +48,13 @@ pub trait TopicStore: fmt::Debug + Send + Sync {
         permit: Permit,
     ) -> Result<StoreReceipt, PublishError>;
 
-    /// The topic of the log through which the dead letters of a copy reach the store.
-    fn dead_letter_topic(&self, copy: &TopicName) -> Option<TopicName>;
-
-    /// The event that belongs into that topic when an operator gives up `event`.
-    fn dead_letter(&self, event: &Event, forced: &DeadLetter) -> Event;
-
-    /// Notes that this event is published, and that its original becomes a dead letter.
-    fn dead_lettered(&self, event: Origin);
+    /// Runs before an operator gives up an event. If the store has the event, it gets the dead letter too, as it
+    /// would from a worker.
+    fn give_up<'a>(
+        &'a self,
+        forced: &'a DeadLetter,
+        publisher: &'a RawPublisher,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
 
     /// Finishes the events that have started, and leaves all others to other processes.
     fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;

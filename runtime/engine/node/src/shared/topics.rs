@@ -10,7 +10,7 @@ use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
-use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::name::TopicName;
 
 use crate::messages::instance_question::VisibleTopic;
 
@@ -58,8 +58,7 @@ impl TopicTable {
 
     /// Whether the topic has copies of events that a broker stores.
     pub(crate) fn is_copy(&self, id: TopicId) -> bool {
-        let is_copy = |name: &TopicName| name.source() != TopicSource::Publishers;
-        self.read(|inner| inner.names.get(&id).is_some_and(is_copy))
+        self.read(|inner| inner.names.get(&id).is_some_and(TopicName::is_copy))
     }
 
     pub(crate) fn name(&self, id: TopicId) -> Option<TopicName> {

@@ -42,7 +42,7 @@ impl Eraser {
     pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
         let (term, state) = leader_state(&admin).await?;
         let bridges = admin.reports.node().bridges;
-        let scope = scope_of(&request, &state, admin.node.topic_store(), &bridges)?;
+        let scope = scope_of(&request, &state, &bridges)?;
         Ok(Self {
             admin,
             request: Arc::new(request),

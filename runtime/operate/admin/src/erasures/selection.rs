@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_api::{BridgeInfo, EraseRequest};
-use tidings_node::shared::topic_store::TopicStore;
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
@@ -22,7 +21,6 @@ use crate::error::{EraseError, FindError};
 pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
-    broker: Option<&dyn TopicStore>,
     bridges: &BTreeMap<GroupName, BridgeInfo>,
 ) -> Result<ErasureScope, EraseError> {
     if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
@@ -44,7 +42,7 @@ pub(super) fn scope_of(
     let mut topics = topics_of(request, state)?;
     // A dead letter reaches the broker as an event in another topic.
     let dead_letter_topic =
-        |&copy: &TopicId| state.topic_id(&broker?.dead_letter_topic(state.topic_name(copy)?)?);
+        |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);
     topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
     topics.append(&mut refusal_topics(&topics, state, bridges));
     Ok(ErasureScope { keys, topics: Some(topics) })

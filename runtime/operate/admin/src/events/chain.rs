@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use tidings_api::{CauseInfo, ChainEventInfo, ChainInfo, SettledAs, time_text};
 use tidings_node::handle::reader::StoredEvent;
+use tidings_node::handle::reader::search::{LOOKUP_MAX, Span};
 use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::events::search::{Cause, LOOKUP_MAX, Span};
+use crate::events::search::Cause;
 
 mod timers;
 
@@ -122,7 +123,7 @@ impl Admin {
             let now = self.node.now();
             let until = now + deadline.saturating_sub(now).div_f64(n_left as f64);
             let has_key = |event: &Event| event.key() == key.as_bytes();
-            let page = self.search_back(span, has_key, KEY_EVENTS_MAX + 1, until).await?;
+            let page = self.reader.search_back(span, has_key, KEY_EVENTS_MAX + 1, until).await?;
             if page.searched_to > span.start && page.events.len() <= KEY_EVENTS_MAX {
                 let topic = self.reader.topic_text(span.topic);
                 gaps.insert(format!("older events of {topic} were not searched for the key"));

@@ -13,6 +13,7 @@ use tidings_api::{
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::reader::StoredEvent;
+use tidings_node::handle::reader::search::LOOKUP_MAX;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
@@ -25,7 +26,7 @@ use tidings_types::seam::millis;
 use crate::admin::Admin;
 use crate::backlog::wait_info;
 use crate::error::FindError;
-use crate::events::search::{Cause, LOOKUP_MAX};
+use crate::events::search::Cause;
 use crate::lock::lock;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
@@ -96,7 +97,7 @@ impl Admin {
         mut found: StoredEvent,
     ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
         let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
-        for delivered in self.delivered_as(&found).await? {
+        for delivered in self.reader.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == "dead");
             groups.extend(self.group_deliveries(&delivered).await?);
             // If the id is at several positions, operators need the position of the first dead letter.

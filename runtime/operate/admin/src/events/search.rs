@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::reader::StoredEvent;
+use tidings_node::handle::reader::search::{LOOKUP_MAX, SearchPage, Span};
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;
@@ -24,14 +25,6 @@ use crate::error::FindError;
 
 /// Time limit of one search. The caller continues where it ended.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
-/// Events that are read in one step: few at first, because they can be large.
-const STEP_FIRST: u64 = 64;
-const STEP_MAX: u64 = 1_000;
-const SPARSE_STEP_MAX: u64 = 32 * STEP_MAX;
-/// Size of the found events that are in memory together.
-const FOUND_BYTES_MAX: usize = 8 << 20;
-/// Time limit of a lookup that a caller has asked for.
-pub(crate) const LOOKUP_MAX: Duration = Duration::from_secs(3);
 
 /// How far the stored time is from the time in the id: for nearly all events, and for events that
 /// had to wait or come from a machine with another clock.
@@ -52,16 +45,6 @@ pub struct EventFilter {
     pub kind: Option<String>,
     /// Text in id, key or payload, in upper or lower case.
     pub text: Option<String>,
-}
-
-/// The events that one search has found.
-#[derive(Clone, Debug)]
-pub struct SearchPage {
-    /// The newest first.
-    pub events: Vec<(Offset, Event)>,
-    /// All events from this offset on were searched. Older events may match too, unless it is the
-    /// start of the topic.
-    pub searched_to: Offset,
 }
 
 impl EventFilter {
@@ -100,21 +83,6 @@ impl<'a> Cause<'a> {
     }
 }
 
-/// The retained events of one topic.
-#[derive(Clone, Copy)]
-pub(crate) struct Span {
-    pub(crate) topic: TopicId,
-    pub(crate) start: Offset,
-    pub(crate) end: Offset,
-}
-
-impl Span {
-    /// The retained events of a topic; `None` if the topic does not exist.
-    pub(crate) fn of(state: &StateMachine, topic: TopicId) -> Option<Self> {
-        state.topic(topic).map(|TopicView { start, end, .. }| Self { topic, start, end })
-    }
-}
-
 impl Admin {
     /// Finds the newest events before this offset, or the newest of all.
     ///
@@ -133,54 +101,7 @@ impl Admin {
         let deadline = self.node.now() + SEARCH_MAX;
         let end = before.unwrap_or(view.end).min(view.end);
         let span = Span { topic: view.id, start: view.start, end };
-        self.search_back(span, |event| filter.matches(event), limit, deadline).await
-    }
-
-    /// The newest events of the span that match. Ends early at the deadline, and when the events
-    /// that it has found are large.
-    pub(crate) async fn search_back(
-        &self,
-        Span { topic, start: oldest, mut end }: Span,
-        matches: impl Fn(&Event) -> bool,
-        limit: usize,
-        deadline: Duration,
-    ) -> Result<SearchPage, ReadError> {
-        let mut events: Vec<(Offset, Event)> = Vec::new();
-        let mut n_bytes = 0;
-        let mut step = STEP_FIRST;
-        let mut is_cut = false;
-        while oldest < end && events.len() < limit && n_bytes < FOUND_BYTES_MAX && !is_cut {
-            if self.node.now() >= deadline {
-                break;
-            }
-            let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
-            let mut found = VecDeque::new();
-            let mut n_read = 0;
-            let collect = |StoredEvent { offset, event, .. }| {
-                n_read += 1;
-                if offset < end && matches(&event) {
-                    n_bytes += event.encoded_bytes();
-                    found.push_back((offset, event));
-                }
-                // The newest events are wanted, and they come last.
-                let is_too_much = |n_found, n_bytes| {
-                    n_found > 1 && (events.len() + n_found > limit || n_bytes > FOUND_BYTES_MAX)
-                };
-                while is_too_much(found.len(), n_bytes) {
-                    is_cut = true;
-                    n_bytes -= found.pop_front().map_or(0, |(_, event)| event.encoded_bytes());
-                }
-                (offset.next() >= end).then_some(())
-            };
-            self.reader.scan(topic, start, collect).await?;
-            let first_kept = found.front().map(|(offset, _)| *offset);
-            end = first_kept.filter(|_| is_cut).unwrap_or(start);
-            events.extend(found.into_iter().rev());
-            // Gaps cost nothing, so steps through a compacted topic can be longer.
-            let step_max = if n_read < STEP_MAX / 2 { SPARSE_STEP_MAX } else { STEP_MAX };
-            step = step_max.min(2 * step);
-        }
-        Ok(SearchPage { events, searched_to: end })
+        self.reader.search_back(span, |event| filter.matches(event), limit, deadline).await
     }
 
     /// The retained events of all topics that have any.
@@ -286,7 +207,7 @@ impl Admin {
                 return Err(FindError::Incomplete { what, limit });
             }
             let matches = |event: &Event| matches(span.topic, event);
-            let page = match self.search_back(span, matches, 1, now + TURN).await {
+            let page = match self.reader.search_back(span, matches, 1, now + TURN).await {
                 // Retention has just deleted the oldest events. The other events are still unread.
                 Err(ReadError::BelowStart { start, .. }) => {
                     let start = Offset::new(start).max(span.start.next());

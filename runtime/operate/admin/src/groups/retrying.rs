@@ -80,7 +80,7 @@ impl Admin {
     }
 
     /// The log offsets of the retrying events at these positions.
-    pub(crate) async fn retrying_at(
+    async fn retrying_at(
         &self,
         group: GroupId,
         positions: BTreeSet<(TopicId, EventPosition)>,
@@ -91,8 +91,9 @@ impl Admin {
             if !topics.contains(&topic) {
                 continue;
             }
-            let (position, _) = self.identify(group, topic, offset).await?;
-            if positions.contains(&(topic, position)) {
+            if let Some((position, _)) = self.reader.identify(group, topic, offset).await?
+                && positions.contains(&(topic, position))
+            {
                 found.push(TopicOffset { topic, offset });
             }
         }
@@ -104,9 +105,12 @@ impl Admin {
         group: GroupId,
         view: RetryingEventView,
     ) -> Result<RetryingEventInfo, FindError> {
-        let (position, id) = self.identify(group, view.topic, view.offset).await?;
+        let topic = self.reader.topic_text(view.topic);
+        let missing = || FindError::NotFound { what: format!("a retrying event of {topic}") };
+        let (position, id) =
+            self.reader.identify(group, view.topic, view.offset).await?.ok_or_else(missing)?;
         Ok(RetryingEventInfo {
-            topic: self.reader.topic_text(view.topic),
+            topic,
             partition: position.partition,
             offset: position.offset.get(),
             id,

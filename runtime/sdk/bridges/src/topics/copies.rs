@@ -14,7 +14,6 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::headers::Origin;
-use tidings_types::name::TopicSource;
 use tidings_types::offset::EventPosition;
 use tokio::sync::Mutex;
 
@@ -35,7 +34,7 @@ impl Copies {
             subscriptions.filter_map(|it| state.topic(it.topic)).collect::<Vec<_>>()
         });
         for topic in topics.await? {
-            if matches!(topic.name.source(), TopicSource::Copy { .. }) {
+            if topic.name.is_copy() {
                 let to = topic.end;
                 let dead_letters = DeadLetterCount::default();
                 node.run(Command::Seek {

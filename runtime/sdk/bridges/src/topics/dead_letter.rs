@@ -1,26 +1,21 @@
 //! Dead letters of copies. The broker has to store them, because the data of this process can be lost.
 
 use bytes::Bytes;
+use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
+use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::publish::RawPublisher;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadLetter;
-use tidings_types::layout::headers;
+use tidings_types::layout::headers::{self, Origin};
 use tidings_types::layout::records::{
     Event, RECORDS_HEADER_BYTES, emitted_bytes, only_event, single_event,
 };
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::name::{TopicName, TopicSource};
 use tidings_types::offset::EventPosition;
-
-/// The topic of the log through which the dead letters of a copy reach the broker. `None` if the topic is
-/// no copy, or the name would be too long.
-pub(super) fn topic_of(copy: &TopicName) -> Option<TopicName> {
-    let TopicSource::Copy { of, group } = copy.source() else { return None };
-    TopicName::new(format!("{of}.{group}.dead")).ok()
-}
 
 /// Publishes the dead letter for the broker in the transaction that makes a copy a dead letter. Only
 /// [`DeliveryResult::Reacted`] can publish events, so it is the result of each such copy.
@@ -39,7 +34,7 @@ pub(super) fn add_to(
         result => return result,
     };
     let Delivery { topic, event, attempt, given_up, .. } = delivery;
-    let target = publisher.topic_name(*topic).as_ref().and_then(topic_of);
+    let target = publisher.topic_name(*topic).and_then(|copy| copy.dead_letter_topic());
     if let Some(target) = target.and_then(|name| publisher.known_topic(&name)) {
         let n_bytes = emitted_bytes(&sections) + event.encoded_bytes();
         sections.push(encode(target, event, attempt - 1, given_up.as_deref(), n_bytes));
@@ -47,11 +42,26 @@ pub(super) fn add_to(
     DeliveryResult::Reacted(sections)
 }
 
-/// The dead letter for the broker of a copy that an operator gives up.
-pub(super) fn forced(event: &Event, forced: &DeadLetter) -> Event {
+/// Publishes the dead letter for the broker of an event that an operator gives up. Returns the origin of the event, or
+/// `None` if it is no copy.
+pub(super) async fn publish_forced(
+    forced: &DeadLetter,
+    publisher: &RawPublisher,
+) -> Result<Option<Origin>, CommandError> {
+    let target = publisher.topic_name(forced.topic).and_then(|copy| copy.dead_letter_topic());
+    let event = only_event(forced.records.clone().into()).filter(|it| it.origin().is_some());
+    let Some((target, event)) = target.zip(event) else { return Ok(None) };
+    let target = publisher.topic(&target).await?;
     let error = FinalError::new(forced.reason, forced.message.clone());
-    let section = encode(forced.topic, event, forced.attempts, Some(&error), 0);
-    only_event(section).expect("it was just encoded")
+    let section = encode(forced.topic, &event, forced.attempts, Some(&error), 0);
+    let dead_letter = only_event(section).expect("it was just encoded");
+    match publisher.publish(target, &dead_letter.as_new(), DuplicateCheck::Off).await {
+        Ok(_) => Ok(event.origin()),
+        Err(PublishError::Unknown) => Err(CommandError::Unknown),
+        Err(PublishError::Refused(refused)) => Err(refused.into()),
+        Err(PublishError::Stopping) => Err(CallError::Stopped.into()),
+        Err(_) => Err(CommandError::NotProposed),
+    }
 }
 
 /// The section with the dead letter, for a transaction that has `n_bytes` already. If the event does not

@@ -15,8 +15,6 @@ use tidings_node::shared::topic_store::{StoreReceipt, TopicStore};
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadLetter;
-use tidings_types::layout::headers::Origin;
-use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::sync::Permit;
 
@@ -48,16 +46,17 @@ impl<P: Rebalancing> TopicStore for BrokerStore<P> {
         self.publishers.get(topic).expect("the topic has an address").publish(events, permit)
     }
 
-    fn dead_letter_topic(&self, copy: &TopicName) -> Option<TopicName> {
-        dead_letter::topic_of(copy)
-    }
-
-    fn dead_letter(&self, event: &Event, forced: &DeadLetter) -> Event {
-        dead_letter::forced(event, forced)
-    }
-
-    fn dead_lettered(&self, event: Origin) {
-        self.feeds.iter().for_each(|feed| feed.partitions().dead_lettered(event));
+    fn give_up<'a>(
+        &'a self,
+        forced: &'a DeadLetter,
+        publisher: &'a RawPublisher,
+    ) -> BoxFuture<'a, Result<(), CommandError>> {
+        Box::pin(async move {
+            if let Some(origin) = dead_letter::publish_forced(forced, publisher).await? {
+                self.feeds.iter().for_each(|feed| feed.partitions().dead_lettered(origin));
+            }
+            Ok(())
+        })
     }
 
     fn hand_over(&self) -> BoxFuture<'_, ()> {

@@ -7,7 +7,7 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::name::{ScheduleName, TopicSource};
+use tidings_types::name::ScheduleName;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::retention::Retention;
 
@@ -93,7 +93,7 @@ fn unsettled(
     TopicOffset { topic, offset: end }: TopicOffset,
     cause: LossCause,
 ) -> Option<Loss> {
-    let found = state.topics.get(topic).filter(|it| it.name.source() == TopicSource::Publishers)?;
+    let found = state.topics.get(topic).filter(|it| !it.name.is_copy())?;
     // A credential may keep the group from a topic of its patterns for a while.
     let left = group.left_topics.get(&topic).filter(|_| group.misses(topic, &state.topics));
     let end = end.min(found.end);

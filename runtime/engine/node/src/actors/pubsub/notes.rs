@@ -7,7 +7,6 @@ use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::limits::RESUME_BYTES_MAX;
-use tidings_types::name::TopicSource;
 use tracing::{info, warn};
 
 use crate::shared::Shared;
@@ -205,7 +204,7 @@ impl Shared {
 
     fn note_missed(&self, group: GroupId, topic: TopicId, n_events: u64) {
         // The offsets of a copy say nothing about the topic at the broker.
-        if self.topics.name(topic).is_some_and(|name| name.source() != TopicSource::Publishers) {
+        if self.topics.is_copy(topic) {
             return;
         }
         let group = self.groups.name_of(group);
