@@ -80,7 +80,7 @@ impl<const VERSION: u8> Service for Worker<VERSION> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=2.secs()).attempts(1_000);
-        let plan = plan.workers(8).on(Self::ordered).retry(retry);
+        let plan = plan.workers(8).on(Self::ordered.retry(retry));
         match VERSION {
             NEW => plan.on(Self::refunded).on(Self::shipped),
             LIMITED => plan.limit_per_key_prefix(':', Limit::per_second(TENANT_RATE)),

@@ -1,6 +1,8 @@
 //! The service: handles sign-ups and sends their mails.
 
-use tidings::prelude::{Cx, DeadLetter, FailureExt, Handled, Plan, Retry, Service, Units};
+use tidings::prelude::{
+    Cx, DeadLetter, FailureExt, Handled, HandlerExt, Plan, Retry, Service, Units,
+};
 use tracing::{Instrument, info_span};
 
 use crate::event::{MailSent, UserSignedUp};
@@ -23,12 +25,10 @@ impl<M: Mailer> Service for Notifications<M> {
     const GROUP: &'static str = "notifications";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(100.millis()..=30.secs()).attempts(20);
         // Eight users in parallel, because a handler mostly waits for the mailer.
         plan.workers(8)
-            .on(Self::user_signed_up)
-            .timeout(10.secs())
-            .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
-            .on_max_attempts(DeadLetter)
+            .on(Self::user_signed_up.timeout(10.secs()).retry(retry).on_max_attempts(DeadLetter))
     }
 }
 

@@ -75,7 +75,7 @@ impl Stateful for Orders {
 }
 
 impl Orders {
-    async fn placed(&mut self, order: &mut Order, event: OrderPlaced, cx: &mut Cx) -> Handled {
+    async fn placed(&mut self, order: &mut Order, event: OrderPlaced, cx: &mut StateCx) -> Handled {
         if order.status != Status::NotPlaced {
             return Err(Failure::skip("the order was placed before"));
         }
@@ -93,7 +93,7 @@ impl Orders {
         &mut self,
         order: &mut Order,
         event: PaymentCaptured,
-        cx: &mut Cx,
+        cx: &mut StateCx,
     ) -> Handled {
         let PaymentCaptured { order_id, payment_id, cents } = event;
         if !order.payment_ids.insert(payment_id.clone()) {
@@ -116,7 +116,7 @@ impl Orders {
         &mut self,
         order: &mut Order,
         event: CancelRequested,
-        cx: &mut Cx,
+        cx: &mut StateCx,
     ) -> Handled {
         let rejected = |reason: &str| Cancellation::Rejected { reason: reason.to_owned() };
         let reply = match order.status {
@@ -135,19 +135,24 @@ impl Orders {
 
     /// Cancels an order that was not paid in time. A payment cancels the timer, so the order is unpaid here. That holds
     /// also if both come at the same time.
-    async fn timed_out(&mut self, order: &mut Order, timer: Timer, cx: &mut Cx) -> Handled {
+    async fn timed_out(&mut self, order: &mut Order, timer: Timer, cx: &mut StateCx) -> Handled {
         order.cancel(timer.key().to_owned(), "not paid in time".to_owned(), cx);
         Ok(())
     }
 
-    async fn shipped(&mut self, order: &mut Order, _: ParcelShipped, cx: &mut Cx) -> Handled {
+    async fn shipped(&mut self, order: &mut Order, _: ParcelShipped, cx: &mut StateCx) -> Handled {
         order.payment_id()?;
         order.status = Status::Shipped;
         cx.expire_in(KEEP_FOR);
         Ok(())
     }
 
-    async fn failed(&mut self, order: &mut Order, event: ParcelFailed, cx: &mut Cx) -> Handled {
+    async fn failed(
+        &mut self,
+        order: &mut Order,
+        event: ParcelFailed,
+        cx: &mut StateCx,
+    ) -> Handled {
         let payment_id = order.payment_id()?;
         let cents = order.cents;
         cx.emit(RefundDue { order_id: event.order_id.clone(), payment_id, cents });
@@ -166,7 +171,7 @@ impl Order {
         }
     }
 
-    fn cancel(&mut self, order_id: String, reason: String, cx: &mut Cx) {
+    fn cancel(&mut self, order_id: String, reason: String, cx: &mut StateCx) {
         self.status = Status::Cancelled { reason: reason.clone() };
         cx.emit(OrderCancelled { order_id, reason });
         cx.expire_in(KEEP_FOR);

@@ -17,8 +17,7 @@ impl Service for Welcome {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(8) // eight users in parallel, the events of each user in order
-            .on(Self::signed_up) // the argument of the method gives the event type
-            .timeout(10.secs())
+            .on(Self::signed_up.timeout(10.secs())) // the argument of the method gives the event type
     }
 }
 

@@ -136,11 +136,11 @@ impl Service for Jobs {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=20.millis());
         let plan = plan.propagate("tenant");
-        let plan = plan.on(Self::job).retry(retry.attempts(3)).on_dead_letter(Self::given_up);
-        let plan = plan.on(Self::errand).retry(retry.attempts(3));
+        let plan = plan.on(Self::job.retry(retry.attempts(3))).on_dead_letter(Self::given_up);
+        let plan = plan.on(Self::errand.retry(retry.attempts(3)));
         let plan = plan.on(Self::estimate);
-        let plan = plan.on(Self::stubborn).retry(retry.attempts(3)).timeout(100.millis());
-        plan.on(Self::hurried).retry(retry.attempts(1)).timeout(100.millis())
+        let plan = plan.on(Self::stubborn.retry(retry.attempts(3)).timeout(100.millis()));
+        plan.on(Self::hurried.retry(retry.attempts(1)).timeout(100.millis()))
     }
 }
 
@@ -213,7 +213,7 @@ impl<const VERSION: u32> Service for Accounts<VERSION> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::deposit).on(Self::change).on(Self::timer);
-        let plan = plan.cron("interest", "0 2 * FEB MON#5", Self::interest).zone("Asia/Tokyo");
+        let plan = plan.cron("interest", "0 2 * FEB MON#5", Self::interest.zone("Asia/Tokyo"));
         if VERSION == 2 { plan.on(Self::review) } else { plan }
     }
 }
@@ -239,7 +239,7 @@ impl<const VERSION: u32> Accounts<VERSION> {
         Ok(())
     }
 
-    async fn change(&mut self, account: &mut Account, change: Change, cx: &mut Cx) -> Handled {
+    async fn change(&mut self, account: &mut Account, change: Change, cx: &mut StateCx) -> Handled {
         match change.action.as_str() {
             "set_timers" => {
                 cx.set_timer("bonus", 20.millis());
@@ -320,7 +320,7 @@ impl Service for Ledgers {
     const GROUP: &'static str = "ledger";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::enter).on_max_attempts(PauseKey)
+        plan.on(Self::enter.on_max_attempts(PauseKey))
     }
 }
 
@@ -460,7 +460,7 @@ impl Service for Hog {
     const GROUP: &'static str = "jobs";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on(Self::job).timeout(100.millis())
+        plan.workers(1).on(Self::job.timeout(100.millis()))
     }
 }
 

@@ -28,7 +28,7 @@ impl Stateful for Carts {
 }
 
 impl Carts {
-    async fn added(&mut self, cart: &mut Cart, added: Added, cx: &mut Cx) -> Handled {
+    async fn added(&mut self, cart: &mut Cart, added: Added, cx: &mut StateCx) -> Handled {
         cart.items += 1;
         cx.set_timer("remind", if added.cart == "hasty" { 0.secs() } else { 60.mins() });
         cx.expire_in(600.mins());

@@ -33,7 +33,7 @@ impl Stateful for Customers {
 }
 
 impl Customers {
-    async fn moved(&mut self, state: &mut String, moved: Moved, cx: &mut Cx) -> Handled {
+    async fn moved(&mut self, state: &mut String, moved: Moved, cx: &mut StateCx) -> Handled {
         let Moved { customer, address, ending } = moved;
         match ending.as_str() {
             "fatal" => return Err(Failure::fatal(format!("nobody lives at {address}"))),

@@ -23,7 +23,7 @@ impl Service for Dispatch {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.workers(200).limit_per_key_prefix(':', Limit::concurrency(20));
-        let plan = plan.on(Self::booked).timeout(Duration::from_secs(3_600));
+        let plan = plan.on(Self::booked.timeout(Duration::from_secs(3_600)));
         if std::env::var_os("PARCELS_NEW_VERSION").is_some() {
             plan.on(Self::rerouted)
         } else {

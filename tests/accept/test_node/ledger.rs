@@ -64,20 +64,21 @@ impl Service for Ledger {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = || Retry::exponential(1.millis()..=1.millis()).attempts(1);
-        plan.database(|ledger| &ledger.0)
-            .on(Self::entry)
-            .retry(once())
-            .timeout(10.mins())
-            .on(Self::hurried)
-            .retry(once())
-            .timeout(1.secs())
+        plan.on(Self::entry.retry(once()).timeout(10.mins()))
+            .on(Self::hurried.retry(once()).timeout(1.secs()))
             .on_dead_letter(Self::given_up)
             .on_dead_letter(Self::hurried_given_up)
     }
 }
 
+impl Transactional for Ledger {
+    fn database(&self) -> &Postgres {
+        &self.0
+    }
+}
+
 impl Ledger {
-    async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut Cx) -> Handled {
+    async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut DbCx) -> Handled {
         cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
         cx.reply(&name);
         cx.emit(Booked { name: name.clone() });
@@ -92,7 +93,7 @@ impl Ledger {
         Ok(())
     }
 
-    async fn hurried(&mut self, Hurried(entry): Hurried, cx: &mut Cx) -> Handled {
+    async fn hurried(&mut self, Hurried(entry): Hurried, cx: &mut DbCx) -> Handled {
         self.entry(entry, cx).await
     }
 
@@ -100,12 +101,12 @@ impl Ledger {
         &mut self,
         Hurried(entry): Hurried,
         error: &FinalError,
-        cx: &mut Cx,
+        cx: &mut DbCx,
     ) -> Handled {
         self.given_up(entry, error, cx).await
     }
 
-    async fn given_up(&mut self, entry: Entry, _: &FinalError, cx: &mut Cx) -> Handled {
+    async fn given_up(&mut self, entry: Entry, _: &FinalError, cx: &mut DbCx) -> Handled {
         cx.db().execute(BOOK, &[&"reaction", &entry.name]).await?;
         Ok(())
     }
@@ -122,7 +123,7 @@ impl Service for Plain {
     const GROUP: &'static str = "plain";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::entry).timeout(10.mins())
+        plan.on(Self::entry.timeout(10.mins()))
     }
 }
 
@@ -167,7 +168,7 @@ impl Service for Careless {
     const GROUP: &'static str = "careless";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::entry).timeout(10.mins())
+        plan.on(Self::entry.timeout(10.mins()))
     }
 }
 

@@ -209,7 +209,7 @@ impl Service for Drinker {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=50.millis()).attempts(3);
-        plan.workers(4).on(Self::dose_given).retry(retry)
+        plan.workers(4).on(Self::dose_given.retry(retry))
     }
 }
 
@@ -276,14 +276,14 @@ impl Stateful for Alarms {
 }
 
 impl Alarms {
-    async fn alarm_set(&mut self, at: &mut Duration, alarm: AlarmSet, cx: &mut Cx) -> Handled {
+    async fn alarm_set(&mut self, at: &mut Duration, alarm: AlarmSet, cx: &mut StateCx) -> Handled {
         *at = Duration::from_millis(alarm.at_ms);
         let delay = (SystemTime::UNIX_EPOCH + *at).duration_since(cx.now());
         cx.set_timer("alarm", delay.unwrap_or_default());
         Ok(())
     }
 
-    async fn timer(&mut self, at: &mut Duration, timer: Timer, cx: &mut Cx) -> Handled {
+    async fn timer(&mut self, at: &mut Duration, timer: Timer, cx: &mut StateCx) -> Handled {
         cx.delete_state();
         Ok(self.0.add(format!("{} {}", timer.key(), late_ms(cx, SystemTime::UNIX_EPOCH + *at)))?)
     }
@@ -350,7 +350,7 @@ impl Service for Hoard {
     const GROUP: &'static str = "hoard";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::added).retry(Retry::exponential(10.millis()..=50.millis()).attempts(1))
+        plan.on(Self::added.retry(Retry::exponential(10.millis()..=50.millis()).attempts(1)))
     }
 }
 

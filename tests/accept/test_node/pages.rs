@@ -49,7 +49,7 @@ impl Service for Copier {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=50.millis()).attempts(1);
-        plan.on(Self::scanned).on(Self::copied).retry(retry).workers(1)
+        plan.on(Self::scanned).on(Self::copied.retry(retry)).workers(1)
     }
 }
 

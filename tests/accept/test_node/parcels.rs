@@ -42,7 +42,7 @@ impl Service for Billing {
     const GROUP: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(8).on(Self::booked).retry(soon())
+        plan.workers(8).on(Self::booked.retry(soon()))
     }
 }
 
@@ -66,8 +66,8 @@ impl Service for Archive {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let timeout = Duration::from_millis(500);
-        let plan = plan.workers(1).on(Self::booked).retry(soon()).timeout(timeout);
-        plan.on(Self::weighed).retry(soon())
+        let plan = plan.workers(1).on(Self::booked.retry(soon()).timeout(timeout));
+        plan.on(Self::weighed.retry(soon()))
     }
 }
 
@@ -142,7 +142,7 @@ impl Stateful for Reminders {
 }
 
 impl Reminders {
-    async fn booked(&mut self, _: &mut u64, _: Booked, cx: &mut Cx) -> Handled {
+    async fn booked(&mut self, _: &mut u64, _: Booked, cx: &mut StateCx) -> Handled {
         cx.set_timer("remind", Duration::from_millis(1));
         Ok(())
     }
@@ -151,7 +151,7 @@ impl Reminders {
         Ok(())
     }
 
-    async fn due(&mut self, n_reminders: &mut u64, _: Timer, cx: &mut Cx) -> Handled {
+    async fn due(&mut self, n_reminders: &mut u64, _: Timer, cx: &mut StateCx) -> Handled {
         *n_reminders += 1;
         cx.set_timer("remind", Duration::from_secs(1));
         Ok(())

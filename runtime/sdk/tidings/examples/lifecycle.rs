@@ -50,8 +50,7 @@ impl Service for Receipts {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)
-            .on(Self::placed)
-            .timeout(5.secs())
+            .on(Self::placed.timeout(5.secs()))
             .propagate("tenant")
             .around(count_failures)
     }

@@ -27,8 +27,7 @@ impl Service for Webhooks {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(256)
-            .on(Self::webhook_due)
-            .wait_limit(6.hours()) // for `retry_in`
+            .on(Self::webhook_due.wait_limit(6.hours())) // for `retry_in`
             .ignore("webhook.due.v1") // an earlier version of the service handled it
             .limit(Limit::concurrency(200).per_second(500)) // across all processes
             .limit_per_key_prefix(':', Limit::per_second(10))

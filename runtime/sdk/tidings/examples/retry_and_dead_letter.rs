@@ -23,7 +23,7 @@ impl Service for Payments {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);
-        plan.on(Self::payment_requested).retry(retry).on_max_attempts(DeadLetter)
+        plan.on(Self::payment_requested.retry(retry).on_max_attempts(DeadLetter))
     }
 }
 

@@ -1,6 +1,11 @@
-//! Context of a handler call: the event's metadata, `emit` and the publisher.
+//! The contexts of a handler call: [`Cx`], and its extensions for keyed state and for a database.
+//!
+//! A handler names the context that it needs, and the compiler checks that its service can give it. Each extension
+//! dereferences to `Cx`, so a helper function that takes `&mut Cx` serves all of them.
 
-use std::ops::Deref;
+mod missing;
+
+use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,7 +17,7 @@ use tidings_types::seam::millis;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
-use crate::failure::{Failure, Handled};
+use crate::failure::Failure;
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
 #[cfg(feature = "postgres")]
@@ -55,9 +60,6 @@ pub struct Cx {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) metadata: Metadata,
     pub(crate) emitted: Emitted,
-    pub(crate) edits: RowEdits,
-    #[cfg(feature = "postgres")]
-    pub(crate) transaction: Option<Box<Transaction>>,
 }
 
 impl Cx {
@@ -78,7 +80,7 @@ impl Cx {
     /// [has them itself](Event::with_header). With the key of the handled event, it also inherits the headers
     /// that say which bytes this key has at Kafka.
     ///
-    /// The handled event becomes a dead letter, or [pauses its key](crate::plan::Plan::on_max_attempts), in these cases:
+    /// The handled event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts), in these cases:
     /// - The events of one call exceed 1 MiB together, or the headers of one event exceed 16 KiB.
     /// - The event cannot be encoded, for example because a float in it is NaN.
     /// - The event sets the header `causationid`, `causationrounds` or `source`.
@@ -113,20 +115,6 @@ impl Cx {
         self.emitted.reply(&reply, &self.metadata, self.context.group());
     }
 
-    /// The connection with the transaction of this call, in a service with a [database](crate::plan::Plan::database).
-    ///
-    /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. A statement
-    /// `commit` fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
-    /// to a savepoint.
-    ///
-    /// # Panics
-    /// If the plan of the service has no database.
-    #[cfg(feature = "postgres")]
-    #[track_caller]
-    pub fn db(&self) -> &tokio_postgres::Client {
-        self.transaction.as_ref().expect("`cx.db()` needs `.database(…)` in the plan").client()
-    }
-
     /// Takes the events that this call has emitted so far, as rows that you insert in your own transaction. The ack
     /// then does not publish them. This is for an inbox with a driver such as sqlx; see `docs/recipes/inbox.md`.
     ///
@@ -134,54 +122,6 @@ impl Cx {
     /// A fatal failure in the cases that [`emit`](Self::emit) lists.
     pub async fn take_outbox_rows(&mut self) -> Result<Vec<OutboxRow>, Failure> {
         self.emitted.take_rows(self.context.publisher()).await
-    }
-
-    /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.
-    /// After `delay`, the service's handler for [`Timer`](crate::state::Timer) gets it with the key's state.
-    ///
-    /// It replaces a timer with the same name. A timer takes effect exactly once and never early, whichever
-    /// process is killed. It can be replaced or cancelled until its handler starts, also after its time.
-    ///
-    /// ```
-    /// # use tidings::prelude::*;
-    /// # fn example(cx: &mut Cx) {
-    /// cx.set_timer("unpaid", 10.mins());
-    /// # }
-    /// ```
-    ///
-    /// The handled event becomes a dead letter in these cases:
-    /// - The name does not have 1 to 128 bytes, or the key would have more than 16 timers with its expiry.
-    /// - The service is not stateful, or its plan has no handler for `Timer`.
-    pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
-        self.edits.push(RowEdit::SetTimer { name: name.into(), due_ms: self.due_ms(delay) });
-    }
-
-    /// Cancels the timer of this key with this name, if it has one and this handler call succeeds.
-    pub fn cancel_timer(&mut self, name: impl Into<String>) {
-        self.edits.push(RowEdit::CancelTimer { name: name.into() });
-    }
-
-    /// Deletes the state and the timers of this key after `delay`, if this handler call succeeds. It replaces an
-    /// earlier expiry; later changes of the state do not postpone it. No handler of yours runs for it.
-    pub fn expire_in(&mut self, delay: Duration) {
-        self.edits.push(RowEdit::SetExpiry { due_ms: Some(self.due_ms(delay)) });
-    }
-
-    /// Undoes [`expire_in`](Self::expire_in), if this handler call succeeds.
-    pub fn cancel_expiry(&mut self) {
-        self.edits.push(RowEdit::SetExpiry { due_ms: None });
-    }
-
-    /// Deletes the state of this key, whatever the handler does with it, and cancels the timers that are set so
-    /// far, if this handler call succeeds. The next event of the key starts from `Default`.
-    pub fn delete_state(&mut self) {
-        self.edits.push(RowEdit::Delete);
-    }
-
-    /// Fails if the handler has used a method of stateful handlers, although it has no state.
-    pub(crate) fn check_stateless(&self) -> Handled {
-        let why = "timers and state can be changed only by a handler that takes the state of its key; see `Stateful`";
-        if self.edits.is_empty() { Ok(()) } else { Err(Failure::unstorable(why)) }
     }
 
     fn due_ms(&self, delay: Duration) -> u64 {
@@ -209,5 +149,108 @@ impl Deref for Cx {
 
     fn deref(&self) -> &Metadata {
         &self.metadata
+    }
+}
+
+/// Context of a handler that takes [the state of its key](crate::state::Stateful): a [`Cx`] that also sets timers and
+/// deletes the state.
+#[derive(Debug)]
+pub struct StateCx {
+    pub(crate) cx: Cx,
+    pub(crate) edits: RowEdits,
+}
+
+impl StateCx {
+    /// Sets a timer of this key, if this handler call succeeds.
+    /// After `delay`, the service's handler for [`Timer`](crate::state::Timer) gets it with the key's state.
+    ///
+    /// It replaces a timer with the same name. A timer takes effect exactly once and never early, whichever
+    /// process is killed. It can be replaced or cancelled until its handler starts, also after its time.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # fn example(cx: &mut StateCx) {
+    /// cx.set_timer("unpaid", 10.mins());
+    /// # }
+    /// ```
+    ///
+    /// The handled event becomes a dead letter in these cases:
+    /// - The name does not have 1 to 128 bytes, or the key would have more than 16 timers with its expiry.
+    /// - The plan has no handler for `Timer`.
+    pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
+        self.edits.push(RowEdit::SetTimer { name: name.into(), due_ms: self.due_ms(delay) });
+    }
+
+    /// Cancels the timer of this key with this name, if it has one and this handler call succeeds.
+    pub fn cancel_timer(&mut self, name: impl Into<String>) {
+        self.edits.push(RowEdit::CancelTimer { name: name.into() });
+    }
+
+    /// Deletes the state and the timers of this key after `delay`, if this handler call succeeds. It replaces an
+    /// earlier expiry; later changes of the state do not postpone it. No handler of yours runs for it.
+    pub fn expire_in(&mut self, delay: Duration) {
+        self.edits.push(RowEdit::SetExpiry { due_ms: Some(self.due_ms(delay)) });
+    }
+
+    /// Undoes [`expire_in`](Self::expire_in), if this handler call succeeds.
+    pub fn cancel_expiry(&mut self) {
+        self.edits.push(RowEdit::SetExpiry { due_ms: None });
+    }
+
+    /// Deletes the state of this key, whatever the handler does with it, and cancels the timers that are set so
+    /// far, if this handler call succeeds. The next event of the key starts from `Default`.
+    pub fn delete_state(&mut self) {
+        self.edits.push(RowEdit::Delete);
+    }
+}
+
+impl Deref for StateCx {
+    type Target = Cx;
+
+    fn deref(&self) -> &Cx {
+        &self.cx
+    }
+}
+
+impl DerefMut for StateCx {
+    fn deref_mut(&mut self) -> &mut Cx {
+        &mut self.cx
+    }
+}
+
+/// Context of a handler or a reaction of a [`Transactional`](crate::postgres::Transactional) service: a [`Cx`] that
+/// also has the transaction of the call.
+#[cfg(feature = "postgres")]
+#[derive(Debug)]
+pub struct DbCx {
+    pub(crate) cx: Cx,
+    pub(crate) transaction: Box<Transaction>,
+}
+
+#[cfg(feature = "postgres")]
+impl DbCx {
+    /// The connection with the transaction of this call.
+    ///
+    /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. A statement
+    /// `commit` fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
+    /// to a savepoint.
+    pub fn db(&self) -> &tokio_postgres::Client {
+        self.transaction.client()
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl Deref for DbCx {
+    type Target = Cx;
+
+    fn deref(&self) -> &Cx {
+        &self.cx
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl DerefMut for DbCx {
+    fn deref_mut(&mut self) -> &mut Cx {
+        &mut self.cx
     }
 }

@@ -4,12 +4,8 @@ use std::any::TypeId;
 use std::fmt::{self, Display};
 
 use serde::{Serialize, Serializer};
-use tidings_api::payload::is_tombstone;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
-use tidings_types::layout::records;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
-use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
 use crate::codec::{DecodeError, EncodeError};
 
@@ -45,7 +41,8 @@ use crate::codec::{DecodeError, EncodeError};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event",
     label = "this type has no topic, type name and key",
-    note = "add `#[derive(Event)]` with `#[event(topic = \"…\", type = \"….v1\", key = field)]`"
+    note = "add `#[derive(Event)]` with `#[event(topic = \"…\", type = \"….v1\", key = field)]`",
+    note = "only handlers take `Timer`, `Tick` and `AnyEvent`; to pass on any content, publish a `RawEvent`"
 )]
 pub trait Event: Sized + Send + Sync + 'static {
     /// Topic to which events of this type are published.
@@ -180,10 +177,9 @@ impl EventType {
         }
     }
 
-    /// The event that deletes the state of a key when it expires.
-    pub(crate) fn of_expiry() -> Self {
-        let id = TypeId::of::<FiredTimer>();
-        Self { id, topic: TIMER_TOPIC_PREFIX, name: EXPIRY_TYPE, schema: || None, upgrades: None }
+    /// Describes a type that tidings defines itself, which has no schema and no earlier version.
+    pub(crate) fn built_in<T: 'static>(topic: &'static str, name: &'static str) -> Self {
+        Self { id: TypeId::of::<T>(), topic, name, schema: || None, upgrades: None }
     }
 
     /// This type and the types that it upgrades, the newest first. It does not end if they form a cycle.
@@ -203,17 +199,6 @@ impl EventType {
 /// As [`Event::decode`].
 pub fn decode_as<E: Event>(event_type: &str, payload: &[u8]) -> Result<E, DecodeError> {
     if event_type == E::TYPE { E::decode(payload) } else { E::upgrade(event_type, payload) }
-}
-
-/// Decodes an event for the handler of `E`.
-pub(crate) fn decode_stored<E: Event>(event: &records::Event) -> Result<E, DecodeError> {
-    if is_tombstone(event.payload(), event.headers()) {
-        return E::tombstone().ok_or_else(|| DecodeError::new("the event is a tombstone"));
-    }
-    match E::UPGRADES {
-        Some(_) => decode_as(event.kind(), event.payload()),
-        None => E::decode(event.payload()),
-    }
 }
 
 /// The argument of a handler that also wants the [tombstones](Event::tombstone) of a type. The deleted key is

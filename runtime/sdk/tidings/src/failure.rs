@@ -226,7 +226,7 @@ pub trait FailureExt<K>: Sized {
     /// Retries the event after this delay if this is an error:
     /// `mailer.send(&mail).await.retry_in(5.mins())?`.
     ///
-    /// This uses no attempt. It ends with the [`wait_limit`](crate::plan::Plan::wait_limit) of
+    /// This uses no attempt. It ends with the [`wait_limit`](crate::handler::HandlerExt::wait_limit) of
     /// the type, by default 24 hours after the event's first failure. The delay is at least 100 ms and
     /// at most a year.
     ///

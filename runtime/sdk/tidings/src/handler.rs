@@ -1,85 +1,169 @@
 //! The signatures of the methods that a plan takes: handlers, reactions and the hook around handlers.
 //!
 //! Every `async fn` with the right signature implements its trait, so authors never name these traits.
+//! [`HandlerExt`] gives each handler its options.
+//!
 //! The lifetime is a parameter of each trait, so that the future can borrow its arguments and still be
 //! required to be `Send`.
 
-use crate::batch::{Batch, BatchCx};
-use crate::cx::Cx;
-use crate::event::Event;
+use std::time::Duration;
+
+use tidings_node::service::OnMaxAttempts;
+
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};
+use crate::received::Scheduled;
+use crate::retry::Retry;
 use crate::state::Stateful;
-
-/// The argument of a handler: an event, or a [`Batch`] of events of one type.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` is neither an event nor a `Batch` of events",
-    label = "a handler takes an event or a batch, by value",
-    note = "add `#[derive(Event)]` with `#[event(topic = \"…\", type = \"….v1\", key = field)]`"
-)]
-pub trait HandlerInput: Sized + Send + 'static {
-    /// The event type.
-    type Event: Event;
-    /// The context of the handler: [`Cx`] for an event, [`BatchCx`] for a batch.
-    type Cx: Send;
-}
-
-impl<E: Event> HandlerInput for E {
-    type Event = E;
-    type Cx = Cx;
-}
-
-impl<E: Event> HandlerInput for Batch<E> {
-    type Event = E;
-    type Cx = BatchCx;
-}
 
 /// A method that [`Plan::on`](crate::plan::Plan::on) takes. It has one of these signatures:
 ///
 /// ```text
 /// async fn name(&mut self, event: E, cx: &mut Cx) -> Handled
+/// async fn name(&mut self, event: E, cx: &mut DbCx) -> Handled
 /// async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled
-/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut Cx) -> Handled
+/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut StateCx) -> Handled
 /// ```
+///
+/// A handler with state may also take a plain `Cx`.
 ///
 /// This trait only counts the arguments `A`. So the compiler knows which signature is meant, and can say which
 /// part of it is wrong.
 #[diagnostic::on_unimplemented(
     message = "this is not a handler",
-    label = "wrong number of arguments",
+    label = "this needs a method with the arguments of a handler",
     note = "a handler is `async fn name(&mut self, event: E, cx: &mut Cx) -> Handled`",
     note = "or `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`",
-    note = "or `async fn name(&mut self, state: &mut State, event: E, cx: &mut Cx) -> Handled`"
+    note = "or `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`",
+    note = "an option belongs to a handler, not to the plan: `plan.on(Self::method.timeout(10.secs()))`"
 )]
-pub trait Method<A> {}
+pub trait Method<A> {
+    /// The event or the batch that it takes.
+    type Input;
+}
 
-impl<F: FnOnce(S, I, C) -> Fut, S, I, C, Fut> Method<(S, I, C)> for F {}
+impl<F: FnOnce(S, I, C) -> Fut, S, I, C, Fut> Method<(S, I, C)> for F {
+    type Input = I;
+}
 
-impl<F: FnOnce(S, T, E, C) -> Fut, S, T, E, C, Fut> Method<(S, T, E, C)> for F {}
+impl<F: FnOnce(S, T, E, C) -> Fut, S, T, E, C, Fut> Method<(S, T, E, C)> for F {
+    type Input = E;
+}
 
-/// A [`Method`] that takes an event or a batch, and no state.
+impl<H: Method<A>, A> Method<WithOption<A>> for WithOption<H> {
+    type Input = H::Input;
+}
+
+/// The options of a handler. Each returns the handler with that option, so they can be chained.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// # struct OrderPlaced { id: u64 }
+/// # struct Ledger;
+/// # impl Ledger {
+/// #     async fn placed(&mut self, _: OrderPlaced, _: &mut Cx) -> Handled { Ok(()) }
+/// # }
+/// # impl Service for Ledger {
+/// #     const GROUP: &'static str = "ledger";
+/// fn plan(plan: Plan<Self>) -> Plan<Self> {
+///     plan.on(Self::placed.timeout(10.secs()).on_max_attempts(PauseKey))
+/// }
+/// # }
+/// ```
+pub trait HandlerExt<A>: Sized {
+    /// The time zone of the handler's [schedule](crate::plan::Plan::cron), such as `Europe/Berlin`. Default: UTC.
+    ///
+    /// When the clocks change, a fixed time comes once in a repeated hour, and at the end of a skipped hour.
+    fn zone(self, zone: &str) -> WithOption<Self>
+    where
+        Self: Method<A, Input: Scheduled>,
+    {
+        WithOption { handler: self, option: HandlerOption::Zone(zone.to_owned()) }
+    }
+
+    /// Timeout of each call of the handler. Default: 30 s. When it expires, the call is
+    /// cancelled at an await point and the attempt has failed. Work that the handler has spawned, also
+    /// with `spawn_blocking`, goes on, and the retry can run beside it.
+    fn timeout(self, timeout: Duration) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::Timeout(timeout) }
+    }
+
+    /// Number of attempts of the handler, and the delays between them.
+    ///
+    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
+    /// 30 s. Together the delays take about three minutes (176 s on average, 351 s at most). Failures
+    /// use no attempt while the circuit breaker of the type is open, and neither does
+    /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and an event is given up
+    /// only after it has failed in three processes, or in all that work.
+    fn retry(self, retry: Retry) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::Retry(retry) }
+    }
+
+    /// How long the handler may keep an event waiting with
+    /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
+    /// Default: 24 hours.
+    ///
+    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
+    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
+    /// [`on_max_attempts`](Self::on_max_attempts) says.
+    fn wait_limit(self, wait_limit: Duration) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::WaitLimit(wait_limit) }
+    }
+
+    /// The fate of an event after the last attempt of the handler, and after its
+    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter.
+    ///
+    /// The same fate comes at once for an event that cannot be decoded, and for an event whose handler leaves a
+    /// state, an emitted event or a reply that cannot be stored.
+    fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::OnMaxAttempts(on_max_attempts) }
+    }
+}
+
+impl<H: Method<A>, A> HandlerExt<A> for H {}
+
+/// A handler with one more option, as the methods of [`HandlerExt`] return it.
+#[derive(Clone, Debug)]
+#[must_use = "an option has an effect only if the plan gets this value: `plan.on(…)`"]
+pub struct WithOption<H> {
+    pub(crate) handler: H,
+    pub(crate) option: HandlerOption,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum HandlerOption {
+    Zone(String),
+    Timeout(Duration),
+    Retry(Retry),
+    WaitLimit(Duration),
+    OnMaxAttempts(OnMaxAttempts),
+}
+
+/// A [`Method`] that takes an event or a batch `I`, the context `C`, and no state.
 #[diagnostic::on_unimplemented(
     message = "this is not a handler of `{S}`",
     label = "wrong signature",
     note = "a handler is `async fn name(&mut self, event: E, cx: &mut Cx) -> Handled`",
     note = "or `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`"
 )]
-pub trait Handler<'a, S, I: HandlerInput>: Copy + Send + Sync + 'static {
+pub trait Handler<'a, S, I, C>: Copy + Send + Sync + 'static {
     /// The future of one call.
     type Future: Future<Output = Handled> + Send + 'a;
 
     /// Calls the method.
-    fn call(self, service: &'a mut S, input: I, cx: &'a mut I::Cx) -> Self::Future;
+    fn call(self, service: &'a mut S, input: I, cx: &'a mut C) -> Self::Future;
 }
 
-impl<'a, S: 'a, I: HandlerInput, F, Fut> Handler<'a, S, I> for F
+impl<'a, S: 'a, I, C: 'a, F, Fut> Handler<'a, S, I, C> for F
 where
-    F: Fn(&'a mut S, I, &'a mut I::Cx) -> Fut + Copy + Send + Sync + 'static,
+    F: Fn(&'a mut S, I, &'a mut C) -> Fut + Copy + Send + Sync + 'static,
     Fut: Future<Output = Handled> + Send + 'a,
 {
     type Future = Fut;
 
-    fn call(self, service: &'a mut S, input: I, cx: &'a mut I::Cx) -> Fut {
+    fn call(self, service: &'a mut S, input: I, cx: &'a mut C) -> Fut {
         self(service, input, cx)
     }
 }
@@ -88,9 +172,9 @@ where
 #[diagnostic::on_unimplemented(
     message = "this is not a handler of `{S}`",
     label = "wrong signature",
-    note = "a handler is `async fn name(&mut self, state: &mut State, event: E, cx: &mut Cx) -> Handled`"
+    note = "a handler is `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`"
 )]
-pub trait StatefulHandler<'a, S: Stateful, E>: Copy + Send + Sync + 'static {
+pub trait StatefulHandler<'a, S: Stateful, E, C>: Copy + Send + Sync + 'static {
     /// The future of one call.
     type Future: Future<Output = Handled> + Send + 'a;
 
@@ -100,18 +184,18 @@ pub trait StatefulHandler<'a, S: Stateful, E>: Copy + Send + Sync + 'static {
         service: &'a mut S,
         state: &'a mut S::State,
         event: E,
-        cx: &'a mut Cx,
+        cx: &'a mut C,
     ) -> Self::Future;
 }
 
-impl<'a, S: Stateful, E, F, Fut> StatefulHandler<'a, S, E> for F
+impl<'a, S: Stateful, E, C: 'a, F, Fut> StatefulHandler<'a, S, E, C> for F
 where
-    F: Fn(&'a mut S, &'a mut S::State, E, &'a mut Cx) -> Fut + Copy + Send + Sync + 'static,
+    F: Fn(&'a mut S, &'a mut S::State, E, &'a mut C) -> Fut + Copy + Send + Sync + 'static,
     Fut: Future<Output = Handled> + Send + 'a,
 {
     type Future = Fut;
 
-    fn call(self, service: &'a mut S, state: &'a mut S::State, event: E, cx: &'a mut Cx) -> Fut {
+    fn call(self, service: &'a mut S, state: &'a mut S::State, event: E, cx: &'a mut C) -> Fut {
         self(service, state, event, cx)
     }
 }
@@ -121,12 +205,14 @@ where
 /// ```text
 /// async fn name(&mut self, event: E, error: &FinalError, cx: &mut Cx) -> Handled
 /// ```
+///
+/// In a service with a database, it may take a `DbCx`.
 #[diagnostic::on_unimplemented(
     message = "this is not a reaction of `{S}` to a dead letter",
     label = "wrong signature",
     note = "a reaction is `async fn name(&mut self, event: E, error: &FinalError, cx: &mut Cx) -> Handled`"
 )]
-pub trait Reaction<'a, S, E>: Copy + Send + Sync + 'static {
+pub trait Reaction<'a, S, E, C>: Copy + Send + Sync + 'static {
     /// The future of one call.
     type Future: Future<Output = Handled> + Send + 'a;
 
@@ -136,18 +222,18 @@ pub trait Reaction<'a, S, E>: Copy + Send + Sync + 'static {
         service: &'a mut S,
         event: E,
         error: &'a FinalError,
-        cx: &'a mut Cx,
+        cx: &'a mut C,
     ) -> Self::Future;
 }
 
-impl<'a, S: 'a, E, F, Fut> Reaction<'a, S, E> for F
+impl<'a, S: 'a, E, C: 'a, F, Fut> Reaction<'a, S, E, C> for F
 where
-    F: Fn(&'a mut S, E, &'a FinalError, &'a mut Cx) -> Fut + Copy + Send + Sync + 'static,
+    F: Fn(&'a mut S, E, &'a FinalError, &'a mut C) -> Fut + Copy + Send + Sync + 'static,
     Fut: Future<Output = Handled> + Send + 'a,
 {
     type Future = Fut;
 
-    fn call(self, service: &'a mut S, event: E, error: &'a FinalError, cx: &'a mut Cx) -> Fut {
+    fn call(self, service: &'a mut S, event: E, error: &'a FinalError, cx: &'a mut C) -> Fut {
         self(service, event, error, cx)
     }
 }

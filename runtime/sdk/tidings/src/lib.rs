@@ -25,11 +25,9 @@
 //!     const GROUP: &'static str = "welcome-mail"; // identifies the subscription
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
+//!         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(20);
 //!         plan.workers(8) // per process: 8 users in parallel, each user's events in order
-//!             .on(Self::user_signed_up)
-//!             .timeout(10.secs())
-//!             .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
-//!             .on_max_attempts(DeadLetter)
+//!             .on(Self::user_signed_up.timeout(10.secs()).retry(retry).on_max_attempts(DeadLetter))
 //!     }
 //! }
 //!
@@ -152,7 +150,13 @@ mod worker_context;
 
 pub mod state;
 
+mod received;
+
+pub mod retry;
+
 pub mod handler;
+
+mod given_cx;
 
 #[cfg(feature = "postgres")]
 mod run_inbox;
@@ -162,8 +166,6 @@ mod run;
 mod run_stateful;
 
 pub mod limit;
-
-pub mod retry;
 
 mod planned_handler;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
-use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
+use tidings_node::service::{BoxFuture, TaskSpec};
 use tidings_types::credential::TopicPattern;
-use tidings_types::cron::{DeclaredSchedules, Timing, ZONE_DEFAULT};
+use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;
@@ -15,17 +15,15 @@ use tidings_types::timer::TIMER_TYPE;
 
 use crate::any_event::AnyEvent;
 use crate::context::{Probes, ServiceContext};
-use crate::event::Event;
 use crate::failure::Handled;
 use crate::handler::{Hook, Method, Reaction};
 use crate::hook::HookFn;
 use crate::limit::Limit;
-use crate::planned_handler::{Plannable, PlannedHandler};
+use crate::planned_handler::{Plannable, PlannedHandler, PlannedReaction};
+use crate::received::{Received, Scheduled, Unscheduled};
 #[cfg(feature = "postgres")]
-use crate::postgres::Postgres;
-use crate::retry::Retry;
-use crate::run::{BatchFn, EachFn, ReactionFn, Runner, reaction_fn};
-use crate::tick::Tick;
+use crate::run::FindDatabase;
+use crate::run::{BatchFn, EachFn, EventCx, Runner};
 
 pub use tidings_core::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
@@ -42,12 +40,7 @@ pub struct Plan<S> {
     pub(crate) is_broadcast: bool,
     pub(crate) start: GroupStart,
     pub(crate) handlers: Vec<PlannedHandler<S>>,
-    /// The reactions to dead letters, each with its event type.
-    pub(crate) reactions: Vec<(&'static str, Box<ReactionFn<S>>)>,
-    /// The first option of a handler that was set before any handler.
-    pub(crate) early_option: Option<&'static str>,
-    /// Whether a zone follows a handler without a schedule.
-    pub(crate) has_stray_zone: bool,
+    pub(crate) reactions: Vec<PlannedReaction<S>>,
     pub(crate) hooks: Vec<HookFn>,
     pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
@@ -60,8 +53,6 @@ pub struct Plan<S> {
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
     pub(crate) escalate_after: Option<Duration>,
-    #[cfg(feature = "postgres")]
-    pub(crate) database: Option<fn(&S) -> &Postgres>,
 }
 
 /// How the plan handles an event type.
@@ -86,8 +77,6 @@ impl<S> Plan<S> {
             start: GroupStart::Earliest,
             handlers: Vec::new(),
             reactions: Vec::new(),
-            early_option: None,
-            has_stray_zone: false,
             hooks: Vec::new(),
             propagated: Vec::new(),
             ignored: Vec::new(),
@@ -98,8 +87,6 @@ impl<S> Plan<S> {
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
-            #[cfg(feature = "postgres")]
-            database: None,
         }
     }
 
@@ -114,25 +101,8 @@ impl<S> Plan<S> {
         self
     }
 
-    /// Runs each handler and each reaction in a transaction, which it gets from [`Cx::db`](crate::cx::Cx::db). Its
-    /// changes, its emitted events and its reply take effect once, however often the event is delivered.
-    ///
-    /// `find` returns the database of a service value: `plan.database(|catalog| &catalog.db)`.
-    ///
-    /// The database needs the tables of `tidings outbox sql`, and a relay if a handler emits. While it lacks them or is
-    /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
-    /// deadlock, the handler runs again at once, up to four times. `docs/recipes/inbox.md` in the repository has an example.
-    ///
-    /// Keyed state, batches and broadcasts are a [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
-    #[cfg(feature = "postgres")]
-    #[must_use]
-    pub const fn database(mut self, find: fn(&S) -> &Postgres) -> Self {
-        self.database = Some(find);
-        self
-    }
-
     /// Adds a handler: an async method whose argument gives the event type, and so the topic that the
-    /// service subscribes to. The options that follow, up to the next `on`, belong to this handler.
+    /// service subscribes to. [`HandlerExt`](crate::handler::HandlerExt) has its options, such as `timeout`.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -148,7 +118,7 @@ impl<S> Plan<S> {
     ///     const GROUP: &'static str = "statistics";
     ///
     ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
-    ///         plan.on(Self::signed_up).timeout(10.secs()).on(Self::viewed)
+    ///         plan.on(Self::signed_up.timeout(10.secs())).on(Self::viewed)
     ///     }
     /// }
     ///
@@ -177,7 +147,8 @@ impl<S> Plan<S> {
     /// - **Versions.** If the type has `#[event(upgrades = Previous)]`, the handler also gets the events of
     ///   `Previous`, converted with `From`.
     /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its
-    ///   event's key.
+    ///   event's key. Its timers are in [`StateCx`](crate::cx::StateCx).
+    /// - **Database.** In a `Transactional` service, a handler gets its transaction from a `DbCx`.
     /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
     ///   value, because the old value may be half-changed.
     /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
@@ -185,7 +156,7 @@ impl<S> Plan<S> {
     ///
     /// Two handlers for one type and topic are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
-    pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A>) -> Self {
+    pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>) -> Self {
         self.handlers.push(handler.planned());
         self
     }
@@ -199,7 +170,7 @@ impl<S> Plan<S> {
     pub fn on_in<A>(
         mut self,
         topics: &'static str,
-        handler: impl Method<A> + Plannable<S, A>,
+        handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>,
     ) -> Self {
         let mut planned = handler.planned();
         // Timers come only from the timer topic, where nobody can forge them.
@@ -242,13 +213,14 @@ impl<S> Plan<S> {
     pub fn on_any<A>(
         self,
         topics: &'static str,
-        handler: impl Method<A> + Plannable<S, A, Event = AnyEvent>,
+        handler: impl Method<A> + Plannable<S, A, Kind = AnyEvent>,
     ) -> Self {
         self.on_in(topics, handler)
     }
 
-    /// Declares a cron schedule, and adds the handler of its [`Tick`]. Each tick goes to one process of the service.
-    /// The handler has the options of [`on`](Self::on), including its timeout of 30 s.
+    /// Declares a cron schedule, and adds the handler of its [`Tick`](crate::tick::Tick). Each tick goes to one process of the service.
+    /// The handler has the options of [`on`](Self::on), including its timeout of 30 s, and a
+    /// [`zone`](crate::handler::HandlerExt::zone).
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -258,7 +230,7 @@ impl<S> Plan<S> {
     ///     const GROUP: &'static str = "catalog";
     ///
     ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
-    ///         plan.cron("nightly", "0 2 * * *", Self::nightly).zone("Europe/Berlin")
+    ///         plan.cron("nightly", "0 2 * * *", Self::nightly.zone("Europe/Berlin"))
     ///     }
     /// }
     ///
@@ -280,72 +252,9 @@ impl<S> Plan<S> {
         mut self,
         name: &'static str,
         expression: &str,
-        handler: impl Method<A> + Plannable<S, A, Event = Tick>,
+        handler: impl Method<A, Input: Scheduled> + Plannable<S, A>,
     ) -> Self {
-        let timing = Timing { expression: expression.to_owned(), zone: ZONE_DEFAULT.to_owned() };
-        self.handlers.push(handler.planned().for_schedule(name, timing));
-        self
-    }
-
-    /// The time zone of the preceding [`cron`](Self::cron), such as `Europe/Berlin`. Default: UTC.
-    ///
-    /// When the clocks change, a fixed time comes once in a repeated hour, and at the end of a skipped hour.
-    #[must_use]
-    pub fn zone(mut self, zone: &str) -> Self {
-        match self.handlers.last_mut().and_then(|planned| planned.schedule.as_mut()) {
-            Some((_, timing)) => zone.clone_into(&mut timing.zone),
-            None => self.has_stray_zone = true,
-        }
-        self
-    }
-
-    /// Timeout of each call of the preceding handler. Default: 30 s. When it expires, the call is
-    /// cancelled at an await point and the attempt has failed. Work that the handler has spawned, also
-    /// with `spawn_blocking`, goes on, and the retry can run beside it.
-    #[must_use]
-    pub fn timeout(self, timeout: Duration) -> Self {
-        self.set_option("timeout", |policy| policy.timeout = timeout)
-    }
-
-    /// Number of attempts of the preceding handler, and the delays between them.
-    ///
-    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
-    /// 30 s. Together the delays take about three minutes (176 s on average, 351 s at most). Failures
-    /// use no attempt while the circuit breaker of the type is open, and neither does
-    /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and an event is given up
-    /// only after it has failed in three processes, or in all that work.
-    #[must_use]
-    pub fn retry(self, retry: Retry) -> Self {
-        self.set_option("retry", |policy| policy.retry = retry.policy)
-    }
-
-    /// How long the preceding handler may keep an event waiting with
-    /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
-    /// Default: 24 hours.
-    ///
-    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
-    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
-    /// [`on_max_attempts`](Self::on_max_attempts) says.
-    #[must_use]
-    pub fn wait_limit(self, wait_limit: Duration) -> Self {
-        self.set_option("wait_limit", |policy| policy.wait_limit = wait_limit)
-    }
-
-    /// The fate of an event after the last attempt of the preceding handler, and after its
-    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter.
-    ///
-    /// The same fate comes at once for an event that cannot be decoded, and for an event whose handler leaves a
-    /// state, an emitted event or a reply that cannot be stored.
-    #[must_use]
-    pub fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> Self {
-        self.set_option("on_max_attempts", |policy| policy.on_max_attempts = on_max_attempts)
-    }
-
-    fn set_option(mut self, name: &'static str, set: impl FnOnce(&mut HandlerPolicy)) -> Self {
-        match self.handlers.last_mut() {
-            Some(planned) => set(&mut planned.policy),
-            None => self.early_option = self.early_option.or(Some(name)),
-        }
+        self.handlers.push(handler.planned().for_schedule(name, expression));
         self
     }
 
@@ -365,11 +274,11 @@ impl<S> Plan<S> {
     /// A type without a handler is a
     /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
     #[must_use]
-    pub fn on_dead_letter<E: Event>(mut self, reaction: impl for<'a> Reaction<'a, S, E>) -> Self
-    where
-        S: Send + 'static,
-    {
-        self.reactions.push((E::TYPE, reaction_fn(reaction)));
+    pub fn on_dead_letter<E: Received, C: EventCx<S>>(
+        mut self,
+        reaction: impl for<'a> Reaction<'a, S, E, C>,
+    ) -> Self {
+        self.reactions.push(PlannedReaction::of(reaction));
         self
     }
 
@@ -581,6 +490,13 @@ impl<S> Plan<S> {
 
     pub(crate) fn is_stateful(&self) -> bool {
         self.handlers.iter().any(|planned| planned.is_stateful)
+    }
+
+    /// The way to the service's database, if a handler or a reaction takes a transaction.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn database(&self) -> Option<FindDatabase<S>> {
+        let of_handlers = self.handlers.iter().map(|planned| planned.database);
+        of_handlers.chain(self.reactions.iter().map(|planned| planned.database)).flatten().next()
     }
 
     /// The topic and the wire name of each type that has a handler.

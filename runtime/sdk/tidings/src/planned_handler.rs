@@ -1,13 +1,21 @@
-//! A handler in a plan: a method of any allowed signature, with its types erased.
+//! The handlers and reactions in a plan: methods of any allowed signature, with their types erased.
 
 use tidings_node::service::HandlerPolicy;
 use tidings_types::credential::TopicPattern;
-use tidings_types::cron::{Timing, tick_type};
+use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::limits::GROUP_TYPES_MAX;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
-use crate::event::{Event, EventType};
-use crate::handler::{Handler, StatefulHandler};
-use crate::run::{Runnable, Runner};
+use crate::batch::{Batch, BatchCx};
+use crate::cx::StateCx;
+use crate::event::EventType;
+use crate::given_cx::PartOf;
+use crate::handler::{Handler, HandlerOption, Reaction, StatefulHandler, WithOption};
+use crate::received::{NeedsNoState, Received};
+#[cfg(feature = "postgres")]
+use crate::run::FindDatabase;
+use crate::run::{EventCx, ReactionFn, Runner, batch_runner};
 use crate::run_stateful;
 use crate::state::Stateful;
 use crate::tick::Tick;
@@ -20,40 +28,49 @@ pub struct PlannedHandler<S> {
     pub(crate) runner: Runner<S>,
     /// Whether it takes the state of its event's key.
     pub(crate) is_stateful: bool,
+    /// Present if the handler takes a transaction.
+    #[cfg(feature = "postgres")]
+    pub(crate) database: Option<FindDatabase<S>>,
     /// The name and the timing of the schedule whose ticks it gets.
     pub(crate) schedule: Option<(&'static str, Timing)>,
+    /// The option `zone`, until it becomes a part of the schedule.
+    zone: Option<String>,
 }
 
 impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
-        let policy = HandlerPolicy::default();
-        let runner = run_stateful::expiry_runner();
+        let expiry = EventType::built_in::<FiredTimer>(TIMER_TOPIC_PREFIX, EXPIRY_TYPE);
+        let planned = Self::new(expiry, run_stateful::expiry_runner());
+        Self { policy: HandlerPolicy::default(), is_stateful: true, ..planned }
+    }
+
+    fn new(event_type: EventType, runner: Runner<S>) -> Self {
         Self {
-            versions: vec![EventType::of_expiry()],
-            policy,
+            // The check of the plan finds a cycle, as a type that is named twice.
+            versions: event_type.versions().take(GROUP_TYPES_MAX + 1).collect(),
+            policy: default_policy(),
             runner,
-            is_stateful: true,
+            is_stateful: false,
+            #[cfg(feature = "postgres")]
+            database: None,
             schedule: None,
+            zone: None,
         }
     }
 
-    fn of<E: Event>(runner: Runner<S>, is_stateful: bool) -> Self {
-        // The check of the plan finds a cycle, as a type that is named twice.
-        let versions = EventType::of::<E>().versions().take(GROUP_TYPES_MAX + 1).collect();
-        Self { versions, policy: default_policy(), runner, is_stateful, schedule: None }
-    }
-
     /// Makes a handler of ticks the handler of one schedule.
-    pub(crate) fn for_schedule(self, name: &'static str, timing: Timing) -> Self {
+    pub(crate) fn for_schedule(mut self, name: &'static str, expression: &str) -> Self {
         // Wire names are static, and a plan is built once for each start of a node.
-        let ticks = EventType::of::<Tick>().named(tick_type(name).leak());
+        let ticks = Tick::event_type().named(tick_type(name).leak());
+        let zone = self.zone.take().unwrap_or_else(|| ZONE_DEFAULT.to_owned());
+        let timing = Timing { expression: expression.to_owned(), zone };
         Self { versions: vec![ticks], schedule: Some((name, timing)), ..self }
     }
 
     /// The type of the reaction to its dead letters. One reaction serves all schedules.
     pub(crate) fn reaction_kind(&self) -> &'static str {
-        if self.schedule.is_some() { Tick::TYPE } else { self.kind() }
+        if self.schedule.is_some() { Tick::NAME } else { self.kind() }
     }
 
     /// The wire name of the newest version.
@@ -80,37 +97,113 @@ impl<S> PlannedHandler<S> {
     }
 }
 
+/// An event type and the reaction to its dead letters.
+pub(crate) struct PlannedReaction<S> {
+    pub(crate) kind: &'static str,
+    pub(crate) run: Box<ReactionFn<S>>,
+    /// Present if the reaction takes a transaction.
+    #[cfg(feature = "postgres")]
+    pub(crate) database: Option<FindDatabase<S>>,
+}
+
+impl<S> PlannedReaction<S> {
+    pub(crate) fn of<E: Received, C: EventCx<S>>(
+        reaction: impl for<'a> Reaction<'a, S, E, C>,
+    ) -> Self {
+        Self {
+            kind: E::NAME,
+            run: C::reaction_fn(reaction),
+            #[cfg(feature = "postgres")]
+            database: C::DATABASE,
+        }
+    }
+}
+
 /// A [`Method`](crate::handler::Method) with the arguments `A` that is a handler of `S`. Other crates can neither name nor implement it.
 #[diagnostic::on_unimplemented(
     message = "this is not a handler of `{S}`",
     label = "wrong signature"
 )]
 pub trait Plannable<S, A> {
-    type Event;
+    /// The [kind](Received::Kind) of its event.
+    type Kind;
 
     fn planned(self) -> PlannedHandler<S>;
 }
 
-impl<S: Send + 'static, F, Service, I: Runnable, Context> Plannable<S, (Service, I, Context)> for F
+impl<S, F, Service, I: Input<S, C>, C> Plannable<S, (Service, I, &mut C)> for F
 where
-    F: for<'a> Handler<'a, S, I>,
+    F: for<'a> Handler<'a, S, I, C>,
 {
-    type Event = I::Event;
+    type Kind = I::Kind;
 
     fn planned(self) -> PlannedHandler<S> {
-        PlannedHandler::of::<I::Event>(I::runner(self), false)
+        I::planned(self)
     }
 }
 
-impl<S: Stateful, F, Service, State, E: Event, Context> Plannable<S, (Service, State, E, Context)>
-    for F
+impl<S: Stateful, F, Service, State, E: Received, C: PartOf<StateCx>>
+    Plannable<S, (Service, State, E, &mut C)> for F
 where
-    F: for<'a> StatefulHandler<'a, S, E>,
+    F: for<'a> StatefulHandler<'a, S, E, C>,
 {
-    type Event = E;
+    type Kind = E::Kind;
 
     fn planned(self) -> PlannedHandler<S> {
-        PlannedHandler::of::<E>(run_stateful::runner(self), true)
+        let runner = run_stateful::runner(self);
+        PlannedHandler { is_stateful: true, ..PlannedHandler::new(E::event_type(), runner) }
+    }
+}
+
+impl<S, H: Plannable<S, A>, A> Plannable<S, WithOption<A>> for WithOption<H> {
+    type Kind = H::Kind;
+
+    fn planned(self) -> PlannedHandler<S> {
+        let mut planned = self.handler.planned();
+        match self.option {
+            HandlerOption::Zone(zone) => planned.zone = Some(zone),
+            HandlerOption::Timeout(timeout) => planned.policy.timeout = timeout,
+            HandlerOption::Retry(retry) => planned.policy.retry = retry.policy,
+            HandlerOption::WaitLimit(limit) => planned.policy.wait_limit = limit,
+            HandlerOption::OnMaxAttempts(fate) => planned.policy.on_max_attempts = fate,
+        }
+        planned
+    }
+}
+
+/// An event or a batch that a handler without state takes beside the context `C`. Other crates can neither name nor
+/// implement this trait.
+#[diagnostic::on_unimplemented(
+    message = "a handler cannot take `{Self}` with `{C}`",
+    label = "wrong signature",
+    note = "a handler of batches is `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`, where `E` has `#[derive(Event)]`"
+)]
+pub trait Input<S, C>: Sized {
+    /// The [kind](Received::Kind) of its events.
+    type Kind;
+
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C>) -> PlannedHandler<S>;
+}
+
+impl<S, E: Received<Kind: NeedsNoState>, C: EventCx<S>> Input<S, C> for E {
+    type Kind = E::Kind;
+
+    fn planned(handler: impl for<'a> Handler<'a, S, E, C>) -> PlannedHandler<S> {
+        PlannedHandler {
+            #[cfg(feature = "postgres")]
+            database: C::DATABASE,
+            ..PlannedHandler::new(E::event_type(), C::runner(handler))
+        }
+    }
+}
+
+impl<S: Send + 'static, E: Received<Kind: NeedsNoState>, C: PartOf<BatchCx>> Input<S, C>
+    for Batch<E>
+{
+    type Kind = E::Kind;
+
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C>) -> PlannedHandler<S> {
+        PlannedHandler::new(E::event_type(), batch_runner(handler))
     }
 }
 

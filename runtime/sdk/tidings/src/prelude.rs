@@ -8,16 +8,19 @@ pub use uuid::Uuid;
 pub use crate::any_event::AnyEvent;
 pub use crate::batch::{Batch, BatchCx};
 pub use crate::context::ServiceContext;
-pub use crate::cx::Cx;
+#[cfg(feature = "postgres")]
+pub use crate::cx::DbCx;
+pub use crate::cx::{Cx, StateCx};
 pub use crate::event::Event;
 pub use crate::failure::{Failure, FailureExt, FinalError, Handled};
+pub use crate::handler::HandlerExt;
 pub use crate::hook::{Call, Next};
 pub use crate::limit::Limit;
 pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
 pub use crate::plan::{Plan, Restart, Strategy};
 #[cfg(feature = "postgres")]
-pub use crate::postgres::Postgres;
+pub use crate::postgres::{Postgres, Transactional};
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
 pub use crate::publish::{AskError, PublishError, Published, Publisher, RawEvent, Request};

@@ -74,7 +74,6 @@ use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 use tokio::task::spawn_blocking;
 
 use crate::batch::{Batch, Item};
-use crate::event::Event;
 use crate::failure::Handled;
 
 /// Ids of the newest applied events.
@@ -191,7 +190,7 @@ impl Projection {
     ///
     /// # Errors
     /// The failure of `write`, or an [`Error`](enum@Error) of the file as a failure that is retried.
-    pub async fn apply<E: Event>(
+    pub async fn apply<E: Send + 'static>(
         &self,
         batch: Batch<E>,
         write: impl FnOnce(&WriteTransaction, Vec<Item<E>>) -> Handled + Send + 'static,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidings_core::retry::RetryPolicy;
 use tidings_types::limits::ATTEMPTS_DEFAULT;
 
-/// Retry with exponential back-off, for [`Plan::retry`](crate::plan::Plan::retry).
+/// Retry with exponential back-off, for [`HandlerExt::retry`](crate::handler::HandlerExt::retry).
 ///
 /// ```
 /// # use tidings::prelude::*;

@@ -7,16 +7,20 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::row_edits::RowEdits;
 use tidings_node::service::{BoxFuture, WorkerEvents};
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
 use crate::cx::Cx;
+#[cfg(feature = "postgres")]
+use crate::cx::DbCx;
 use crate::emit::Emitted;
-use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
-use crate::handler::{Handler, HandlerInput, Reaction};
+use crate::given_cx::PartOf;
+use crate::handler::{Handler, Reaction};
 use crate::metadata::Metadata;
+#[cfg(feature = "postgres")]
+use crate::postgres::{Postgres, Transactional};
+use crate::received::{Received, run_from};
 #[cfg(feature = "postgres")]
 use crate::run_inbox;
 use crate::worker_context::WorkerContext;
@@ -61,86 +65,122 @@ pub(crate) type ReactionFn<S> = dyn for<'a> Fn(
     + Send
     + Sync;
 
-/// How workers run handlers with this input. Other crates can neither name nor implement it.
-#[diagnostic::on_unimplemented(message = "`{Self}` is neither an event nor a `Batch` of events")]
-pub trait Runnable: HandlerInput {
-    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, Self>) -> Runner<S>;
+/// Finds the database in a service value.
+#[cfg(feature = "postgres")]
+pub(crate) type FindDatabase<S> = fn(&S) -> &Postgres;
+
+/// A context that the service `S` can give to a reaction, and to a handler of single events without state. Other
+/// crates can neither name nor implement this trait.
+#[diagnostic::on_unimplemented(
+    message = "a method that takes one event and no state cannot take `{Self}`",
+    label = "take `&mut Cx`, or `&mut DbCx` in a service with a database",
+    note = "for timers, write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`",
+    note = "a reaction to a dead letter never has state; let it emit an event that the service handles"
+)]
+pub trait EventCx<S>: Sized {
+    /// Present if the context has a transaction.
+    #[cfg(feature = "postgres")]
+    const DATABASE: Option<FindDatabase<S>> = None;
+
+    /// Erases the types of a handler.
+    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S>;
+
+    /// Erases the types of a reaction.
+    fn reaction_fn<E: Received>(
+        reaction: impl for<'a> Reaction<'a, S, E, Self>,
+    ) -> Box<ReactionFn<S>>;
 }
 
-impl<E: Event> Runnable for E {
-    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, E>) -> Runner<S> {
+impl<S: Send + 'static> EventCx<S> for Cx {
+    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S> {
         Runner::Each(Box::new(move |service, worker_context, events, first| {
+            #[cfg(feature = "postgres")]
+            if worker_context.database.is_some() {
+                return Box::pin(run_inbox::run_each(
+                    service,
+                    handler,
+                    worker_context,
+                    events,
+                    first,
+                ));
+            }
             Box::pin(run_each(service, handler, worker_context, events, first))
         }))
     }
-}
 
-impl<E: Event> Runnable for Batch<E> {
-    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, Self>) -> Runner<S> {
-        Runner::Batch(Box::new(move |service, worker_context, events, running, deliveries| {
-            Box::pin(run_batch(service, handler, worker_context, events, running, deliveries))
-        }))
+    fn reaction_fn<E: Received>(
+        reaction: impl for<'a> Reaction<'a, S, E, Self>,
+    ) -> Box<ReactionFn<S>> {
+        Box::new(move |service, worker_context, events, delivery, error| {
+            #[cfg(feature = "postgres")]
+            if worker_context.database.is_some() {
+                return Box::pin(run_inbox::react(
+                    service,
+                    reaction,
+                    worker_context,
+                    events,
+                    delivery,
+                    error,
+                ));
+            }
+            Box::pin(react(service, reaction, worker_context, events, delivery, error))
+        })
     }
 }
 
-/// Erases the event type of a reaction.
-pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
-    reaction: impl for<'a> Reaction<'a, S, E>,
-) -> Box<ReactionFn<S>> {
-    Box::new(move |service, worker_context, events, delivery, error| {
-        Box::pin(async move {
-            let Ok(event) = decode_stored::<E>(&delivery.event) else {
-                let failed = Err(Failure::fatal("the event does not fit the type of the reaction"));
-                return worker_context
-                    .reaction(events, &delivery, Emitted::default(), failed)
-                    .await;
-            };
-            let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
-            #[cfg(feature = "postgres")]
-            if worker_context.database.is_some() {
-                let reacting =
-                    run_inbox::react::<E, S>(service, reaction, worker_context, events, cx, error);
-                return Box::pin(reacting).await;
-            }
-            let mut spans = worker_context.spans(&cx.delivery, 1);
-            let reacted = {
-                let call = pin!(reaction.call(service, event, &error, &mut cx));
-                spans.around(call).await
-            };
-            let reacted = reacted.and_then(|()| cx.check_stateless());
-            worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
+#[cfg(feature = "postgres")]
+impl<S: Transactional> EventCx<S> for DbCx {
+    const DATABASE: Option<FindDatabase<S>> = Some(S::database);
+
+    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S> {
+        Runner::Each(Box::new(move |service, worker_context, events, first| {
+            Box::pin(run_inbox::run_each(service, handler, worker_context, events, first))
+        }))
+    }
+
+    fn reaction_fn<E: Received>(
+        reaction: impl for<'a> Reaction<'a, S, E, Self>,
+    ) -> Box<ReactionFn<S>> {
+        Box::new(move |service, worker_context, events, delivery, error| {
+            Box::pin(run_inbox::react(service, reaction, worker_context, events, delivery, error))
         })
-    })
+    }
 }
 
-pub(crate) fn new_cx(
+/// Erases the types of a handler of batches.
+pub(crate) fn batch_runner<S: Send + 'static, E: Received, C: PartOf<BatchCx>>(
+    handler: impl for<'a> Handler<'a, S, Batch<E>, C>,
+) -> Runner<S> {
+    Runner::Batch(Box::new(move |service, worker_context, events, running, deliveries| {
+        Box::pin(run_batch(service, handler, worker_context, events, running, deliveries))
+    }))
+}
+
+/// Reacts to one event that is given up.
+async fn react<E: Received, S: Send>(
+    service: &mut S,
+    reaction: impl for<'a> Reaction<'a, S, E, Cx>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
-    emitted: Emitted,
-) -> Cx {
-    let topic = worker_context.topic(delivery.topic, events);
-    Cx {
-        context: Arc::clone(&worker_context.context),
-        metadata: Metadata { topic, delivery },
-        emitted,
-        edits: RowEdits::default(),
-        #[cfg(feature = "postgres")]
-        transaction: None,
-    }
-}
-
-/// Returns a test of whether a later event goes to the handler of `E` too. An event of an earlier version may come
-/// from another topic than `E`, so it begins no run.
-pub(crate) fn run_from<E: Event>(first: &Delivery) -> impl Fn(&Delivery) -> bool + use<E> {
-    let topic = first.event.is_kind(E::TYPE).then_some(first.topic);
-    move |next| topic == Some(next.topic) && next.event.is_kind(E::TYPE) && next.given_up.is_none()
+    error: Arc<FinalError>,
+) -> DeliveryResult {
+    let Ok(event) = E::from_stored(&delivery.event) else {
+        return worker_context.unfit_reaction(events, &delivery).await;
+    };
+    let mut cx = worker_context.new_cx(events, delivery, Emitted::for_dead_letter());
+    let mut spans = worker_context.spans(&cx.delivery, 1);
+    let reacted = {
+        let call = pin!(reaction.call(service, event, &error, &mut cx));
+        spans.around(call).await
+    };
+    worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
 }
 
 /// Handles single events, as long as they have the same topic and type and are not given up.
-async fn run_each<E: Event, S: Send + 'static>(
+async fn run_each<E: Received, S: Send + 'static>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, E>,
+    handler: impl for<'a> Handler<'a, S, E, Cx>,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
@@ -148,19 +188,12 @@ async fn run_each<E: Event, S: Send + 'static>(
     let is_in_run = run_from::<E>(&first);
     let mut delivery = first;
     loop {
-        let result = match decode_stored::<E>(&delivery.event) {
-            #[cfg(feature = "postgres")]
-            Ok(_) if worker_context.database.is_some() => {
-                let cx = new_cx(worker_context, events, delivery, Emitted::default());
-                Box::pin(run_inbox::handle::<E, S>(service, handler, worker_context, events, cx))
-                    .await
-            }
+        let result = match E::from_stored(&delivery.event) {
             Ok(event) => {
-                let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
+                let mut cx = worker_context.new_cx(events, delivery, Emitted::default());
                 let running = worker_context.started(&cx.metadata.delivery, events);
                 let call = worker_context.prepare_call(&cx.metadata, 1);
                 let handled = call.run(handler.call(service, event, &mut cx)).await;
-                let handled = handled.and_then(|()| cx.check_stateless());
                 let result =
                     worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
                 running.into_iter().for_each(|running| running.end(&result));
@@ -176,9 +209,9 @@ async fn run_each<E: Event, S: Send + 'static>(
 }
 
 /// Handles a batch of events of the same type.
-async fn run_batch<E: Event, S: Send>(
+async fn run_batch<E: Received, S: Send, C: PartOf<BatchCx>>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, Batch<E>>,
+    handler: impl for<'a> Handler<'a, S, Batch<E>, C>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     running: &mut RunningBatch,
@@ -196,7 +229,7 @@ async fn run_batch<E: Event, S: Send>(
             results.push(Some(DeliveryResult::NotStarted));
             continue;
         }
-        match decode_stored::<E>(&delivery.event) {
+        match E::from_stored(&delivery.event) {
             Ok(event) => {
                 let topic = worker_context.topic(delivery.topic, events);
                 put(&mut batch, &mut cx, Metadata { topic, delivery }, event);
@@ -219,7 +252,7 @@ async fn run_batch<E: Event, S: Send>(
     }
     if let Some(first) = cx.item_outcomes.first() {
         let call = worker_context.prepare_call(&first.metadata, batch.len());
-        let handled = call.run(handler.call(service, batch, &mut cx)).await;
+        let handled = call.run(handler.call(service, batch, C::of(&mut cx))).await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }
     let mut handled_results = handled_results.into_iter();

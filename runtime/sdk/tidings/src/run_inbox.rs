@@ -4,39 +4,62 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_core::worker_batches::DeliveryResult;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{BoxFuture, WorkerEvents};
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 
-use crate::cx::Cx;
-use crate::event::{Event, decode_stored};
+use crate::cx::{Cx, DbCx};
+use crate::emit::Emitted;
 use crate::failure::{Failure, FailureExt, FinalError, Handled};
+use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction};
 use crate::postgres::inbox::{Claim, InboxRow};
+use crate::received::{Received, run_from};
 use crate::worker_context::WorkerContext;
 
 /// How often one attempt repeats its transaction after a conflict with another transaction.
 const REPEATS_MAX: u32 = 4;
 
 /// Calls a handler or a reaction. Each call consumes its event, and so decodes it anew.
-type CallFn<S> = dyn for<'a> Fn(&'a mut S, &'a WorkerContext, &'a mut Cx) -> BoxFuture<'a, Handled>
+type CallFn<S> = dyn for<'a> Fn(&'a mut S, &'a WorkerContext, &'a mut DbCx) -> BoxFuture<'a, Handled>
     + Send
     + Sync;
 
-/// Handles one event.
-pub(crate) async fn handle<E: Event, S: Send + 'static>(
+/// Handles single events, as long as they have the same topic and type and are not given up.
+pub(crate) async fn run_each<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, E>,
+    handler: impl for<'a> Handler<'a, S, E, C>,
+    worker_context: &mut WorkerContext,
+    events: &mut WorkerEvents,
+    mut delivery: Delivery,
+) -> Option<Delivery> {
+    let is_in_run = run_from::<E>(&delivery);
+    loop {
+        let result = handle(service, handler, worker_context, events, delivery).await;
+        delivery = events.finish(result)?;
+        if !is_in_run(&delivery) {
+            return Some(delivery);
+        }
+    }
+}
+
+async fn handle<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
+    service: &mut S,
+    handler: impl for<'a> Handler<'a, S, E, C>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
-    mut cx: Cx,
+    delivery: Delivery,
 ) -> DeliveryResult {
+    if let Err(error) = E::from_stored(&delivery.event) {
+        return worker_context.undecodable(&delivery, &error, events);
+    }
+    let mut cx = worker_context.new_cx(events, delivery, Emitted::default());
     let call: Box<CallFn<S>> = Box::new(move |service, worker_context, cx| {
         Box::pin(async move {
-            let event = decode_stored::<E>(&cx.delivery.event).fatal()?;
+            let event = E::from_stored(&cx.delivery.event).fatal()?;
             let call = worker_context.prepare_call(&cx.metadata, 1);
-            call.run(handler.call(service, event, cx)).await
+            call.run(handler.call(service, event, C::of(cx))).await
         })
     });
     let running = worker_context.started(&cx.delivery, events);
@@ -47,20 +70,24 @@ pub(crate) async fn handle<E: Event, S: Send + 'static>(
 }
 
 /// Reacts to one event that is given up.
-pub(crate) async fn react<E: Event, S: Send + 'static>(
+pub(crate) async fn react<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
     service: &mut S,
-    reaction: impl for<'a> Reaction<'a, S, E>,
-    worker_context: &WorkerContext,
+    reaction: impl for<'a> Reaction<'a, S, E, C>,
+    worker_context: &mut WorkerContext,
     events: &WorkerEvents,
-    mut cx: Cx,
+    delivery: Delivery,
     error: Arc<FinalError>,
 ) -> DeliveryResult {
+    if E::from_stored(&delivery.event).is_err() {
+        return worker_context.unfit_reaction(events, &delivery).await;
+    }
+    let mut cx = worker_context.new_cx(events, delivery, Emitted::for_dead_letter());
     let call: Box<CallFn<S>> = Box::new(move |service, worker_context, cx| {
         let error = Arc::clone(&error);
         Box::pin(async move {
-            let event = decode_stored::<E>(&cx.delivery.event).fatal()?;
+            let event = E::from_stored(&cx.delivery.event).fatal()?;
             let mut spans = worker_context.spans(&cx.delivery, 1);
-            let call = pin!(reaction.call(service, event, &error, cx));
+            let call = pin!(reaction.call(service, event, &error, C::of(cx)));
             spans.around(call).await
         })
     });
@@ -96,21 +123,27 @@ async fn run_transaction<S: Send>(
     timeout: Duration,
     cx: &mut Cx,
 ) -> Handled {
-    let database = worker_context.database.as_ref().expect("the caller has found a database");
+    let database = worker_context
+        .database
+        .as_ref()
+        .expect("the worker has the database of each plan with a transaction");
     let context = &worker_context.context;
     let event = cx.metadata.clone();
     let row = InboxRow { group: context.group(), event: &event };
-    match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
-        Claim::New(transaction) => cx.transaction = Some(transaction),
+    let transaction = match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
+        Claim::New(transaction) => transaction,
         Claim::Known(None) => return Ok(()),
         Claim::Known(Some(reply)) => {
             cx.emitted.reply_with(|| Ok(reply.into_bytes()), &event, context.group());
             return Ok(());
         }
-    }
-    let handled = call(service, worker_context, cx).await.and_then(|()| cx.check_stateless());
-    let transaction = cx.transaction.take().expect("a handler can only borrow it");
-    row.finish(*transaction, handled, &mut cx.emitted, context.publisher()).await
+    };
+    let emitted = std::mem::take(&mut cx.emitted);
+    let of_call = Cx { context: Arc::clone(context), metadata: event.clone(), emitted };
+    let mut db_cx = DbCx { cx: of_call, transaction };
+    let handled = call(service, worker_context, &mut db_cx).await;
+    cx.emitted = db_cx.cx.emitted;
+    row.finish(*db_cx.transaction, handled, &mut cx.emitted, context.publisher()).await
 }
 
 fn is_conflict(failure: &Failure) -> bool {

@@ -5,26 +5,27 @@
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
-use tidings_node::service::row_edits::{row_of, take_fired, unreadable_state};
+use tidings_node::service::row_edits::{RowEdits, row_of, take_fired, unreadable_state};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::timer::TIMER_TYPE;
 
-use crate::cx::Cx;
+use crate::cx::StateCx;
 use crate::emit::Emitted;
-use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, Handled};
+use crate::given_cx::PartOf;
 use crate::handler::StatefulHandler;
 use crate::metadata::Metadata;
-use crate::run::{Runner, new_cx, run_from};
+use crate::received::{Received, run_from};
+use crate::run::Runner;
 use crate::state::{Loaded, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
 
-/// Erases the event type of a handler.
-pub(crate) fn runner<S: Stateful, E: Event>(
-    handler: impl for<'a> StatefulHandler<'a, S, E>,
+/// Erases the types of a handler.
+pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>>(
+    handler: impl for<'a> StatefulHandler<'a, S, E, C>,
 ) -> Runner<S> {
     Runner::Each(Box::new(move |service, worker_context, events, mut delivery| {
         Box::pin(async move {
@@ -54,14 +55,14 @@ pub(crate) fn expiry_runner<S>() -> Runner<S> {
     }))
 }
 
-async fn handle<S: Stateful, E: Event>(
+async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>>(
     service: &mut S,
-    handler: impl for<'a> StatefulHandler<'a, S, E>,
+    handler: impl for<'a> StatefulHandler<'a, S, E, C>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
 ) -> DeliveryResult {
-    let event = match decode_stored::<E>(&delivery.event) {
+    let event = match E::from_stored(&delivery.event) {
         Ok(event) => event,
         Err(error) => return worker_context.undecodable(&delivery, &error, events),
     };
@@ -71,7 +72,7 @@ async fn handle<S: Stateful, E: Event>(
     }
     let seen = row_of(&delivery);
     let mut row = seen.clone();
-    let is_timer = E::TYPE == TIMER_TYPE;
+    let is_timer = E::NAME == TIMER_TYPE;
     if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
         return skipped;
     }
@@ -82,10 +83,11 @@ async fn handle<S: Stateful, E: Event>(
     for name in loaded.kept_fields() {
         worker_context.warn_of_kept_field(name);
     }
-    let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
+    let cx = worker_context.new_cx(events, delivery, Emitted::default());
+    let mut cx = StateCx { cx, edits: RowEdits::default() };
     let running = worker_context.started(&cx.metadata.delivery, events);
     let call = worker_context.prepare_call(&cx.metadata, 1);
-    let handled = call.run(handler.call(service, &mut loaded.state, event, &mut cx)).await;
+    let handled = call.run(handler.call(service, &mut loaded.state, event, C::of(&mut cx))).await;
     if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
         events.change_row(row.encode_compressed());
     }
@@ -98,6 +100,7 @@ async fn handle<S: Stateful, E: Event>(
         }
         edit_timers(&mut row, &mut cx, worker_context)
     });
+    let StateCx { cx, .. } = cx;
     let result = match changed {
         Ok(()) => {
             commit(&row, &seen, cx.emitted, &cx.metadata.delivery, worker_context, events).await
@@ -110,15 +113,16 @@ async fn handle<S: Stateful, E: Event>(
     result
 }
 
-fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Handled {
-    if cx.edits.sets_timer() && !worker_context.handles_timers {
+fn edit_timers(row: &mut Row, cx: &mut StateCx, worker_context: &WorkerContext) -> Handled {
+    let StateCx { cx, edits } = cx;
+    if edits.sets_timer() && !worker_context.handles_timers {
         return Err(Failure::unstorable(
             "the handler has set a timer, but the plan has no handler that takes a `Timer`",
         ));
     }
     let Metadata { topic, delivery } = &cx.metadata;
     let token = || timer_token(cx.context.group(), topic, &delivery.event);
-    std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::unstorable)
+    std::mem::take(edits).apply(row, token).map_err(Failure::unstorable)
 }
 
 /// The result of a success that leaves this row in place of the row that it has seen.

@@ -18,19 +18,17 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX, SERVICE_TASKS_MAX,
 };
-use tidings_types::name::{BadName, GroupName, TopicName};
+use tidings_types::name::{BadName, GroupName, TICK_TOPIC_PREFIX, TopicName};
 use tidings_types::retry::RetryClass;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::timer::TIMER_TYPE;
 
 use crate::context::{Probes, ServiceContext};
-use crate::event::Event;
 use crate::failure::{Failure, FinalError};
 use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
-use crate::planned_handler::{PlannedHandler, default_policy};
+use crate::planned_handler::{PlannedHandler, PlannedReaction, default_policy};
 use crate::publish::IN_WORKER;
-use crate::tick::Tick;
 use crate::worker_context::WorkerContext;
 use tidings_node::service::headers;
 
@@ -129,16 +127,6 @@ pub enum PlanError {
         group: &'static str,
         /// The event type.
         event_type: &'static str,
-    },
-    /// An option of a handler comes before the first handler.
-    #[error(
-        "group {group}: `.{option}(…)` belongs to a handler; write it after `.on(Self::method)`"
-    )]
-    OptionWithoutHandler {
-        /// Name of the group.
-        group: &'static str,
-        /// Name of the option, such as `timeout`.
-        option: &'static str,
     },
     /// The plan reacts to dead letters of a type that it does not handle.
     #[error(
@@ -258,10 +246,10 @@ pub enum PlanError {
         /// Name of the group.
         group: &'static str,
     },
-    /// A handler takes no state, although another handler does or its event is a timer.
+    /// A handler takes no state, although another handler does.
     #[error(
         "group {group}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
-         event: E, cx: &mut Cx)`, because the service is stateful or handles timers"
+         event: E, cx: &mut StateCx)`, because the service is stateful"
     )]
     HandlerWithoutState {
         /// Name of the group.
@@ -269,7 +257,7 @@ pub enum PlanError {
         /// The event type of that handler.
         event_type: &'static str,
     },
-    /// The plan has a database, and something that does not fit one transaction for each event.
+    /// The service has a database, and something that does not fit one transaction for each event.
     #[error("group {group}: a service with a database cannot have {conflict}")]
     BesideDatabase {
         /// Name of the group.
@@ -292,14 +280,6 @@ pub enum PlanError {
         group: &'static str,
         /// The mistake, with a correction if one is known.
         reason: ScheduleRefused,
-    },
-    /// The plan has a zone or a handler of ticks without a schedule.
-    #[error(
-        "group {group}: a zone and a handler of `Tick` need a schedule: `.cron(name, expression, handler).zone(…)`"
-    )]
-    NoSchedule {
-        /// Name of the group.
-        group: &'static str,
     },
 }
 
@@ -326,9 +306,9 @@ where
         schedules(&plan, &name).map_err(|reason| PlanError::Schedule { group, reason })?;
     let mut topics = topics_of::<S>(&plan)?;
     topics.extend(name.tick_topic().ok().filter(|_| !schedules.is_empty()));
-    check_state(&plan)?;
     #[cfg(feature = "postgres")]
     check_database(&plan)?;
+    check_state(&plan)?;
     if plan.is_stateful() {
         topics.push(name.timer_topic().map_err(|source| PlanError::Group { group, source })?);
         plan.handlers.push(PlannedHandler::of_expiry());
@@ -376,23 +356,14 @@ pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
 
 fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     let group = S::GROUP;
-    if let Some(option) = plan.early_option {
-        return Err(PlanError::OptionWithoutHandler { group, option });
-    }
-    let lacks_schedule = |it: &PlannedHandler<S>| {
-        it.schedule.is_none() && it.types().any(|(topic, _)| topic == Tick::TOPIC)
-    };
-    if plan.has_stray_zone || plan.handlers.iter().any(lacks_schedule) {
-        return Err(PlanError::NoSchedule { group });
-    }
     if plan.hooks.len() > 1 {
         return Err(PlanError::TwoHooks { group });
     }
     if let Some(header) = plan.propagated.iter().find(|header| headers::is_reserved(header)) {
         return Err(PlanError::ReservedHeader { group, header });
     }
-    for (idx, &(event_type, _)) in plan.reactions.iter().enumerate() {
-        if plan.reactions.iter().take(idx).any(|(earlier, _)| *earlier == event_type) {
+    for (idx, event_type) in plan.reactions.iter().map(|reaction| reaction.kind).enumerate() {
+        if plan.reactions.iter().take(idx).any(|earlier| earlier.kind == event_type) {
             return Err(PlanError::Twice { group, event_type });
         }
         if !plan.handlers.iter().any(|planned| planned.reaction_kind() == event_type) {
@@ -418,8 +389,7 @@ fn schedules<S>(plan: &Plan<S>, group: &GroupName) -> Result<DeclaredSchedules, 
 fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     let group = S::GROUP;
     let is_stateful = plan.is_stateful();
-    let needs_state = |planned: &&PlannedHandler<S>| is_stateful || planned.kind() == TIMER_TYPE;
-    if let Some(planned) = plan.handlers.iter().filter(needs_state).find(|it| !it.is_stateful) {
+    if is_stateful && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful) {
         return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind() });
     }
     if is_stateful && plan.is_broadcast {
@@ -439,7 +409,7 @@ fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
             "a batch handler, because each event has its own transaction",
         ),
     ];
-    match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database.is_some()) {
+    match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database().is_some()) {
         Some((_, conflict)) => Err(PlanError::BesideDatabase { group: S::GROUP, conflict }),
         None => Ok(()),
     }
@@ -521,7 +491,7 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
             return Err(PlanError::Twice { group, event_type: version.name });
         }
         let name = parse(version.topic)?.name().filter(|it| {
-            version.name != TIMER_TYPE && version.topic != Tick::TOPIC && !topics.contains(it)
+            version.name != TIMER_TYPE && version.topic != TICK_TOPIC_PREFIX && !topics.contains(it)
         });
         topics.extend(name);
     }
@@ -578,7 +548,7 @@ where
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             #[cfg(feature = "postgres")]
             let worker_context = worker_context.with_database(
-                plan.database.map(|find| find(&service).for_service(S::GROUP, plan.workers)),
+                plan.database().map(|find| find(&service).for_service(S::GROUP, plan.workers)),
             );
             Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
         })
@@ -647,8 +617,8 @@ impl<S: Service> ServiceHandler<S> {
         let topic = self.worker_context.topic(delivery.topic, events);
         let handled =
             self.plan.handler(&topic, delivery.event.kind()).map(|(_, it)| it.reaction_kind());
-        match self.plan.reactions.iter().find(|&&(kind, _)| handled == Some(kind)) {
-            Some((_, run)) => {
+        match self.plan.reactions.iter().find(|reaction| handled == Some(reaction.kind)) {
+            Some(PlannedReaction { run, .. }) => {
                 run(&mut self.service, &mut self.worker_context, events, delivery, error).await
             }
             None => DeliveryResult::Reacted(Vec::new()),

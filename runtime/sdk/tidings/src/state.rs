@@ -15,22 +15,22 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::STATE_BYTES_MAX;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
-use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+use tidings_types::timer::FiredTimer;
 
 use crate::codec::tree::is_reordering;
 use crate::codec::{
     DecodeError, EncodeError, Json, check_unchanged, to_json, to_json_with_capacity,
 };
-use crate::event::Event;
 use crate::failure::Failure;
 use crate::state::unknown_fields::UnknownFields;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
 ///
 /// ```text
-/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut Cx) -> Handled
+/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut StateCx) -> Handled
 /// ```
+///
+/// A handler that needs no timers and deletes no state may take a plain `&mut Cx`.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -72,10 +72,10 @@ use crate::state::unknown_fields::UnknownFields;
 /// - **Saving.** A new key starts from `Default`. The state is stored if the handler returns `Ok` and has changed
 ///   it. After an error, a skip, a panic or a timeout, all changes of that call are discarded.
 /// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
-///   Otherwise the event becomes a dead letter or [pauses its key](crate::plan::Plan::on_max_attempts), and the state
+///   Otherwise the event becomes a dead letter or [pauses its key](crate::handler::HandlerExt::on_max_attempts), and the state
 ///   stays as it was. The same happens if the type decodes its own JSON as another value, or not at all. A field with
 ///   `#[serde(skip)]` is no part of the state: each call finds its default.
-/// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
+/// - **Timers.** See [`StateCx::set_timer`](crate::cx::StateCx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
 ///   [`Publisher::ask_state`](crate::publish::Publisher::ask_state).
 ///
@@ -84,6 +84,7 @@ use crate::state::unknown_fields::UnknownFields;
 /// [broadcast](crate::plan::Plan::broadcast), and does not start with `[broker]`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has a handler that takes a state, but is not stateful",
+    label = "this needs a stateful service",
     note = "add `impl Stateful for {Self} {{ type State = …; }}`"
 )]
 pub trait Stateful: Sized + Send + 'static {
@@ -253,11 +254,11 @@ fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State, Unreadable
     decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
 }
 
-/// The event of a timer that is due. A stateful service that [sets timers](crate::cx::Cx::set_timer) has one
+/// The event of a timer that is due. A stateful service that [sets timers](crate::cx::StateCx::set_timer) has one
 /// handler for all of them:
 ///
 /// ```text
-/// async fn timer(&mut self, state: &mut Self::State, timer: Timer, cx: &mut Cx) -> Handled
+/// async fn timer(&mut self, state: &mut Self::State, timer: Timer, cx: &mut StateCx) -> Handled
 /// ```
 ///
 /// It is an ordinary event of its key in the topic `tidings.timers.GROUP`: it follows the events that were stored
@@ -279,22 +280,5 @@ impl Timer {
     /// The time for which it was set. Its handler never starts earlier.
     pub fn due(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.due_ms)
-    }
-}
-
-impl Event for Timer {
-    const TOPIC: &'static str = TIMER_TOPIC_PREFIX;
-    const TYPE: &'static str = TIMER_TYPE;
-
-    fn key(&self) -> impl std::fmt::Display {
-        &self.0.key
-    }
-
-    fn encode(&self, _: &mut Vec<u8>) -> Result<(), EncodeError> {
-        Err(EncodeError::new("a timer cannot be published; set it with `Cx::set_timer`"))
-    }
-
-    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
-        Json::decode(payload).map(Self)
     }
 }

@@ -20,6 +20,7 @@ use tracing::{debug, info, warn};
 
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
+use crate::cx::Cx;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
@@ -71,6 +72,17 @@ impl WorkerContext {
     #[cfg(feature = "postgres")]
     pub(crate) fn with_database(self, database: Option<Postgres>) -> Self {
         Self { database, ..self }
+    }
+
+    /// The context for one call of a handler or of a reaction.
+    pub(crate) fn new_cx(
+        &mut self,
+        events: &WorkerEvents,
+        delivery: Delivery,
+        emitted: Emitted,
+    ) -> Cx {
+        let topic = self.topic(delivery.topic, events);
+        Cx { context: Arc::clone(&self.context), metadata: Metadata { topic, delivery }, emitted }
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
@@ -216,6 +228,16 @@ impl WorkerContext {
             event_id, error, "on_dead_letter failed; the dead letter is stored without its events"
         );
         DeliveryResult::Reacted(Vec::new())
+    }
+
+    /// Result for an event that is given up, and that its reaction cannot decode.
+    pub(crate) async fn unfit_reaction(
+        &self,
+        events: &WorkerEvents,
+        delivery: &Delivery,
+    ) -> DeliveryResult {
+        let failed = Err(Failure::fatal("the event does not fit the type of the reaction"));
+        self.reaction(events, delivery, Emitted::default(), failed).await
     }
 
     /// Result for an event that cannot be decoded. The error text may quote the payload, so it stays out of the log

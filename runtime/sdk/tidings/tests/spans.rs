@@ -52,7 +52,7 @@ impl Service for Shop {
     const GROUP: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::placed).timeout(10.secs()).on(Self::shipped)
+        plan.on(Self::placed.timeout(10.secs())).on(Self::shipped)
     }
 }
 

@@ -40,10 +40,6 @@ impl RowEdits {
         self.0.push(edit);
     }
 
-    pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub fn deletes(&self) -> bool {
         self.0.iter().any(|edit| matches!(edit, RowEdit::Delete))
     }

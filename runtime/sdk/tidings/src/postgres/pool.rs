@@ -14,7 +14,7 @@ const SPARE_CONNECTIONS: usize = 8;
 /// How long `Pool::get` waits for a free connection.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The PostgreSQL database of a service: see [`Plan::database`](crate::plan::Plan::database).
+/// The PostgreSQL database of a service: see [`Transactional`](super::Transactional).
 ///
 /// Create it once, and give each worker a clone. All clones share one pool. `Postgres::from` takes a pool of your own.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ impl Postgres {
         self
     }
 
-    /// The pool, for routes and tasks. A handler uses [`Cx::db`](crate::cx::Cx::db) instead.
+    /// The pool, for routes and tasks. A handler uses [`DbCx::db`](crate::cx::DbCx::db) instead.
     pub const fn pool(&self) -> &Pool {
         &self.pool
     }

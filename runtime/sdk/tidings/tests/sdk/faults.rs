@@ -87,7 +87,7 @@ impl Service for Drinker {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.secs()..=10.secs()).attempts(ATTEMPTS);
-        plan.workers(2).on(Self::dose).retry(retry).wait_limit(35.secs())
+        plan.workers(2).on(Self::dose.retry(retry).wait_limit(35.secs()))
     }
 }
 
@@ -179,7 +179,7 @@ impl Service for Clumsy {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=1.secs()).attempts(3);
-        plan.workers(4).on(Self::dose).retry(retry)
+        plan.workers(4).on(Self::dose.retry(retry))
     }
 }
 

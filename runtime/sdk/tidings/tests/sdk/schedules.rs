@@ -42,18 +42,18 @@ version!(Hourly, |plan| plan.cron("sweep", "0 * * * *", Jobs::note));
 version!(HalfPast, |plan| plan.cron("sweep", "30 * * * *", Jobs::note));
 version!(WithoutSweep, |plan| plan.cron("yearly", "@yearly", Jobs::note));
 version!(Failing, |plan| plan.cron("sweep", "0 * * * *", Jobs::fail).on_dead_letter(Jobs::react));
-version!(Misspelled, |plan| plan.cron("sweep", "0 * * * *", Jobs::note).zone("Europe/Berln"));
+version!(Misspelled, |plan| plan.cron("sweep", "0 * * * *", Jobs::note.zone("Europe/Berln")));
 version!(Broadcast, |plan| plan.broadcast().cron("sweep", "0 * * * *", Jobs::note));
-version!(Unscheduled, |plan| plan.on(Jobs::note));
 version!(EachNight, |plan| in_berlin(plan, "30 2 * * *"));
 version!(SomeNights, |plan| in_berlin(plan, "30 2 25,29 3,10 *"));
 
 /// Adds a schedule that follows the clock on the last Sundays of March and October, when that clock changes.
 fn in_berlin<V: Version>(plan: Plan<Jobs<V>>, nightly: &str) -> Plan<Jobs<V>> {
-    plan.cron("nightly", nightly, Jobs::note)
-        .zone("Europe/Berlin")
-        .cron("often", "*/30 2,3 * 3,10 0L", Jobs::note)
-        .zone("Europe/Berlin")
+    plan.cron("nightly", nightly, Jobs::note.zone("Europe/Berlin")).cron(
+        "often",
+        "*/30 2,3 * 3,10 0L",
+        Jobs::note.zone("Europe/Berlin"),
+    )
 }
 
 /// A stored tick that a handler has got. A redelivery is equal to it, and a second copy in the log is not.
@@ -334,10 +334,4 @@ fn a_misspelled_zone_is_an_error_of_the_plan() {
 #[should_panic = "a broadcast service cannot have a schedule"]
 fn a_broadcast_service_has_no_schedule() {
     let _ = Journal::default().service::<Broadcast>();
-}
-
-#[test]
-#[should_panic = "need a schedule"]
-fn a_handler_of_ticks_needs_its_schedule() {
-    let _ = Journal::default().service::<Unscheduled>();
 }

@@ -65,11 +65,8 @@ impl Service for Obedient {
     const GROUP: &'static str = "obedient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4)
-            .on(Self::asked)
-            .timeout(10.secs())
-            .retry(Retry::exponential(100.millis()..=30.secs()).attempts(5))
-            .on_max_attempts(DeadLetter)
+        let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);
+        plan.workers(4).on(Self::asked.timeout(10.secs()).retry(retry).on_max_attempts(DeadLetter))
     }
 }
 
@@ -120,7 +117,7 @@ impl Service for Failing {
     const GROUP: &'static str = "failing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::asked).retry(Retry::exponential(1.millis()..=1.millis()).attempts(2))
+        plan.on(Self::asked.retry(Retry::exponential(1.millis()..=1.millis()).attempts(2)))
     }
 }
 
@@ -247,8 +244,7 @@ impl Service for Sink {
         // A short delay, so that events that failed together are retried together.
         plan.broadcast()
             .workers(1)
-            .on(Self::asked)
-            .retry(Retry::exponential(1.millis()..=1.millis()).attempts(3))
+            .on(Self::asked.retry(Retry::exponential(1.millis()..=1.millis()).attempts(3)))
     }
 }
 

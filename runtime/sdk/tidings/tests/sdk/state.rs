@@ -83,7 +83,7 @@ impl Stateful for Accounts {
 }
 
 impl Accounts {
-    async fn told(&mut self, lines: &mut Vec<String>, order: Told, cx: &mut Cx) -> Handled {
+    async fn told(&mut self, lines: &mut Vec<String>, order: Told, cx: &mut StateCx) -> Handled {
         for step in order.steps {
             match step {
                 Step::Note(line) => lines.push(line),
@@ -113,7 +113,7 @@ impl Accounts {
     }
 
     /// Notes the name of the timer. The timer `again` sets itself again at once, twice.
-    async fn timer(&mut self, lines: &mut Vec<String>, timer: Timer, cx: &mut Cx) -> Handled {
+    async fn timer(&mut self, lines: &mut Vec<String>, timer: Timer, cx: &mut StateCx) -> Handled {
         if cx.now() < timer.due() || timer.key().as_bytes() != cx.key() {
             return Err(Failure::fatal("the timer is early, or has the wrong key"));
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
-use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
+use tidings::prelude::{Cx, Failure, Handled, HandlerExt, Plan, Retry, Service};
 use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
@@ -199,7 +199,7 @@ impl Service for Sink {
         let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
         let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
         let plan = plan.from_now().workers(handlers.workers as usize);
-        plan.on(Self::sample).retry(retry).timeout(timeout)
+        plan.on(Self::sample.retry(retry).timeout(timeout))
     }
 }
 

@@ -8,6 +8,7 @@ use tidings::Event;
 use tidings::codec::{DecodeError, EncodeError};
 use tidings::cx::Cx;
 use tidings::failure::{Failure, Handled};
+use tidings::handler::HandlerExt;
 use tidings::node::Node;
 use tidings::plan::Plan;
 use tidings::retry::Retry;
@@ -87,7 +88,7 @@ impl Service for Plain {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // These attempts are used up long before a fault of the database ends.
         let retry = Retry::exponential(200.millis()..=400.millis()).attempts(ATTEMPTS_MAX);
-        plan.workers(4).on(Self::probe).retry(retry)
+        plan.workers(4).on(Self::probe.retry(retry))
     }
 }
 
@@ -95,7 +96,7 @@ impl Service for Flaky {
     const GROUP: &'static str = "verify-flaky";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on(Self::probe).retry(retry())
+        plan.workers(4).on(Self::probe.retry(retry()))
     }
 }
 
@@ -103,7 +104,7 @@ impl Service for Slow {
     const GROUP: &'static str = "verify-slow";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(N_SLOW_WORKERS.load(Ordering::Relaxed)).on(Self::probe).retry(retry())
+        plan.workers(N_SLOW_WORKERS.load(Ordering::Relaxed)).on(Self::probe.retry(retry()))
     }
 }
 

@@ -16,7 +16,7 @@ impl Service for Impatient {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = Retry::exponential(1.millis()..=1.millis()).attempts(1);
-        plan.on(Self::placed).retry(once).wait_limit(1.secs())
+        plan.on(Self::placed.retry(once).wait_limit(1.secs()))
     }
 }
 
@@ -53,7 +53,7 @@ impl<const CASE: u8> Service for Planned<CASE> {
     const GROUP: &'static str = "planned";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let plan = plan.database(|planned| &planned.0);
+        let plan = plan.on_dead_letter(Self::given_up);
         match CASE {
             0 => plan.on(Self::with_state),
             1 => plan.on(Self::batch),
@@ -66,10 +66,20 @@ impl<const CASE: u8> Stateful for Planned<CASE> {
     type State = u8;
 }
 
+impl<const CASE: u8> Transactional for Planned<CASE> {
+    fn database(&self) -> &Postgres {
+        &self.0
+    }
+}
+
 impl<const CASE: u8> Planned<CASE> {
     fn check() {
         let db = Postgres::new("postgres://localhost/unused").expect("the URL is valid");
         drop(TestNode::builder().service(move || Self(db.clone())));
+    }
+
+    async fn given_up(&mut self, _: Placed, _: &FinalError, _: &mut DbCx) -> Handled {
+        Ok(())
     }
 
     async fn with_state(&mut self, _: &mut u8, _: Placed, _: &mut Cx) -> Handled {

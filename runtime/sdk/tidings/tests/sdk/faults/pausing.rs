@@ -25,7 +25,7 @@ impl Service for Careful {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(3);
-        plan.workers(2).on(Self::dose).retry(retry).on_max_attempts(PauseKey)
+        plan.workers(2).on(Self::dose.retry(retry).on_max_attempts(PauseKey))
     }
 }
 
@@ -171,7 +171,7 @@ impl Service for Slow {
     const GROUP: &'static str = "slow";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on(Self::dose).timeout(5.mins())
+        plan.workers(1).on(Self::dose.timeout(5.mins()))
     }
 }
 

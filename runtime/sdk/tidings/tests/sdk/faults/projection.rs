@@ -34,7 +34,7 @@ impl Service for Counter {
     const GROUP: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.broadcast().workers(1).on(Self::dose).timeout(10.mins())
+        plan.broadcast().workers(1).on(Self::dose.timeout(10.mins()))
     }
 }
 

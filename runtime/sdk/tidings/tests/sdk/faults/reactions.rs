@@ -21,10 +21,8 @@ impl Service for Pharmacy {
     const GROUP: &'static str = "pharmacy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::dose)
-            .retry(Retry::exponential(1.secs()..=1.secs()).attempts(3))
-            .timeout(5.secs())
-            .on_dead_letter(Self::react)
+        let retry = Retry::exponential(1.secs()..=1.secs()).attempts(3);
+        plan.on(Self::dose.retry(retry).timeout(5.secs())).on_dead_letter(Self::react)
     }
 }
 

@@ -24,7 +24,7 @@ impl Service for Stuck {
     const GROUP: &'static str = "stuck";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on(Self::dose).on_max_attempts(PauseKey)
+        plan.workers(2).on(Self::dose.on_max_attempts(PauseKey))
     }
 }
 

@@ -41,7 +41,7 @@ impl Stateful for Player {
 }
 
 impl Player {
-    async fn ping(&mut self, _: &mut u32, Ping { mode }: Ping, cx: &mut Cx) -> Handled {
+    async fn ping(&mut self, _: &mut u32, Ping { mode }: Ping, cx: &mut StateCx) -> Handled {
         match mode.as_str() {
             "timer" => cx.set_timer("tick", 1.secs()),
             "poll" => cx.emit_in(500.millis(), Ping { mode }),
@@ -51,7 +51,7 @@ impl Player {
         Ok(())
     }
 
-    async fn timer(&mut self, _: &mut u32, _: Timer, cx: &mut Cx) -> Handled {
+    async fn timer(&mut self, _: &mut u32, _: Timer, cx: &mut StateCx) -> Handled {
         cx.emit(Pong { mode: "tick".to_owned() });
         cx.set_timer("tick", 1.secs());
         Ok(())

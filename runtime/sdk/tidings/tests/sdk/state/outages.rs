@@ -29,17 +29,17 @@ impl Service for Clocks {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=300.millis()).attempts(5);
-        plan.on(Self::start).on(Self::fire).retry(retry)
+        plan.on(Self::start).on(Self::fire.retry(retry))
     }
 }
 
 impl Clocks {
-    async fn start(&mut self, _: &mut u32, event: Started, cx: &mut Cx) -> Handled {
+    async fn start(&mut self, _: &mut u32, event: Started, cx: &mut StateCx) -> Handled {
         cx.set_timer(event.timer, 1.secs());
         Ok(())
     }
 
-    async fn fire(&mut self, count: &mut u32, timer: Timer, cx: &mut Cx) -> Handled {
+    async fn fire(&mut self, count: &mut u32, timer: Timer, cx: &mut StateCx) -> Handled {
         if timer.name() != "tick" && self.is_down.load(Relaxed) {
             return Err(Failure::retryable("the database is down"));
         }

@@ -161,8 +161,7 @@ impl<const PLAN: u8> Service for Planned<PLAN> {
         match PLAN {
             0 => plan.on(Self::with_state).on(Self::without_state),
             1 => plan.on(Self::with_state).broadcast(),
-            2 => plan.on(Self::with_state),
-            _ => plan.on(Self::without_state),
+            _ => plan.on(Self::with_state),
         }
     }
 }
@@ -172,13 +171,12 @@ impl<const PLAN: u8> Stateful for Planned<PLAN> {
 }
 
 impl<const PLAN: u8> Planned<PLAN> {
-    async fn with_state(&mut self, _: &mut u8, _: Told, cx: &mut Cx) -> Handled {
+    async fn with_state(&mut self, _: &mut u8, _: Told, cx: &mut StateCx) -> Handled {
         cx.set_timer("lost", 1.secs());
         Ok(())
     }
 
-    async fn without_state(&mut self, _: Counted, cx: &mut Cx) -> Handled {
-        cx.set_timer("lost", 1.secs());
+    async fn without_state(&mut self, _: Counted, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
@@ -197,16 +195,10 @@ fn stateful_service_cannot_broadcast() {
 
 #[tokio::test(start_paused = true)]
 async fn timer_that_could_never_fire_is_an_error() {
-    let error = async |node: TestNode| {
-        node.wait_until_settled("planned").await;
-        format!("{:?}", node.dead_letters().await)
-    };
     let node = TestNode::start(|| Planned::<2>).await;
     node.publish(told("ann", [])).await;
-    assert!(error(node).await.contains("no handler that takes a `Timer`"));
-    let node = TestNode::start(|| Planned::<3>).await;
-    node.publish(Counted { account: "ann".to_owned(), n_lines: 0 }).await;
-    assert!(error(node).await.contains("only by a handler that takes the state"));
+    node.wait_until_settled("planned").await;
+    assert!(format!("{:?}", node.dead_letters().await).contains("no handler that takes a `Timer`"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,8 @@ use tidings::axum::extract::State;
 use tidings::axum::http::StatusCode;
 use tidings::axum::routing::post;
 use tidings::axum::{Json, Router};
-use tidings::prelude::{Cx, Event, Failure, FailureExt, Handled, Node, Plan, Publisher};
-use tidings::prelude::{Retry, Service, Stateful, Timer, Units};
+use tidings::prelude::{Cx, Event, Failure, FailureExt, Handled, HandlerExt, Node, Plan};
+use tidings::prelude::{Publisher, Retry, Service, StateCx, Stateful, Timer, Units};
 use tidings_types::seam::millis;
 use tokio::task::JoinSet;
 
@@ -52,7 +52,7 @@ impl Service for Bank {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(20.millis()..=200.millis());
-        plan.on(Self::posting).retry(retry).on(Self::timer).retry(retry)
+        plan.on(Self::posting.retry(retry)).on(Self::timer.retry(retry))
     }
 }
 
@@ -61,7 +61,12 @@ impl Stateful for Bank {
 }
 
 impl Bank {
-    async fn posting(&mut self, account: &mut Account, posting: Posting, cx: &mut Cx) -> Handled {
+    async fn posting(
+        &mut self,
+        account: &mut Account,
+        posting: Posting,
+        cx: &mut StateCx,
+    ) -> Handled {
         let timer = posting.transfer.to_string();
         match account.apply(cx.offset().get(), posting) {
             Effect::Credited | Effect::Declined => {}

@@ -52,7 +52,7 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
 /// breaker opens may do so.
 #[tokio::test(start_paused = true)]
 async fn a_long_outage_makes_only_four_dead_letters() {
-    version!(Impatient, |plan| impatient(plan.on(Jobs::one::<Job>)));
+    version!(Impatient, |plan| impatient(plan, DeadLetter));
     let calls = Calls::default();
     let node = calls.service::<Impatient>().start().await;
     calls.state().is_down = true;
@@ -76,15 +76,19 @@ async fn a_lone_failing_event_becomes_a_dead_letter() {
     assert_eq!(calls.state().reactions, ["attempts_exhausted"]);
 }
 
-fn impatient<P: Version>(plan: Plan<Jobs<P>>) -> Plan<Jobs<P>> {
-    let retry = Retry::exponential(1.secs()..=1.secs()).attempts(2);
-    plan.retry(retry).wait_limit(55.secs()).on_dead_letter(Jobs::react)
+fn impatient<P: Version>(plan: Plan<Jobs<P>>, fate: OnMaxAttempts) -> Plan<Jobs<P>> {
+    let handler = Jobs::one::<Job>.retry(twice()).wait_limit(55.secs()).on_max_attempts(fate);
+    plan.on(handler).on_dead_letter(Jobs::react)
+}
+
+fn twice() -> Retry {
+    Retry::exponential(1.secs()..=1.secs()).attempts(2)
 }
 
 /// The wait limit counts from the first failure, also across a restart.
 #[tokio::test(start_paused = true)]
 async fn waiting_uses_no_attempt_until_the_wait_limit() {
-    version!(Waits, |plan| impatient(plan.on(Jobs::one::<Job>)));
+    version!(Waits, |plan| impatient(plan, DeadLetter));
     let calls = Calls::default();
     let node = calls.service::<Waits>().start().await;
     publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(10_000))).await;
@@ -99,7 +103,7 @@ async fn waiting_uses_no_attempt_until_the_wait_limit() {
 #[tokio::test(start_paused = true)]
 #[ignore = "takes seconds"]
 async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
-    version!(Pauses, |plan| impatient(plan.on(Jobs::one::<Job>)).on_max_attempts(PauseKey));
+    version!(Pauses, |plan| impatient(plan, PauseKey));
     let calls = Calls::default();
     let node = calls.service::<Pauses>().start().await;
     publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(0))).await;
@@ -112,7 +116,10 @@ async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_that_asks_to_wait_keeps_the_delay_and_uses_no_attempt() {
-    version!(Batched, |plan| impatient(plan.workers(1).on(Jobs::batch)).batch(3, 1.secs()));
+    version!(Batched, |plan| {
+        let handler = Jobs::batch.retry(twice()).wait_limit(55.secs());
+        plan.workers(1).on(handler).on_dead_letter(Jobs::react).batch(3, 1.secs())
+    });
     let calls = Calls::default();
     let node = calls.service::<Batched>().start().await;
     publish::<Job>(&node, keys("key", 3, 0, Ending::Wait(10_000))).await;

@@ -135,7 +135,6 @@ fn invalid_plans_name_the_setting_and_its_limit() {
     refused!(|it| Jobs::each(it).batch(1_025, 1.secs()), "1025 events; allowed are 1 to 1024");
     refused!(|it| Jobs::each(it).batch(10, 2.hours()), "7200s exceeds the limit of 3600s");
     refused!(|it| Jobs::each(it).batch(10, 1.secs()), "no batch handler");
-    refused!(|it| Jobs::each(it.timeout(1.secs())), "`.timeout(…)` belongs to a handler");
     refused!(|it| Jobs::each(it).propagate("Source"), "the header Source is set by tidings");
     refused!(
         |it| it.on(Jobs::one::<NewType>).on_dead_letter(Jobs::react),

@@ -68,8 +68,8 @@ fn attempts(n_attempts: u32) -> Retry {
     Retry::exponential(1.millis()..=300.millis()).attempts(n_attempts)
 }
 
-version!(Hasty, |plan| plan.workers(8).on(Jobs::one::<Job>).timeout(1.secs()).retry(attempts(20)));
-version!(Once, |plan| plan.workers(2).on(Jobs::one::<Job>).timeout(1.secs()).retry(attempts(1)));
+version!(Hasty, |plan| plan.workers(8).on(Jobs::one::<Job>.timeout(1.secs()).retry(attempts(20))));
+version!(Once, |plan| plan.workers(2).on(Jobs::one::<Job>.timeout(1.secs()).retry(attempts(1))));
 
 /// Events of 200 to 400 ms.
 fn jobs(prefix: &str, n_keys: u32) -> impl Iterator<Item = Task> {
@@ -83,8 +83,7 @@ fn jobs(prefix: &str, n_keys: u32) -> impl Iterator<Item = Task> {
 async fn one_healthy_instance_of_five_handles_all_batches() {
     version!(Batched, |plan| plan
         .workers(4)
-        .on(Jobs::batch)
-        .retry(attempts(4))
+        .on(Jobs::batch.retry(attempts(4)))
         .batch(8, 5.millis()));
     let platform = Platform::new(&[]).await;
     let mut instances = vec![platform.start::<Batched>().await];
@@ -101,8 +100,7 @@ async fn one_healthy_instance_of_five_handles_all_batches() {
 async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
     version!(Two, |plan| plan
         .workers(4)
-        .on(Jobs::one::<Job>)
-        .retry(attempts(2))
+        .on(Jobs::one::<Job>.retry(attempts(2)))
         .on(Jobs::one::<NewType>));
     let platform = Platform::new(&[]).await;
     let _healthy = platform.start::<Two>().await;
@@ -120,8 +118,7 @@ async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
 #[ignore = "takes seconds"]
 async fn bad_events_become_dead_letters_and_healthy_instances_react() {
     version!(Reacts, |plan| plan
-        .on(Jobs::one::<Job>)
-        .retry(attempts(3))
+        .on(Jobs::one::<Job>.retry(attempts(3)))
         .on_dead_letter(Jobs::react));
     let platform = Platform::new(&[]).await;
     let _healthy = [platform.start::<Reacts>().await, platform.start::<Reacts>().await];

@@ -207,8 +207,7 @@ async fn a_typed_handler_takes_its_type_only_from_its_pattern() {
 #[tokio::test(start_paused = true)]
 async fn each_catch_all_has_its_own_options() {
     version!(Two, |plan| {
-        plan.on_any("jobs.eu", Jobs::any)
-            .timeout(1.secs())
+        plan.on_any("jobs.eu", Jobs::any.timeout(1.secs()))
             .on_any("*", Jobs::any_batch)
             .batch(2, 1.mins())
     });

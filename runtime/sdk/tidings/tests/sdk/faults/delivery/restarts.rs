@@ -21,7 +21,7 @@ impl<P: Version> Jobs<P> {
     }
 }
 
-version!(Querying, |plan| plan.workers(2).on(Jobs::query).timeout(1.secs()));
+version!(Querying, |plan| plan.workers(2).on(Jobs::query.timeout(1.secs())));
 version!(Escalating, |plan| plan.on(Jobs::query).escalate_after(20.secs()));
 
 /// While the database is down, a connection fails after `connect_time`.

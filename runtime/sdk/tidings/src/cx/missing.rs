@@ -1,0 +1,69 @@
+//! Advice for authors who call a method of `StateCx` or `DbCx` on a plain [`Cx`].
+//!
+//! The compiler would only say that there is no such method. So `Cx` has hidden methods with the same names, whose
+//! bounds nothing meets: each call is an error with our own text. The `for<'a>` defers a bound to the call.
+
+use std::time::Duration;
+
+use super::Cx;
+
+#[diagnostic::on_unimplemented(
+    message = "a plain `Cx` has no timers and no state",
+    label = "this needs `cx: &mut StateCx`",
+    note = "write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`",
+    note = "to publish an event later, without state, use `cx.emit_in(delay, event)`"
+)]
+pub trait HasState {}
+
+#[diagnostic::on_unimplemented(
+    message = "a plain `Cx` has no database",
+    label = "this needs `cx: &mut DbCx`",
+    note = "take `cx: &mut DbCx`, and implement `Transactional`; both need the feature `postgres` of tidings"
+)]
+pub trait HasDatabase {}
+
+#[doc(hidden)]
+impl Cx {
+    pub fn set_timer(&mut self, _name: impl Into<String>, _delay: Duration)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    pub fn cancel_timer(&mut self, _name: impl Into<String>)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    pub fn expire_in(&mut self, _delay: Duration)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    pub fn cancel_expiry(&mut self)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    pub fn delete_state(&mut self)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    /// It has the result of the real method if it can, so that the use of that result is no second error.
+    pub fn db(&self) -> &Client
+    where
+        for<'a> &'a Self: HasDatabase,
+    {
+        unreachable!("nothing implements `HasDatabase`")
+    }
+}
+
+#[cfg(feature = "postgres")]
+type Client = tokio_postgres::Client;
+#[cfg(not(feature = "postgres"))]
+type Client = ();

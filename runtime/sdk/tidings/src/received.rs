@@ -1,0 +1,138 @@
+//! What a handler can receive: an [`Event`], or one of the three types that nobody can publish or emit.
+//!
+//! Other crates can neither name nor implement these traits. Authors meet them only in the messages of the compiler.
+
+use tidings_api::payload::is_tombstone;
+use tidings_core::worker_batches::Delivery;
+use tidings_types::filter::ANY_TYPE;
+use tidings_types::layout::records;
+use tidings_types::name::{TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX};
+use tidings_types::timer::TIMER_TYPE;
+
+use crate::any_event::AnyEvent;
+use crate::codec::{DecodeError, Json};
+use crate::event::{Event, EventType, decode_as};
+use crate::state::Timer;
+use crate::tick::Tick;
+
+/// The type of an event, as a handler or a reaction takes it.
+pub trait Received: Sized + Send + 'static {
+    /// [`Ordinary`] for each [`Event`], and otherwise the type itself. The bounds of a plan test this type, because
+    /// no bound can say "each type but `Tick`".
+    type Kind;
+
+    /// The wire name.
+    const NAME: &'static str;
+
+    fn event_type() -> EventType;
+
+    fn from_stored(event: &records::Event) -> Result<Self, DecodeError>;
+}
+
+/// The [kind](Received::Kind) of each [`Event`].
+pub enum Ordinary {}
+
+impl<E: Event> Received for E {
+    type Kind = Ordinary;
+
+    const NAME: &'static str = E::TYPE;
+
+    fn event_type() -> EventType {
+        EventType::of::<E>()
+    }
+
+    fn from_stored(event: &records::Event) -> Result<E, DecodeError> {
+        if is_tombstone(event.payload(), event.headers()) {
+            return E::tombstone().ok_or_else(|| DecodeError::new("the event is a tombstone"));
+        }
+        match E::UPGRADES {
+            Some(_) => decode_as(event.kind(), event.payload()),
+            None => E::decode(event.payload()),
+        }
+    }
+}
+
+impl Received for AnyEvent {
+    type Kind = Self;
+
+    const NAME: &'static str = ANY_TYPE;
+
+    fn event_type() -> EventType {
+        EventType::built_in::<Self>("*", Self::NAME)
+    }
+
+    fn from_stored(event: &records::Event) -> Result<Self, DecodeError> {
+        let is_deleted = is_tombstone(event.payload(), event.headers());
+        Ok(Self { payload: if is_deleted { Vec::new() } else { event.payload().to_vec() } })
+    }
+}
+
+impl Received for Tick {
+    type Kind = Self;
+
+    /// It stands for the types of all schedules, such as `tidings.tick.nightly.v1`.
+    const NAME: &'static str = "tidings.tick";
+
+    fn event_type() -> EventType {
+        EventType::built_in::<Self>(TICK_TOPIC_PREFIX, Self::NAME)
+    }
+
+    fn from_stored(event: &records::Event) -> Result<Self, DecodeError> {
+        Json::decode(event.payload()).map(Self)
+    }
+}
+
+impl Received for Timer {
+    type Kind = Self;
+
+    const NAME: &'static str = TIMER_TYPE;
+
+    fn event_type() -> EventType {
+        EventType::built_in::<Self>(TIMER_TOPIC_PREFIX, Self::NAME)
+    }
+
+    fn from_stored(event: &records::Event) -> Result<Self, DecodeError> {
+        Json::decode(event.payload()).map(Self)
+    }
+}
+
+/// Returns a test of whether a later event goes to the handler of `E` too. An event of an earlier version may come
+/// from another topic than `E`, so it begins no run.
+pub(crate) fn run_from<E: Received>(first: &Delivery) -> impl Fn(&Delivery) -> bool + use<E> {
+    let topic = first.event.is_kind(E::NAME).then_some(first.topic);
+    move |next| topic == Some(next.topic) && next.event.is_kind(E::NAME) && next.given_up.is_none()
+}
+
+/// A kind of event that a handler without state can take.
+#[diagnostic::on_unimplemented(
+    message = "a handler of `Timer` must take the state of its key",
+    label = "this handler takes no state",
+    note = "write `async fn name(&mut self, state: &mut State, timer: Timer, cx: &mut StateCx) -> Handled`, and implement `Stateful`"
+)]
+pub trait NeedsNoState {}
+
+impl NeedsNoState for Ordinary {}
+impl NeedsNoState for AnyEvent {}
+impl NeedsNoState for Tick {}
+
+/// A kind of event that arrives without a schedule.
+#[diagnostic::on_unimplemented(
+    message = "a handler of `Tick` needs a schedule",
+    label = "this handler would never run",
+    note = "add it with `.cron(\"nightly\", \"0 2 * * *\", Self::method)`"
+)]
+pub trait Unscheduled {}
+
+impl Unscheduled for Ordinary {}
+impl Unscheduled for AnyEvent {}
+impl Unscheduled for Timer {}
+
+/// The event of a schedule.
+#[diagnostic::on_unimplemented(
+    message = "only a handler of `Tick` has a schedule and a zone",
+    label = "the handler takes another event",
+    note = "write `async fn name(&mut self, tick: Tick, cx: &mut Cx) -> Handled`, and add it with `.cron(…)`"
+)]
+pub trait Scheduled {}
+
+impl Scheduled for Tick {}
