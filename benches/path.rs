@@ -348,11 +348,17 @@ impl Replicated {
             topics,
             start: GroupStart::Earliest,
             types: Default::default(),
+            credential: None,
         };
         let mut effects = Vec::new();
         world.apply(&entry(SectionKind::Command, &create.encode()), &mut effects);
         let group = world.state.groups().next().expect("just made").id;
-        let join = Command::JoinGroup { group, node: NODE, incarnation: Incarnation::new(1) };
+        let join = Command::JoinGroup {
+            group,
+            node: NODE,
+            incarnation: Incarnation::new(1),
+            n_removals: 0,
+        };
         world.apply(&entry(SectionKind::Command, &join.encode()), &mut effects);
         assert!(world.state.topics().all(|topic| topic.id == TOPIC), "the first topic is number 1");
         Self { group, founding: effects, ..world }

@@ -1,7 +1,7 @@
 //! Nodes that are started wrongly or have another version: each must name its problem.
 //!
-//! Until 0.1.0, files and messages change without migrations. So a node must refuse an older data
-//! directory, and link only to peers that have a version in common with it.
+//! A node must refuse the data directory of a development build, and link only to peers that have a version in
+//! common with it.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -63,18 +63,18 @@ fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_directory_of_an_older_format_is_refused_and_left_as_it_is() {
-    const IDENTITY_OF_FORMAT_2: &str =
+fn a_directory_of_a_development_build_is_refused_and_left_as_it_is() {
+    const UNRELEASED_IDENTITY: &str =
         "VElETg0X8HACAAAAAQAAAAtj0XfexG/TSn9qhhws8KwBAAAAAAAAAAAAAAAAAAAAEBEAAAAAAAA=";
     let mut node = Node::new();
-    let identity = BASE64_STANDARD.decode(IDENTITY_OF_FORMAT_2).unwrap();
+    let identity = BASE64_STANDARD.decode(UNRELEASED_IDENTITY).unwrap();
     fs::create_dir_all(node.data.join("log")).unwrap();
     let identity_file = node.folder.write("data/IDENTITY", &identity);
     let segment = node.folder.write("data/log/0000000000000000.seg", "events\n");
 
     let process = node.spawn(tidings("serve"));
     assert_eq!(process.wait(secs(20)).code(), EXIT_REFUSED);
-    assert_contains(&process.log(), "cluster version 2, from before tidings 0.1");
+    assert_contains(&process.log(), "from a development build before tidings 0.1");
     assert_eq!(fs::read(identity_file).unwrap(), identity);
     assert_eq!(text_of(segment), "events\n");
     assert_eq!(fs::read_dir(node.data.join("log")).unwrap().count(), 1);
@@ -86,7 +86,6 @@ fn nodes_link_only_if_they_have_a_version_in_common() {
     let cluster = Cluster::started(&[RELAXED]);
     cluster.run("kill n3");
     let refusal = Some("n1 and n3 have no version in common; update the older one");
-    assert_eq!(refusal_of_hello(&cluster, 1, 3).as_deref(), refusal);
     assert_eq!(refusal_of_hello(&cluster, 900, 999).as_deref(), refusal);
     assert_eq!(refusal_of_hello(&cluster, 1, 999), None);
 
@@ -112,6 +111,7 @@ fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<Strin
         &1_u64.to_le_bytes(),  // token
         &1_u64.to_le_bytes(),  // actor
         &[0],                  // addresses
+        b"TDGS",               // magic
         b"a field of a later version",
     ]
     .concat();

@@ -51,7 +51,7 @@ fn look_into(kind: SectionKind, body: Bytes) {
         }
         SectionKind::Command => {
             if let Ok(command) = Command::parse(&body) {
-                assert_eq!(Command::parse(&command.clone().encode()), Ok(command));
+                assert_eq!(Command::parse(&command.clone().encode().into()), Ok(command));
             }
         }
     }

@@ -100,7 +100,7 @@ pub fn run(bytes: &[u8]) {
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let id = Token::new(1);
     let checkpoint =
-        tidings_types::codec::encode(&Message::Command { id, command: Command::Checkpoint });
+        tidings_types::codec::encode(&Message::Request { id, request: Command::Checkpoint.into() });
     let serve: [&[u8]; 3] = [&[11, 40], &[1], &[2, 0, 3]];
     let with = |more: &[&[u8]]| joined(&[&serve, more].concat());
     vec![
@@ -349,7 +349,8 @@ impl Attacker<'_> {
     }
 
     fn send_command(&mut self, command: Command) {
-        self.platform.receive(self.id, Message::Command { id: Token::new(1), command });
+        self.platform
+            .receive(self.id, Message::Request { id: Token::new(1), request: command.into() });
     }
 
     fn session(&mut self, instance: NodeId) -> &mut u64 {
@@ -379,7 +380,12 @@ impl Attacker<'_> {
         let group = self.group();
         let n_removals = self.number() as u32;
         let node = self.pick(&[self.id, HONEST]);
-        self.send_command(Command::join(group, node, self.platform.incarnation(node), n_removals));
+        self.send_command(Command::JoinGroup {
+            group,
+            node,
+            incarnation: self.platform.incarnation(node),
+            n_removals,
+        });
     }
 
     fn resume(&mut self) {
@@ -479,7 +485,7 @@ impl Attacker<'_> {
     fn run_command(&mut self) {
         let kind = self.byte() % 3;
         let command = if kind == 2 {
-            Command::Schedule { records: self.section(ProducerId::NONE, 0).to_vec() }
+            Command::Schedule { records: self.section(ProducerId::NONE, 0).into() }
         } else {
             let node = self.pick(&[self.id, HONEST]);
             let group = self.group();
@@ -504,7 +510,13 @@ impl Attacker<'_> {
         let topics =
             vec![TopicName::new(self.pick(&["orders", "private"])).expect("the name is valid")];
         let name = GroupName::new(name).expect("the name is valid");
-        self.send_command(Command::CreateGroup { name, topics, start, types: Default::default() });
+        self.send_command(Command::CreateGroup {
+            name,
+            topics,
+            start,
+            types: Default::default(),
+            credential: None,
+        });
     }
 
     fn change_workers(&mut self) {

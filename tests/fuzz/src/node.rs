@@ -162,12 +162,13 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
     let start = GroupStart::Earliest;
     let node = NodeId::new(1);
     let incarnation = Incarnation::new(1);
-    let join = Command::JoinGroup { group: GroupId::new(1), node, incarnation };
+    let join = Command::JoinGroup { group: GroupId::new(1), node, incarnation, n_removals: 0 };
     let create = Command::CreateGroup {
         name: group,
         topics: topics.to_vec(),
         start,
         types: Default::default(),
+        credential: None,
     };
     let mut sections = vec![
         (SectionKind::Command, create.encode().into()),
@@ -218,7 +219,12 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         records: batch(1, 0, 1),
         original: None,
     };
-    let dead = Command::AddDeadLetter { dead_letter, wall_ms: 9_000, is_forced: false };
+    let dead = Command::AddDeadLetter {
+        dead_letter,
+        wall_ms: 9_000,
+        is_forced: false,
+        emitted: Vec::new(),
+    };
     let redrive = Command::Redrive { group, read_at: LogIndex::ZERO, dead_letters: vec![row] };
     let leave = Command::LeaveGroup { group, node, incarnation };
     sections.push((SectionKind::Acks, acks.encode()));

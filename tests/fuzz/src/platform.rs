@@ -136,7 +136,7 @@ impl Platform {
 
     /// A command of the operator.
     pub fn command(&mut self, command: Command) {
-        self.step(LEADER, Input::Command { command, reply: () });
+        self.step(LEADER, Input::Request { request: command.into(), reply: () });
     }
 
     /// A message of a hostile instance reaches the leader.
@@ -277,7 +277,13 @@ fn setup() -> Vec<Command> {
             let topics = topics.iter().map(|it| TopicName::new(*it).expect("the name is valid"));
             let topics = topics.chain(timers).collect();
             let start = GroupStart::Earliest;
-            commands.push(Command::CreateGroup { name, topics, start, types: Default::default() });
+            commands.push(Command::CreateGroup {
+                name,
+                topics,
+                start,
+                types: Default::default(),
+                credential: None,
+            });
         }
         commands.push(Command::ChangeCredential { name: credential.clone(), change });
         let open = |number| Command::OpenInstance {

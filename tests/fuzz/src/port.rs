@@ -15,6 +15,7 @@ use tidings_types::codec::encode;
 use tidings_types::id::{ClusterId, Incarnation, InstanceNonce, NodeId};
 use tidings_types::limits::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tidings_types::name::CredentialName;
+use tidings_types::version::MAGIC;
 use tokio::io::{AsyncWriteExt, duplex, join, sink};
 
 const GREETING: Greeting = Greeting { cluster: ClusterId::new([1; 16]), node: NodeId::new(1) };
@@ -97,7 +98,7 @@ pub fn seeds() -> [(&'static str, Vec<u8>); 3] {
     };
     [
         ("instance", stream(&[hello])),
-        ("admitted", stream(&[encode(&GREETING), admitted])),
-        ("refused", stream(&[encode(&GREETING), refused])),
+        ("admitted", stream(&[encode(&(MAGIC, GREETING)), admitted])),
+        ("refused", stream(&[encode(&(MAGIC, GREETING)), refused])),
     ]
 }

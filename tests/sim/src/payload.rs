@@ -121,9 +121,9 @@ fn compressible_records(Section { kind, body, .. }: &Section) -> Option<Vec<Byte
             Some(transactions.into_iter().flat_map(|it| it.emitted).collect())
         }
         SectionKind::Command => match Command::parse(body).ok()? {
-            Command::AddDeadLetterEmitting { dead_letter, emitted, .. } => {
-                Some(emitted.into_iter().chain([dead_letter.records]).map(Bytes::from).collect())
-            }
+            Command::AddDeadLetter { dead_letter, emitted, .. } => Some(
+                emitted.into_iter().map(|it| it.body).chain([dead_letter.records.into()]).collect(),
+            ),
             _ => None,
         },
         SectionKind::Acks => None,

@@ -21,9 +21,7 @@ pub struct OverviewInfo {
     pub nodes: Vec<NodeInfo>,
     pub topics: Vec<TopicInfo>,
     pub groups: Vec<GroupInfo>,
-    #[serde(default)]
     pub bridges: Vec<BridgeInfo>,
-    #[serde(default)]
     pub instances: Vec<InstanceInfo>,
     /// The cell that the cluster is, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -193,20 +191,16 @@ pub struct StatusInfo {
     /// The readiness checks.
     pub checks: Vec<CheckInfo>,
     /// The problems of the whole cluster, most severe first.
-    #[serde(default)]
     pub problems: Vec<ProblemInfo>,
     /// The Raft role: `leader`, `follower`, `candidate` or `halted`.
     pub role: String,
     /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
     /// All nodes of the cluster, including this node.
-    #[serde(default)]
     pub nodes: Vec<NodeInfo>,
     /// The open service instances.
-    #[serde(default)]
     pub instances: Vec<InstanceInfo>,
     /// A name for a new node. The names of removed nodes are never used again.
-    #[serde(default)]
     pub next_node: String,
     /// Raft term.
     pub term: u64,

@@ -34,10 +34,8 @@ pub struct CredentialInfo {
 pub struct PermissionsInfo {
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     pub publish: BTreeSet<TopicPattern>,
-    #[serde(default)]
     pub own: BTreeSet<TopicPattern>,
     pub publish_rate: Option<NonZeroU32>,
-    #[serde(default)]
     pub role: String,
 }
 

@@ -55,7 +55,6 @@ pub struct DiscardInfo {
     /// Number of dead letters.
     pub discarded: u32,
     /// Only counted; nothing was changed.
-    #[serde(default)]
     pub dry_run: bool,
     /// Set if the work is not complete: repeat the request with this `cursor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -69,7 +68,6 @@ pub struct RedriveInfo {
     /// Number of dead letters.
     pub redriven: u32,
     /// Only counted; nothing was changed.
-    #[serde(default)]
     pub dry_run: bool,
     /// Set if the work is not complete: repeat the request with this `cursor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

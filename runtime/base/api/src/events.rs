@@ -237,7 +237,6 @@ pub struct RetryingEventInfo {
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
     /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
-    #[serde(default)]
     pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
     pub next_attempt_at: Option<String>,
@@ -341,26 +340,21 @@ pub struct GroupDeliveryInfo {
     /// `not_subscribed`.
     pub state: String,
     /// How a `settled` event was settled; `None` in other states.
-    #[serde(default)]
     pub settled_as: Option<SettledAs>,
     /// The number of failed attempts, as recorded in the log.
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
     /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
-    #[serde(default)]
     pub uncounted_attempts: u32,
     /// Error text of a dead letter.
-    #[serde(default)]
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
     /// The reason why an unsettled event waits, if the backlog of the group shows that.
-    #[serde(default)]
     pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.
     pub attempt_history: Vec<AttemptInfo>,
     /// The events that its handler emitted.
-    #[serde(default)]
     pub emitted: Vec<RelatedEventInfo>,
     /// The events that its handler emitted and that were not stored, as far as this process remembers them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -403,7 +397,6 @@ pub struct AttemptInfo {
     /// The number of the attempt, counted from 1.
     pub attempt: u32,
     /// The node that ran the handler.
-    #[serde(default)]
     pub node: String,
     /// Number of the worker.
     pub worker: u32,

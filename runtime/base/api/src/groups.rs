@@ -134,7 +134,6 @@ pub struct NodeWorkersInfo {
     /// The name of the node or the instance, such as `n2` or `i7`.
     pub node: String,
     /// The version of the program of an instance; `None` for a node.
-    #[serde(default)]
     pub version: Option<String>,
     /// State of the service there: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`. If the
     /// node is not up, the state of the node; `lost` for a lost instance.
@@ -143,15 +142,12 @@ pub struct NodeWorkersInfo {
     /// The number of `workers` that are not stopped or about to restart.
     pub running: u32,
     /// The number of `running` workers that have an event, as the leader counts them.
-    #[serde(default)]
     pub busy: u32,
     /// The handler that has blocked its thread longest, if the service is `blocked` there or the
     /// handler has exceeded its timeout.
-    #[serde(default)]
     pub blocked_by: Option<BlockedHandlerInfo>,
     /// The event types for which the service on that node has failed to decode the last five or
     /// more events.
-    #[serde(default)]
     pub undecodable: Vec<UndecodableInfo>,
     /// For how long a broadcast service has been catching up. Meanwhile, the other services of its process take no
     /// events. Absent if it has caught up.
@@ -207,7 +203,6 @@ pub struct SubscriptionInfo {
     /// Failed events with another attempt to come.
     pub retrying: u64,
     /// Events that retention, compaction or an erasure had removed before the group reached them.
-    #[serde(default)]
     pub missing: u64,
 }
 

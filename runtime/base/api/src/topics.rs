@@ -12,33 +12,26 @@ pub struct TopicInfo {
     /// The offset of the next event.
     pub end: u64,
     /// The retained events. Compacted and erased events stop counting soon after their bytes are removed.
-    #[serde(default)]
     pub events: u64,
     /// The bytes that the retained events take on the disk of a node, in the log and in the archive. Retention
     /// counts these bytes.
-    #[serde(default)]
     pub bytes: u64,
     /// Size of the retained events in bytes without compression, with their ids, types, keys and headers.
-    #[serde(default)]
     pub uncompressed_bytes: u64,
     /// How long the topic keeps events.
-    #[serde(default)]
     pub retention: RetentionInfo,
     /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
     /// How retention treats events that a group has not settled: `keep` or `drop`.
-    #[serde(default)]
     pub overrun: String,
     /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
     /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
     /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
     /// clients once a node knows 32 publishers.
-    #[serde(default)]
     pub publishers: Vec<String>,
     /// The rate of published events, over about 10 s.
-    #[serde(default)]
     pub published_per_second: f64,
 }
 
@@ -55,7 +48,6 @@ pub struct RetentionInfo {
     /// The setting `retention.bytes`, if the topic shares that limit with other topics.
     pub shared_bytes: Option<u64>,
     /// Whether settled events are removed once their key has a newer event.
-    #[serde(default)]
     pub compact: bool,
 }
 

@@ -27,7 +27,7 @@ fn new_values_and_fields_are_read() {
 #[test]
 fn a_new_role_is_shown_and_not_taken_for_another_role() {
     let caller: CallerInfo =
-        read(&json!({"consume": {}, "publish": [], "role": "auditor", "novelty": 1}));
+        read(&json!({"consume": {}, "publish": [], "own": [], "role": "auditor", "novelty": 1}));
     assert_eq!(caller.permissions.role, "auditor");
     assert_eq!(caller.permissions.parse(), None);
 

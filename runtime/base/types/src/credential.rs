@@ -106,11 +106,9 @@ pub struct Permissions {
     pub publish: BTreeSet<TopicPattern>,
     /// The topics that it owns. It may publish to them, and its schemas come before those of other publishers. With
     /// the role `team`, it may also read, change and remove them.
-    #[serde(default)]
     pub own: BTreeSet<TopicPattern>,
     /// The events per second that it may publish, schedule and emit in the whole cluster. `None` is no limit.
     pub publish_rate: Option<NonZeroU32>,
-    #[serde(default)]
     pub role: Role,
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::attachment::Attachment;
 use crate::id::{GroupId, TopicId};
 use crate::limits::{
     GROUP_SCHEDULES_MAX, NAME_BYTES_MAX, SCHEDULES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX,
@@ -88,9 +89,8 @@ pub enum ScheduleChange {
         name: ScheduleName,
         /// The step to the next due time; `None` for an extra tick.
         advance: Option<Advance>,
-        /// A records section with the tick, whose time is its due time. It must be the last field: the log reads it
-        /// from the end of the command.
-        records: Vec<u8>,
+        /// A records section with the tick, whose time is its due time.
+        records: Attachment,
     },
 }
 

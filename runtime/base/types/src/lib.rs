@@ -18,6 +18,8 @@ pub mod cell;
 
 pub mod credential;
 
+pub mod attachment;
+
 pub mod cron;
 
 pub mod schema;
@@ -49,6 +51,8 @@ pub mod store;
 pub mod data_kind;
 
 pub mod layout;
+
+pub mod leader_request;
 
 pub mod erasure;
 

@@ -9,15 +9,19 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+/// The magic number of formats and handshakes that have no other. Development builds before tidings 0.1 lack it, so
+/// their numbers never pass for the versions of releases.
+pub const MAGIC: [u8; 4] = *b"TDGS";
+
 /// A number that rises with each release that changes a format or the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(u16);
 
 impl ClusterVersion {
     /// The version of tidings 0.1. Every log begins with it, so it never changes.
-    pub const FIRST: Self = Self(16);
+    pub const FIRST: Self = Self(1);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(16);
+    pub const NEWEST: Self = Self(1);
 
     pub const fn new(number: u16) -> Self {
         Self(number)
@@ -32,8 +36,11 @@ impl ClusterVersion {
     /// # Errors
     /// If this program cannot read its data.
     pub fn known(number: u32) -> Result<Self, UnknownVersion> {
-        let version = u16::try_from(number).ok().map(Self);
-        version.filter(|it| (Self::FIRST..=Self::NEWEST).contains(it)).ok_or(UnknownVersion(number))
+        match u16::try_from(number).ok().map(Self) {
+            Some(version) if version < Self::FIRST => Err(UnknownVersion::Unreleased),
+            Some(version) if version <= Self::NEWEST => Ok(version),
+            _ => Err(UnknownVersion::Newer(number)),
+        }
     }
 }
 
@@ -49,20 +56,17 @@ impl fmt::Display for ClusterVersion {
     }
 }
 
-/// Data has the cluster version with this number, which this program cannot read. The data is not damaged.
+/// Data has a version that this program cannot read. The data is not damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub struct UnknownVersion(pub u32);
-
-impl fmt::Display for UnknownVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let found = self.0;
-        let release = env!("CARGO_PKG_VERSION");
-        let newest = ClusterVersion::NEWEST;
-        write!(f, "the data has cluster version {found}, ")?;
-        if found > u32::from(newest.0) {
-            write!(f, "and tidings {release} reads versions up to {newest}; use a newer tidings")
-        } else {
-            write!(f, "from before tidings 0.1; use the program that wrote it")
-        }
-    }
+pub enum UnknownVersion {
+    #[error(
+        "the data has cluster version {0}, and tidings {release} reads versions up to {newest}; use a newer tidings",
+        release = env!("CARGO_PKG_VERSION"),
+        newest = ClusterVersion::NEWEST
+    )]
+    Newer(u32),
+    #[error(
+        "the data comes from a development build before tidings 0.1; use the program that wrote it"
+    )]
+    Unreleased,
 }

@@ -22,6 +22,7 @@ use tidings_types::id::{GroupId, NodeId, ProcessId, ProducerId, TopicId};
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::Records;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, HUNG_EVENTS_MAX, RETRY_DELAY_MAX,
 };
@@ -100,8 +101,8 @@ impl<'a> Principal<'a> {
                 };
                 check_events().err().map(refusal).map(Message::BatchReply)
             }
-            Message::Command { id, command } => {
-                self.check_command(command, check_events).err().map(|refused| {
+            Message::Request { id, request } => {
+                self.check_request(request, check_events).err().map(|refused| {
                     Message::CommandReply { id: *id, result: Err(CommandFailure::Refused(refused)) }
                 })
             }
@@ -113,8 +114,9 @@ impl<'a> Principal<'a> {
             }
             _ => return Err(BadMessage::NotForInstances),
         };
-        if let Message::Command { id, command } = message {
-            message = Message::Command { id, command: command.on_behalf_of(Some(self.credential)) };
+        if let Message::Request { id, request: LeaderRequest::Propose(command) } = message {
+            let request = command.on_behalf_of(Some(self.credential)).into();
+            message = Message::Request { id, request };
         }
         Ok(refusal.map_or(Verdict::Allow(message), Verdict::Refuse))
     }
@@ -164,6 +166,29 @@ impl<'a> Principal<'a> {
         })
     }
 
+    fn check_request(
+        &self,
+        request: &mut LeaderRequest,
+        check_events: impl FnOnce() -> EventsResult,
+    ) -> Result<(), Refused> {
+        match request {
+            LeaderRequest::Propose(command) => self.check_command(command, check_events),
+            LeaderRequest::CancelScheduled { topic, credential, .. } => {
+                *credential = Some(self.credential.clone());
+                let name =
+                    self.state.topic_name(*topic).ok_or(Refused::NoSuchTopic { topic: *topic })?;
+                self.check_publish(name)
+            }
+            LeaderRequest::Cron(request) => match &**request {
+                ScheduleRequest::Declare { group, schedules } if are_within_limits(schedules) => {
+                    self.check_membership(*group)
+                }
+                _ => Err(Forbidden::Command.into()),
+            },
+            LeaderRequest::CountPublished { .. } => Err(Forbidden::Command.into()),
+        }
+    }
+
     fn check_command(
         &self,
         command: &mut Command,
@@ -175,16 +200,10 @@ impl<'a> Principal<'a> {
         if let Command::RegisterSchema { topic, schema } = command {
             return self.check_schema_owner(topic, &mut schema.owner);
         }
-        if let Command::CancelScheduled { topic, credential, .. } = command {
-            *credential = Some(self.credential.clone());
-            let name =
-                self.state.topic_name(*topic).ok_or(Refused::NoSuchTopic { topic: *topic })?;
-            return self.check_publish(name);
-        }
         match &*command {
-            Command::CreateTopic { name } => self.check_publish(name),
+            Command::CreateTopic { name, .. } => self.check_publish(name),
             Command::Schedule { .. } => check_events().map(drop),
-            Command::CreateGroup { name, topics, start, types } => {
+            Command::CreateGroup { name, topics, start, types, .. } => {
                 self.check_group(name, topics.iter())?;
                 self.check_patterns(name, types.filters())?;
                 let is_for_one_member =
@@ -195,14 +214,7 @@ impl<'a> Principal<'a> {
                     None => Ok(()),
                 }
             }
-            Command::RequestCron(request) => match &**request {
-                ScheduleRequest::Declare { group, schedules } if are_within_limits(schedules) => {
-                    self.check_membership(*group)
-                }
-                _ => Err(Forbidden::Command.into()),
-            },
-            &Command::JoinGroup { group, node, incarnation }
-            | &Command::RejoinGroup { group, node, incarnation, .. } => {
+            &Command::JoinGroup { group, node, incarnation, .. } => {
                 check_own(ProcessId { node, incarnation })
                     .and_then(|()| self.check_membership(group))
             }

@@ -7,8 +7,8 @@ use tidings_log::Persisted;
 use tidings_replica::MembershipChange;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId, TopicId};
-use tidings_types::layout::command::Command;
 use tidings_types::layout::row::Row;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::version::ClusterVersion;
 
 use crate::compression::CompressedBatch;
@@ -27,9 +27,9 @@ pub enum Input<R> {
     Wake,
     /// The batch queue of a topic is no longer empty, or another of its batches is full.
     BatchReady(TopicId),
-    /// A command for the log. It waits for a leader if there is none.
-    Command {
-        command: Command,
+    /// A request to the leader. It waits for a leader if there is none.
+    Request {
+        request: LeaderRequest,
         /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },

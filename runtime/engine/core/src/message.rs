@@ -4,7 +4,7 @@
 //!   any process                                    leader
 //!     │ ── FindLeader ─────────────────────────────▶ │
 //!     │ ◀── IsLeader  (or NotLeader, which names it) │
-//!     │ ── Propose, Command, ToLeader ─────────────▶ │
+//!     │ ── Propose, Request, ToLeader ─────────────▶ │
 //!     │ ◀── BatchReply, CommandReply, ToMember …     │
 //!     │ ── Disconnect ─▶          ◀── Disconnect ─── │   either end, at any time
 //! ```
@@ -20,7 +20,7 @@ use tidings_replica::CommitMark;
 use tidings_types::codec::shared_bytes;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::share::ShareExceeded;
 
 use crate::session::{SessionId, ToLeader, ToMember};
@@ -58,20 +58,19 @@ pub enum Message {
     BatchRefused { id: Token, reason: NotProposed },
     /// A batch may or may not be in the log.
     BatchUnknown { id: Token },
-    /// A command for the log.
-    Command {
-        /// The token of the command, which is returned in the reply.
+    /// A request to the leader.
+    Request {
+        /// The token of the request, which is returned in the reply.
         id: Token,
-        command: Command,
+        request: LeaderRequest,
     },
-    /// The result of a command.
+    /// The result of a request.
     CommandReply { id: Token, result: CommandResult },
     /// A message from a group member to the dispatcher.
     ToLeader { session: SessionId, message: ToLeader },
     /// A message from the dispatcher to a group member.
     ToMember { session: SessionId, message: ToMember },
-    /// The sender has a replica and is not a member of the cluster yet. The leader adds it. From
-    /// version 2 on.
+    /// The sender has a replica and is not a member of the cluster yet. The leader adds it.
     JoinCluster,
 }
 

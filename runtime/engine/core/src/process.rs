@@ -351,7 +351,7 @@ impl<R> Process<R> {
             Input::Wake => {}
             Input::BatchReady(topic) => self.sender.batch_ready(topic),
             Input::Compressed(batch) => self.producer.batch_compressed(now.mono, batch),
-            Input::Command { command, reply } => self.command(now, command, reply, out),
+            Input::Request { request, reply } => self.request(now, request, reply, out),
             Input::JoinGroup { group, declaration, reply } => {
                 self.join_group(now, group, declaration, reply, out);
             }

@@ -13,6 +13,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, Records, emitted_bytes};
 use tidings_types::layout::row::{Row, row_bytes};
 use tidings_types::layout::{headers, reply};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
 
@@ -57,9 +58,9 @@ impl Screened {
 pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
     match message {
         Message::Propose { section, .. } => Ok(vec![Claims::of_batch(section)]),
-        Message::Command { command: Command::Schedule { records }, .. } => {
-            Ok(vec![Claims::of_batch(&Bytes::copy_from_slice(records))])
-        }
+        Message::Request {
+            request: LeaderRequest::Propose(Command::Schedule { records }), ..
+        } => Ok(vec![Claims::of_batch(&records.body)]),
         Message::ToLeader { message: ToLeader::Report { report, .. }, .. } => screen_outcomes(
             report.outcomes.iter().map(|it| (Some(&it.result), it.change.as_deref())),
         ),

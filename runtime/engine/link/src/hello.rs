@@ -6,7 +6,7 @@
 //! ```text
 //! message: length u16 | kind u8 | hello or text
 //! hello:   oldest version u16 | newest version u16 | cluster [16] | node u32 | incarnation u64 |
-//!          process u64 | relaxed u8 | token u64 | actor u64 | addresses | fields of later versions
+//!          process u64 | relaxed u8 | token u64 | actor u64 | addresses | magic [4] | fields of later versions
 //! addresses: n u8 | n times: node u32 | length u8 | host:port
 //! ```
 
@@ -17,6 +17,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
+use tidings_types::version::MAGIC;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
@@ -24,6 +25,8 @@ const MESSAGE_BYTES_MAX: usize = 1_024;
 const ADDRESSES_BYTES_MAX: usize = 900;
 const KIND_HELLO: u8 = 0;
 const KIND_REFUSED: u8 = 1;
+/// Stands for the versions in a hello without the magic number, which a development build before tidings 0.1 has sent.
+const UNRELEASED: RangeInclusive<u16> = 0..=0;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
@@ -56,11 +59,13 @@ pub(crate) enum Refusal {
     OtherCluster(NodeId, NodeId),
     #[error("{0} and {1} have no version in common; update the older one")]
     NoCommonVersion(NodeId, NodeId),
+    #[error("{0} runs a development build from before tidings 0.1, which works with no release")]
+    Unreleased(NodeId),
     #[error("{0} and {1} have different replica.timeouts; all nodes need the same")]
     OtherTimeouts(NodeId, NodeId),
     #[error("two processes run as {0}; only the one that started last is accepted")]
     Superseded(NodeId),
-    #[error("{0} is unknown, and too old to say where it listens; name it in cluster.nodes")]
+    #[error("{0} is unknown, and has not said where it listens; name it in cluster.nodes")]
     Unknown(NodeId),
     #[error("{0} was removed from the cluster; start a new node with an id that was never used")]
     Removed(NodeId),
@@ -77,6 +82,9 @@ impl Identity {
         let higher = self.node.max(peer.node);
         if self.cluster != peer.cluster {
             return Err(Refusal::OtherCluster(lower, higher));
+        }
+        if peer.versions == UNRELEASED {
+            return Err(Refusal::Unreleased(peer.node));
         }
         if self.versions.end() < peer.versions.start()
             || peer.versions.end() < self.versions.start()
@@ -131,12 +139,13 @@ impl Hello {
             addresses.iter_mut().take(1).for_each(|n| *n += 1);
         }
         bytes.append(&mut addresses);
+        bytes.extend_from_slice(&MAGIC);
         bytes
     }
 
     fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("hello", bytes);
-        let identity = Identity {
+        let mut identity = Identity {
             versions: reader.u16()?..=reader.u16()?,
             cluster: ClusterId::new(reader.array()?),
             node: NodeId::new(reader.u32()?),
@@ -147,8 +156,7 @@ impl Hello {
         let token = reader.u64()?;
         let actor = reader.u64()?;
         let mut addresses = BTreeMap::new();
-        let n_addresses = if reader.n_left() == 0 { 0 } else { reader.u8()? };
-        for _ in 0..n_addresses {
+        for _ in 0..reader.u8()? {
             let node = reader.u32()?;
             let n_bytes = reader.u8()?;
             let address = reader.bytes(n_bytes.into())?;
@@ -157,6 +165,9 @@ impl Hello {
             let address = address.ok().filter(is_text);
             let address = address.ok_or(reader.malformed("an address is not text"))?;
             addresses.insert(NodeId::new(node), address);
+        }
+        if !reader.rest().starts_with(&MAGIC) {
+            identity.versions = UNRELEASED;
         }
         Ok(Self { identity, token, actor, addresses })
     }
@@ -238,10 +249,9 @@ mod tests {
         expected.extend_from_slice(&[3; 16]);
         expected.extend_from_slice(&[4, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
         expected.extend_from_slice(&[1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(Hello::decode(expected.clone().into()), Ok(hello()), "of version 1");
         let nodes = [(2, "b:2"), (4, "d:4")].map(|(id, at)| (NodeId::new(id), at.to_owned()));
         let hello = Hello { addresses: BTreeMap::from(nodes), ..hello() };
-        expected.extend_from_slice(b"\x02\x04\0\0\0\x03d:4\x02\0\0\0\x03b:2");
+        expected.extend_from_slice(b"\x02\x04\0\0\0\x03d:4\x02\0\0\0\x03b:2TDGS");
         assert_eq!(hello.encode(), expected);
         expected.extend_from_slice(b"added later");
         assert_eq!(Hello::decode(expected.into()), Ok(hello.clone()));
@@ -251,6 +261,16 @@ mod tests {
         let bytes = hello.encode();
         assert!(bytes.len() < MESSAGE_BYTES_MAX, "{}", bytes.len());
         assert!(Hello::decode(bytes.into()).unwrap().addresses.contains_key(&NodeId::new(4)));
+    }
+
+    /// Its numbers overlap with those of releases.
+    #[test]
+    fn a_development_build_is_refused_whatever_versions_it_names() {
+        let own = hello().identity;
+        let mut bytes = hello().encode();
+        bytes.truncate(bytes.len() - MAGIC.len());
+        let peer = Hello::decode(bytes.into()).unwrap().identity;
+        assert_eq!(own.check(&peer), Err(Refusal::Unreleased(peer.node)));
     }
 
     #[test]

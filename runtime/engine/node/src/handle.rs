@@ -42,7 +42,7 @@ use tidings_store::Store;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::IdMaker;
 use tidings_types::id::NodeId;
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
@@ -229,14 +229,17 @@ impl NodeHandle {
         reported.wait_for(|is_reported| *is_reported).await.expect("the sender is still here");
     }
 
-    /// Runs a command, and waits until this node has applied it: the caller's next read includes
-    /// its effect.
+    /// Runs a command or another request to the leader, and waits until this node has applied its effect: the
+    /// caller's next read includes it.
     ///
     /// # Errors
     /// [`CommandError::Refused`] or [`CommandError::NotProposed`] if nothing was changed. After other
     /// errors the command may have been applied.
-    pub async fn run(&self, command: Command) -> Result<CommandReply, CommandError> {
-        let reply = self.commands.run(command).await?;
+    pub async fn run(
+        &self,
+        request: impl Into<LeaderRequest>,
+    ) -> Result<CommandReply, CommandError> {
+        let reply = self.commands.run(request).await?;
         self.catch_up().await.map_err(|_| CommandError::Unknown)?;
         Ok(reply)
     }

@@ -158,7 +158,9 @@ impl Admin {
             self.tell_store(&dead_letter).await?;
         }
         let wall_ms = self.node.wall_ms();
-        self.node.run(Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true }).await?;
+        let emitted = Vec::new();
+        let add = Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true, emitted };
+        self.node.run(add).await?;
         self.dead_letter(group, topic, position).await
     }
 

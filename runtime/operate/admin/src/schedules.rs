@@ -10,6 +10,7 @@ use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
 use tidings_types::filter::EventFilter;
+use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
@@ -86,7 +87,7 @@ impl Admin {
         name: &ScheduleName,
         definition: Definition,
     ) -> Result<ScheduleInfo, FindError> {
-        self.node.run(ScheduleRequest::Set { name: name.clone(), definition }.into()).await?;
+        self.node.run(ScheduleRequest::Set { name: name.clone(), definition }).await?;
         self.schedule(name).await
     }
 
@@ -95,7 +96,7 @@ impl Admin {
     /// # Errors
     /// If the schedule does not exist, or the command fails.
     pub async fn run_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        self.node.run(ScheduleRequest::Run { name: name.clone() }.into()).await?;
+        self.node.run(ScheduleRequest::Run { name: name.clone() }).await?;
         self.schedule(name).await
     }
 
@@ -117,7 +118,7 @@ impl Admin {
                 .into());
             }
         }
-        self.node.run(ScheduleChange::Remove { name }.into()).await?;
+        self.node.run(Command::ChangeCron(ScheduleChange::Remove { name })).await?;
         Ok(info)
     }
 

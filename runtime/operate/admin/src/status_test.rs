@@ -187,8 +187,13 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     let mut cluster = Cluster::start().await;
     let name = GroupName::new("nightly").unwrap();
     let types = DeclaredTypes::default();
-    let create =
-        Command::CreateGroup { name, topics: vec![topic()], start: GroupStart::Earliest, types };
+    let create = Command::CreateGroup {
+        name,
+        topics: vec![topic()],
+        start: GroupStart::Earliest,
+        types,
+        credential: None,
+    };
     cluster.handle(1).run(create).await.unwrap();
     let waiting = until("a problem", async || {
         cluster.problems(1).await.into_iter().find(|it| it.kind == "not_running")

@@ -47,7 +47,10 @@ impl Admin {
         name: TopicName,
         credential: Option<&CredentialName>,
     ) -> Result<bool, CommandError> {
-        let reply = self.node.run(Command::CreateTopic { name }.on_behalf_of(credential)).await?;
+        let reply = self
+            .node
+            .run(Command::CreateTopic { name, creator: None }.on_behalf_of(credential))
+            .await?;
         Ok(matches!(reply, CommandReply::Topic { is_new: true, .. }))
     }
 

@@ -266,7 +266,7 @@ mod tests {
     fn only_their_team_sees_the_errors_of_bridges_breakers_and_unreadable_states() {
         let failure = json!({"type": "a", "events": 1, "last_error": "Zoe", "since": ""});
         let member = json!({"node": "n1", "failing": [failure], "removals": 0});
-        let workers = json!({"node": "n1", "state": "", "workers": 1, "running": 1, "undecodable": [failure]});
+        let workers = json!({"node": "n1", "state": "", "workers": 1, "running": 1, "busy": 0, "undecodable": [failure]});
         let group = json!({
             "name": "mail",
             "reason": "Zoe",
@@ -276,7 +276,7 @@ mod tests {
             "keyed_state": {"unreadable": {"keys": 1, "event": "users@0", "error": "Zoe"}},
         });
         let overview = json!({
-            "time_ms": 0, "problems": [], "nodes": [], "topics": [],
+            "time_ms": 0, "problems": [], "nodes": [], "topics": [], "instances": [],
             "groups": [group],
             "bridges": [{"name": "crm", "last_error": "Zoe"}],
         });
@@ -288,7 +288,7 @@ mod tests {
             ("team", json!({"mail": []}), 6),
             ("reader", json!({}), 7),
         ] {
-            let permissions = json!({"role": role, "consume": consume, "publish": []});
+            let permissions = json!({"role": role, "consume": consume, "publish": [], "own": []});
             let permissions = serde_json::from_value(permissions).unwrap();
             let shown = overview.clone().shown_to(&Identity { name: None, permissions });
             let shown = serde_json::to_string(&shown).unwrap();

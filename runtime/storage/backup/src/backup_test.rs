@@ -95,10 +95,13 @@ impl Node {
     /// It has events in its archive and in its log, and one scheduled event.
     fn with_events() -> Self {
         let mut node = Self::open(&MemoryDisk::new()).unwrap();
-        node.command(Command::CreateTopic { name: TopicName::new("users").unwrap() });
+        node.command(Command::CreateTopic {
+            name: TopicName::new("users").unwrap(),
+            creator: None,
+        });
         node.publish("a", 30);
         node.purge();
-        node.command(Command::Schedule { records: section("later", true).to_vec() });
+        node.command(Command::Schedule { records: section("later", true).into() });
         node.publish("b", 10);
         node
     }
@@ -141,7 +144,7 @@ impl Node {
     fn schedule(&mut self, prefix: &str, n_events: u32) {
         for n in 0..n_events {
             self.command(Command::Schedule {
-                records: section(&format!("{prefix}{n}"), true).to_vec(),
+                records: section(&format!("{prefix}{n}"), true).into(),
             });
         }
     }
@@ -448,7 +451,7 @@ fn every_damaged_or_missing_file_is_refused_by_name() {
 fn backup_takes_a_newer_state_if_retention_overtakes_it() {
     let mut node = Node::open(&MemoryDisk::new()).unwrap();
     let backups = MemoryDisk::new();
-    node.command(Command::CreateTopic { name: TopicName::new("users").unwrap() });
+    node.command(Command::CreateTopic { name: TopicName::new("users").unwrap(), creator: None });
     node.publish("a", 30);
     node.n_purges = 1;
     node.backup(&backups, KEEP_ONE).unwrap();

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use tidings_log::ArchiveName;
 use tidings_replica::CommitMark;
 use tidings_types::offset::LogIndex;
-use tidings_types::version::ClusterVersion;
+use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::BackupError;
@@ -67,9 +67,14 @@ impl fmt::Display for RowsName {
 /// The outer object of a manifest file. Its fields are the same in all versions.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
-    format: u32,
+    cluster_version: u32,
     checksum: String,
     backup: Box<RawValue>,
+}
+
+/// Whether a manifest comes from a development build before tidings 0.1, which began it with another field.
+fn is_unreleased(bytes: &[u8]) -> bool {
+    bytes.starts_with(br#"{"format":"#)
 }
 
 /// The hash by which manifests and states are checked.
@@ -82,16 +87,23 @@ impl Manifest {
         let text = serde_json::to_string_pretty(self).expect("a manifest has only JSON types");
         let checksum = hash_text(text.as_bytes());
         let backup = RawValue::from_string(text).expect("it was just written as JSON");
-        serde_json::to_vec(&Envelope { format: self.version.get().into(), checksum, backup })
-            .expect("it has only JSON types")
+        serde_json::to_vec(&Envelope {
+            cluster_version: self.version.get().into(),
+            checksum,
+            backup,
+        })
+        .expect("it has only JSON types")
     }
 
     /// Decodes the manifest `file` of the backup `number`.
     pub(crate) fn decode(bytes: &[u8], number: u32, file: &str) -> Result<Self, BackupError> {
         let damaged = |why: String| BackupError::Damaged { number, file: file.to_owned(), why };
-        let Envelope { format, checksum, backup } =
+        if is_unreleased(bytes) {
+            return Err(BackupError::Version { number, unknown: UnknownVersion::Unreleased });
+        }
+        let Envelope { cluster_version, checksum, backup } =
             serde_json::from_slice(bytes).map_err(|it| damaged(it.to_string()))?;
-        let version = ClusterVersion::known(format)
+        let version = ClusterVersion::known(cluster_version)
             .map_err(|unknown| BackupError::Version { number, unknown })?;
         if checksum != hash_text(backup.get().as_bytes()) {
             return Err(damaged("its checksum does not match".to_owned()));
@@ -112,5 +124,20 @@ impl Manifest {
 
     pub(crate) fn files(&self) -> impl Iterator<Item = ArchiveName> {
         self.events.iter().filter_map(|name| name.parse().ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_of_a_development_build_is_not_taken_for_a_newer_one() {
+        let refusal = |field: &str| {
+            let text = format!(r#"{{"{field}":999,"checksum":"","backup":{{}}}}"#);
+            Manifest::decode(text.as_bytes(), 1, "manifest").unwrap_err().to_string()
+        };
+        assert!(refusal("format").contains("from a development build before tidings 0.1"));
+        assert!(refusal("cluster_version").contains("use a newer tidings"));
     }
 }

@@ -24,7 +24,7 @@ use bytes::{BufMut, Bytes};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Position};
-use tidings_types::version::ClusterVersion;
+use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
@@ -32,8 +32,9 @@ use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
 /// The layout of segments, index files, archive files and checkpoints. Other layouts are refused.
-pub(crate) const FORMAT: u32 = 14;
-const MAGIC: u32 = 0x4E44_4954; // "TIDN"
+pub(crate) const FORMAT: u32 = 1;
+/// The magic number of development builds before tidings 0.1.
+const UNRELEASED_MAGIC: [u8; 4] = *b"TIDN";
 
 /// Owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,14 +104,17 @@ impl IdentityFile {
         bytes.put_u32_le(tail_cut.is_some_and(|cut| cut.is_pending).into());
         bytes.put_u32_le(u32::try_from(first_voters.len()).expect("node ids have 32 bits"));
         first_voters.iter().for_each(|voter| bytes.put_u32_le(voter.get()));
-        [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
+        [&MAGIC[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, OpenError> {
         let damaged = |why| OpenError::DamagedFile { file: FILE.to_owned(), why };
         let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
         let (crc, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
-        if u32::from_le_bytes(*magic) != MAGIC {
+        if *magic == UNRELEASED_MAGIC {
+            return Err(UnknownVersion::Unreleased.into());
+        }
+        if *magic != MAGIC {
             return Err(damaged("wrong magic number"));
         }
         if crc32c::crc32c(rest) != u32::from_le_bytes(*crc) {
@@ -181,22 +185,23 @@ mod tests {
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x10\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x01\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
+        assert_eq!(bytes[..4], *b"TDGS");
         assert_eq!(bytes[8..], golden);
 
         let with_format = |format: u8, len: usize| {
             let mut rest = bytes[8..len].to_vec();
             rest[0] = format;
-            [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
+            [&MAGIC[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(16, len)).unwrap_err();
+            let refused = IdentityFile::decode(&with_format(1, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (15, 88), (200, 88), (200, 12)] {
+        for (format, len) in [(0, 88), (200, 88), (200, 12)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
             assert!(matches!(refused, OpenError::Version(_)), "{refused}");
         }

@@ -431,7 +431,7 @@ mod tests {
         let bytes = disk.bytes(&path(3)).unwrap();
         assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 36 + 3 * 56 + 3 * 8);
         assert_eq!(bytes[..4], *b"TIDX");
-        assert_eq!(bytes[8..16], *b"\x0e\0\0\0\x07\0\0\0");
+        assert_eq!(bytes[8..16], *b"\x01\0\0\0\x07\0\0\0");
         assert_eq!(bytes[64..80], *b"\x03\0\0\0\x02\0\0\0\x02\0\0\0\x03\0\0\0");
         assert_eq!(bytes[192..224], *[0, 0x1_1280, 10, 6].map(u64::to_le_bytes).as_flattened());
         assert_eq!(bytes[224..248], *[24, 99, 4, 3, 0, 200].map(u32::to_le_bytes).as_flattened());

@@ -604,18 +604,18 @@ fn lost_end_of_the_log_is_refused() {
     drop(start(&disk).unwrap());
 }
 
-/// A directory of an older format must be refused by its version, and stay as it is.
+/// Development builds have counted their own versions, which must pass neither for this version nor for a newer one.
 #[test]
-fn older_directory_is_refused() {
+fn directory_of_a_development_build_is_refused() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 1);
-    let bytes = disk.bytes("IDENTITY").unwrap();
-    let mut rest = bytes[8..40].to_vec();
-    rest[0] = 1;
-    let old = [&bytes[..4], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat();
-    disk.put("IDENTITY", 0, &old);
-    disk.cut("IDENTITY", 40);
-    assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion(1))));
+    for version in [1, 16] {
+        let mut rest = disk.bytes("IDENTITY").unwrap()[8..].to_vec();
+        rest[0] = version;
+        let old = [&b"TIDN"[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat();
+        disk.put("IDENTITY", 0, &old);
+        assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion::Unreleased)));
+    }
 }
 
 /// A checkpoint or a commit index beyond the end proves that durable entries are missing.
@@ -656,7 +656,7 @@ fn identity_is_checked() {
     newer[0] = 200;
     disk.put("IDENTITY", 8, &newer);
     disk.put("IDENTITY", 4, &crc32c::crc32c(&newer).to_le_bytes());
-    assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion(200))));
+    assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion::Newer(200))));
 
     disk.put("IDENTITY", 0, &bytes);
     disk.put("IDENTITY", 30, &[0xEE]);

@@ -215,7 +215,7 @@ mod tests {
         let bytes = sample().encode();
         let mut golden = b"TSEG".to_vec();
         golden.extend(crc32c::crc32c(&bytes[8..]).to_le_bytes());
-        golden.extend(b"\x0e\0\0\0\x07\0\0\0\x03\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0");
+        golden.extend(b"\x01\0\0\0\x07\0\0\0\x03\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0");
         golden.extend(b"\0\0\x02\0\0\0\0\0\x09\0\0\0\0\0\0\0");
         golden.extend([5; 16]);
         golden.extend(b"\x01\0\0\0");

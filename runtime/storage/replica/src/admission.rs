@@ -73,7 +73,7 @@ fn need(proposal: &Proposal) -> Need {
 
 fn need_of(command: &Command) -> Need {
     match command {
-        Command::AddDeadLetter { .. } | Command::AddDeadLetterEmitting { .. } => Need::DeadLetter,
+        Command::AddDeadLetter { .. } => Need::DeadLetter,
         Command::Schedule { .. }
         | Command::AppendFromSource { .. }
         | Command::EditDeadLetter { .. }
@@ -161,15 +161,14 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
         SectionKind::KeyTransactions => (KeyTransactions::parse(body).ok()?.group, true),
         SectionKind::Command => match Command::parse(&body).ok()? {
             Command::Schedule { records } => {
-                return Some((Writer::Topic(Records::parse(records.into()).ok()?.topic), true));
+                return Some((Writer::Topic(Records::parse(records.body).ok()?.topic), true));
             }
             Command::AppendFromSource { sections, .. } => {
-                let mut sections = sections.into_iter().flat_map(Records::parse);
+                let mut sections = sections.into_iter().flat_map(|it| Records::parse(it.body));
                 return Some((Writer::Topic(sections.find(Records::is_scheduled)?.topic), true));
             }
             Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
-            Command::AddDeadLetter { dead_letter, .. }
-            | Command::AddDeadLetterEmitting { dead_letter, .. } => (dead_letter.group, true),
+            Command::AddDeadLetter { dead_letter, .. } => (dead_letter.group, true),
             Command::FireTimers { group, .. }
             | Command::Redrive { group, .. }
             | Command::EditDeadLetter { group, .. }

@@ -195,7 +195,8 @@ mod tests {
             let mut clock = leading(0, now(0, wall(0)));
             let mut state = StateMachine::new();
             let mut send = |ts_ms, sequence| {
-                let topic = Command::CreateTopic { name: TopicName::new("t").unwrap() };
+                let topic =
+                    Command::CreateTopic { name: TopicName::new("t").unwrap(), creator: None };
                 let mut records = RecordsBuilder::with_capacity(0);
                 let id = "e";
                 let kind = "t.v1";

@@ -23,7 +23,7 @@ use raft::{Config, RawNode};
 use tidings_types::id::NodeId;
 use tidings_types::layout::{ByteReader, Malformed};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 1;
 /// Maximum number of steps in one change.
 const STEPS_MAX: usize = 16;
 /// Maximum number of nodes of one kind.
@@ -293,21 +293,21 @@ mod tests {
     #[test]
     fn layouts_have_their_golden_bytes() {
         let add = change(&[(MembershipStep::Learner, 4), (MembershipStep::Gone, 3)]);
-        assert_eq!(add.encode(), b"\x02\x02\0\0\x02\0\0\0\x04\0\0\0\x03\0\0\0\x03\0\0\0");
+        assert_eq!(add.encode(), b"\x01\x02\0\0\x02\0\0\0\x04\0\0\0\x03\0\0\0\x03\0\0\0");
         assert_eq!(MembershipChange::decode(add.encode().into()), Ok(add));
         assert_eq!(MembershipChange::decode(Bytes::new()), Ok(MembershipChange::default()));
 
         let mut conf = of_voters(&[NodeId::new(2), NodeId::new(1)]);
         conf.learners = vec![3];
         let golden =
-            b"\x02\0\0\0\x02\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+            b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(encode(&conf, &BTreeSet::new()), golden);
         let (again, removed) = decode(golden).unwrap();
         assert_eq!((again.voters, again.learners), (vec![1, 2], vec![3]));
         assert!(removed.is_empty());
 
         let add = change(&[(MembershipStep::Learner, 4)]).with_members(&conf);
-        let golden = b"\x02\x01\x03\0\x02\0\0\0\x04\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\x03\0\0\0";
+        let golden = b"\x01\x01\x03\0\x02\0\0\0\x04\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\x03\0\0\0";
         assert_eq!(add.encode(), golden);
         assert_eq!(MembershipChange::decode(add.encode().into()), Ok(add));
         let removed = BTreeSet::from([7, 9]);

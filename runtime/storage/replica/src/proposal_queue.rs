@@ -253,10 +253,7 @@ fn section_bytes(Proposal { kind, body, .. }: &Proposal) -> usize {
 }
 
 fn is_dead_letter(proposal: &Proposal) -> bool {
-    matches!(
-        Command::parse(&proposal.body),
-        Ok(Command::AddDeadLetter { is_forced: false, .. } | Command::AddDeadLetterEmitting { .. })
-    )
+    matches!(Command::parse(&proposal.body), Ok(Command::AddDeadLetter { is_forced: false, .. }))
 }
 
 /// Reports the results of the sections of one entry, which was applied with these effects.

@@ -36,6 +36,7 @@ mod sources;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::attachment::Attachment;
 use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Holder;
 use tidings_types::duplicate::Duplicate;
@@ -48,7 +49,7 @@ use tidings_types::layout::Malformed;
 use tidings_types::layout::acks::{AckRange, Acks, cut_message};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
-use tidings_types::layout::entry::{EntryData, Section, SectionKind};
+use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
 use tidings_types::layout::reply;
 use tidings_types::layout::transaction::Transaction;
@@ -479,32 +480,22 @@ fn apply_dead_letter(
     Ok(CommandReply::Done)
 }
 
-/// Applies the command that dead-letters an event and publishes these sections. Sections of topics that were removed
+/// Publishes the events with which a service has reacted to a dead letter. Sections of topics that were removed
 /// meanwhile are dropped, and so are scheduled events beyond their quota, and a reply.
-///
-/// # Errors
-/// As [`apply_dead_letter`].
-fn apply_reaction(
+fn emit_reaction(
     state: &mut StateMachine,
-    dead_letter: DeadLetter,
-    wall_ms: u64,
-    sections: Vec<Section>,
+    group: GroupId,
+    emitted: Vec<Attachment>,
     effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    let n_before = effects.len();
-    let group = dead_letter.group;
-    let reply = apply_dead_letter(state, dead_letter, wall_ms, false, effects)?;
-    if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
-        for Section { at, body, .. } in sections {
-            if let Ok(records) = Records::parse(body)
-                && check_topic_records(state, &records).is_ok()
-                && state.schedule.check_room(&records, true).is_ok()
-            {
-                emit_records(state, at, &records, group, effects);
-            }
+) {
+    for Attachment { at, body } in emitted {
+        if let Ok(records) = Records::parse(body)
+            && check_topic_records(state, &records).is_ok()
+            && state.schedule.check_room(&records, true).is_ok()
+        {
+            emit_records(state, at, &records, group, effects);
         }
     }
-    Ok(reply)
 }
 
 /// The text of the last failed attempt.

@@ -73,7 +73,11 @@ fn number_of_event_types_is_limited() {
     let declare = |state: &mut StateMachine, name: &str, types| {
         let name = GroupName::new(name).unwrap();
         let start = GroupStart::Earliest;
-        command(state, Command::CreateGroup { name, topics: Vec::new(), start, types }).map(drop)
+        command(
+            state,
+            Command::CreateGroup { name, topics: Vec::new(), start, types, credential: None },
+        )
+        .map(drop)
     };
     let add = |types| DeclaredTypes::Add(filters("topic", types));
     let replace = |types| DeclaredTypes::Replace(filters("topic", types));
@@ -141,7 +145,7 @@ fn number_of_topics_is_limited() {
     let mut state = StateMachine::new();
     for name in names("topic", TOPICS_MAX - 1) {
         let name = TopicName::new(name).unwrap();
-        command(&mut state, Command::CreateTopic { name }).unwrap();
+        command(&mut state, Command::CreateTopic { name, creator: None }).unwrap();
     }
     let refused = create_group(&mut state, "group", &names("new", 2));
     assert_eq!(refused, Err(Refused::TooManyTopics));
@@ -150,7 +154,7 @@ fn number_of_topics_is_limited() {
     let twice = ["new".to_owned(), "new".to_owned(), "topic-7".to_owned()];
     assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
     let name = TopicName::new("one-more").unwrap();
-    let refused = command(&mut state, Command::CreateTopic { name });
+    let refused = command(&mut state, Command::CreateTopic { name, creator: None });
     assert_eq!(refused, Err(Refused::TooManyTopics));
     assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
 }
@@ -168,11 +172,11 @@ fn malformed_entries_change_nothing() {
 }
 
 /// A section with one scheduled event.
-fn scheduled(topic: TopicId) -> Vec<u8> {
+fn scheduled(topic: TopicId) -> Bytes {
     const FLAGS_AT: usize = 33;
     let mut section = records(topic, 1, ProducerId::NONE, Sequence::new(0)).to_vec();
     section[FLAGS_AT] = FLAG_SCHEDULED;
-    section
+    section.into()
 }
 
 /// A full topic must refuse scheduled events until some have left, and must not affect other topics.
@@ -181,8 +185,9 @@ fn quota_of_scheduled_events_is_per_topic() {
     let mut state = StateMachine::new();
     let other = TopicId::new(2);
     create_group(&mut state, "group", &names("topic", 2)).unwrap();
-    let schedule =
-        |state: &mut _, topic| command(state, Command::Schedule { records: scheduled(topic) });
+    let schedule = |state: &mut _, topic| {
+        command(state, Command::Schedule { records: scheduled(topic).into() })
+    };
     schedule(&mut state, TOPIC).unwrap();
     let nearly_full = ScheduledTotals { n_events: 1, n_bytes: TOPIC_SCHEDULED_BYTES_MAX - 1 };
     state.schedule.set_totals(TOPIC, nearly_full);
@@ -191,7 +196,7 @@ fn quota_of_scheduled_events_is_per_topic() {
     assert_eq!(schedule(&mut state, other), Ok(CommandReply::Scheduled(Vec::new())));
     assert!(StateMachine::decode(&state.encode()).unwrap().full_schedules().iter().eq([&TOPIC]));
 
-    let event = only_event(scheduled(TOPIC).into()).unwrap();
+    let event = only_event(scheduled(TOPIC)).unwrap();
     let event = ScheduledRef::new(TOPIC, ScheduleKey { at_ms: 0, sequence: 2 }, &event);
     let remove = |state: &mut StateMachine, events| {
         let read_at = state.applied();
@@ -222,10 +227,11 @@ fn scheduled_events_of_reactions_are_limited() {
         };
         command(
             &mut state,
-            Command::AddDeadLetterEmitting {
+            Command::AddDeadLetter {
                 dead_letter,
                 wall_ms: 7,
-                emitted: vec![scheduled(TOPIC)],
+                is_forced: false,
+                emitted: vec![scheduled(TOPIC).into()],
             },
         )
         .unwrap();

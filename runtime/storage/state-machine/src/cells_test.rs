@@ -47,7 +47,7 @@ fn only_the_new_events_of_a_restored_cell_get_a_new_branch() {
     let mut state = StateMachine::new();
     join(&mut state, CELL, "shared", 1).unwrap();
     let first = state.lineage(TOPIC).unwrap().current();
-    let sections = vec![records(TOPIC, 2, ProducerId::NONE, Sequence::new(0))];
+    let sections = vec![records(TOPIC, 2, ProducerId::NONE, Sequence::new(0)).into()];
     let (source, bookmarks) = Default::default();
     command(
         &mut state,

@@ -19,7 +19,7 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
-use tidings_types::version::{ClusterVersion, UnknownVersion};
+use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::erased_keys::ERASED_KEYS_BYTES_MAX;
@@ -105,18 +105,29 @@ impl DecodeError {
     }
 }
 
+/// Checks the magic number and the version at the start of an encoding, and returns the bytes after the magic number.
+/// An encoding that is too short for them is left to the decoder.
+pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
+    let Some((&magic, rest)) = bytes.split_first_chunk::<4>() else { return Ok(bytes) };
+    if magic != MAGIC {
+        return Err(UnknownVersion::Unreleased);
+    }
+    if let Some(&number) = rest.first_chunk() {
+        ClusterVersion::known(u16::from_le_bytes(number).into())?;
+    }
+    Ok(rest)
+}
+
 impl StateMachine {
-    /// Encodes the state.
+    /// Encodes the state: the magic number, and then bincode that begins with the version.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        codec::encode(&(MAGIC, self))
     }
 
     /// Decodes and validates a state from [`StateMachine::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let unsound = |what| DecodeError::Unsound { what };
-        if let Some(&number) = bytes.first_chunk() {
-            ClusterVersion::known(u16::from_le_bytes(number).into())?;
-        }
+        let bytes = check_version(bytes)?;
         let mut state: Self = codec::decode_checkpoint(bytes)?;
         if !state.topics.restore(state.ts_ms) || state.cell().is_some_and(|cell| !cell.is_valid()) {
             return Err(unsound("topics"));
@@ -189,6 +200,7 @@ mod tests {
             topics: vec![TopicName::new("topic").unwrap()],
             start: GroupStart::Earliest,
             types: DeclaredTypes::Add(filters("topic", ["t.v1"])),
+            credential: None,
         };
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Command, &Command::Checkpoint.encode());
@@ -209,14 +221,20 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&[16, 0][..], &[0; 339]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[2..]), 0x90067866bc2fe7ba);
+        assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 339]].concat());
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x90067866bc2fe7ba);
     }
 
     #[test]
     fn a_state_of_a_newer_version_is_not_taken_for_damage() {
-        let refused = StateMachine::decode(b"\xE8\x03and fields of that version");
-        assert_eq!(refused, Err(DecodeError::Version(UnknownVersion(1_000))));
+        let refused = StateMachine::decode(b"TDGS\xE8\x03and fields of that version");
+        assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
+    }
+
+    #[test]
+    fn a_state_of_a_development_build_is_not_taken_for_a_newer_one() {
+        let refused = StateMachine::decode(&[&[16, 0][..], &[0; 339]].concat());
+        assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Unreleased)));
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

@@ -128,7 +128,11 @@ fn a_tick_stays_due_while_the_disk_is_full() {
 fn a_schedule_needs_its_topic_and_ends_with_its_group() {
     let mut state = with_schedule();
     let topic = TopicId::new(2);
-    command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
+    command(
+        &mut state,
+        Command::CreateTopic { name: TopicName::new("reports").unwrap(), creator: None },
+    )
+    .unwrap();
     command(&mut state, store(&["report"], Owner { group: None, topic }, "", 0)).unwrap();
     for (removal, name) in [
         (Command::RemoveTopic { topic }, "report"),
@@ -169,8 +173,13 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
         let own = names(&format!("{group}.job"), GROUP_SCHEDULES_MAX + 1);
         let topics = vec![group.tick_topic().unwrap()];
         let types = DeclaredTypes::default();
-        let create =
-            Command::CreateGroup { name: group, topics, start: GroupStart::Earliest, types };
+        let create = Command::CreateGroup {
+            name: group,
+            topics,
+            start: GroupStart::Earliest,
+            types,
+            credential: None,
+        };
         command(&mut state, create.on_behalf_of(Some(&name))).unwrap();
         let owner = Owner { group: Some(GroupId::new(number)), topic: TopicId::new(number) };
         assert_eq!(
@@ -180,7 +189,11 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
         let refused = command(&mut state, store(&own[1..], owner, "", 0)).err();
         assert_eq!(refused, (number == 6).then(|| exceeded.into()));
     }
-    command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
+    command(
+        &mut state,
+        Command::CreateTopic { name: TopicName::new("reports").unwrap(), creator: None },
+    )
+    .unwrap();
     let owner = Owner { group: None, topic: state.last_topic_id() };
     let rest = names("job", SCHEDULES_MAX - 499);
     assert_eq!(

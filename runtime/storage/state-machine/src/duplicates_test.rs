@@ -61,7 +61,7 @@ fn publish(
 fn schedule(state: &mut StateMachine, topic: TopicId, events: &[NewEvent<'_>]) -> Vec<(u32, u64)> {
     let mut builder = builder(events, Id);
     builder.mark_scheduled();
-    match command(state, Command::Schedule { records: finish(builder, topic).to_vec() }) {
+    match command(state, Command::Schedule { records: finish(builder, topic).into() }) {
         Ok(CommandReply::Scheduled(all)) => all.iter().map(|it| (it.idx, it.original)).collect(),
         other => panic!("{other:?}"),
     }
@@ -217,8 +217,11 @@ fn an_id_is_a_duplicate_for_as_long_as_its_event_waits() {
 fn a_removed_topic_frees_the_room_of_its_waiting_ids() {
     let mut state = with_two_topics();
     let ids = names("id", WAITING_MAX);
-    command(&mut state, Command::CreateTopic { name: "old".to_owned().try_into().unwrap() })
-        .unwrap();
+    command(
+        &mut state,
+        Command::CreateTopic { name: "old".to_owned().try_into().unwrap(), creator: None },
+    )
+    .unwrap();
     let topic = state.last_topic_id();
     schedule(&mut state, topic, &with_ids(&ids));
     command(&mut state, Command::RemoveTopic { topic }).unwrap();
@@ -236,7 +239,7 @@ fn release_first(state: &mut StateMachine, topics: &[TopicId]) {
     });
     let read_at = state.applied();
     let events = events.collect();
-    let released = vec![finish(builder(&[EVENT], Off), topics[0]).to_vec()];
+    let released = vec![finish(builder(&[EVENT], Off), topics[0]).into()];
     command(state, Command::RemoveScheduled { read_at, events, released }).unwrap();
 }
 
@@ -294,7 +297,11 @@ mod slow {
         let ids = names("id", 5_000);
         assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
         for name in names("noise", DUPLICATE_WINDOW_IDS_MAX / 1_000) {
-            command(&mut state, Command::CreateTopic { name: name.try_into().unwrap() }).unwrap();
+            command(
+                &mut state,
+                Command::CreateTopic { name: name.try_into().unwrap(), creator: None },
+            )
+            .unwrap();
             let topic = state.last_topic_id();
             assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
         }

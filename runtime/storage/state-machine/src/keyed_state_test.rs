@@ -36,8 +36,11 @@ fn declare(state: &mut StateMachine, types: &[&str]) {
     let name = GroupName::new("group").unwrap();
     let topics = vec![TopicName::new("topic").unwrap(), name.timer_topic().unwrap()];
     let types = DeclaredTypes::Replace(filters("topic", types));
-    command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
-        .unwrap();
+    command(
+        state,
+        Command::CreateGroup { name, topics, start: GroupStart::Earliest, types, credential: None },
+    )
+    .unwrap();
 }
 
 /// A stateful group whose first event has left this row, and has emitted an event.
@@ -214,12 +217,12 @@ fn timer_topic_is_closed_to_publishers_and_other_groups() {
     let name = state.topic_name(timers).unwrap().clone();
     let closed = Some(Refused::from(Forbidden::InternalTopic { topic: name.clone() }));
     assert_eq!(create_group(&mut state, "other", &[name.to_string()]).err(), closed);
-    assert_eq!(command(&mut state, Command::CreateTopic { name }).err(), closed);
+    assert_eq!(command(&mut state, Command::CreateTopic { name, creator: None }).err(), closed);
     apply(&mut state, SectionKind::Records, &emitted(timers, 1));
     assert_eq!(state.topics.end(timers), Offset::ZERO);
     let mut fire = |topic| {
         let index_keys = Vec::new();
-        let records = emitted(topic, 1).to_vec();
+        let records = emitted(topic, 1).into();
         command(&mut state, Command::FireTimers { group: GROUP, index_keys, records }).err()
     };
     assert_eq!([fire(timers), fire(TOPIC)], [None, Some(Refused::Malformed)]);

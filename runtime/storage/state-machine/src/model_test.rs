@@ -75,7 +75,6 @@ enum Op {
         topic: u32,
         n_events: u32,
     },
-    CancelScheduled,
     /// Each pair says of one scheduled event whether it is removed, and whether it is then appended.
     RemoveScheduled {
         choices: Vec<(bool, bool)>,
@@ -266,7 +265,6 @@ fn outcome() -> impl Strategy<Value = Op> {
             }),
         3 => (topic_number(), prop_oneof![1 => Just(0), 9 => 1_u32..4])
             .prop_map(|(topic, n_events)| Op::Schedule { topic, n_events }),
-        1 => Just(Op::CancelScheduled),
         6 => (prop::collection::vec(any::<(bool, bool)>(), 0..6), prop_oneof![Just(0), 0_u64..4])
             .prop_map(|(choices, n_since)| Op::RemoveScheduled { choices, n_since }),
         3 => (group_number(), topic_number(), n_left)
@@ -551,12 +549,16 @@ fn command(op: Op, model: &Model) -> Command {
                 attempts: fence,
                 records: plain_records(topic, is_whole.into()).to_vec(),
             };
-            Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: offset % 4 == 1 }
+            Command::AddDeadLetter {
+                dead_letter,
+                wall_ms: 7,
+                is_forced: offset % 4 == 1,
+                emitted: Vec::new(),
+            }
         }
-        op @ (Op::Reaction { .. }
-        | Op::Schedule { .. }
-        | Op::CancelScheduled
-        | Op::RemoveScheduled { .. }) => publishing_command(op, model),
+        op @ (Op::Reaction { .. } | Op::Schedule { .. } | Op::RemoveScheduled { .. }) => {
+            publishing_command(op, model)
+        }
         op @ (Op::Redrive { .. } | Op::Discard { .. } | Op::Edit { .. } | Op::Seek { .. }) => {
             command_after_read(op, model)
         }
@@ -569,7 +571,7 @@ fn command(op: Op, model: &Model) -> Command {
         Op::SetPaused { group, is_paused } => {
             Command::SetPaused { group: GroupId::new(group), is_paused }
         }
-        Op::CreateTopic { name } => Command::CreateTopic { name: topic_name(name) },
+        Op::CreateTopic { name } => Command::CreateTopic { name: topic_name(name), creator: None },
         Op::Unsubscribe { group, topic } => {
             Command::Unsubscribe { group: GroupId::new(group), topic: TopicId::new(topic) }
         }
@@ -578,12 +580,17 @@ fn command(op: Op, model: &Model) -> Command {
         }
         Op::CreateGroup { name, topics, start, types } => {
             let topics = topics.into_iter().map(topic_name).collect();
-            Command::CreateGroup { name: group_name(name), topics, start, types }
+            Command::CreateGroup { name: group_name(name), topics, start, types, credential: None }
         }
         Op::Join { group, node, incarnation, n_removals } => {
             let group = GroupId::new(group);
             let node = NodeId::new(node);
-            Command::join(group, node, Incarnation::new(incarnation), n_removals)
+            Command::JoinGroup {
+                group,
+                node,
+                incarnation: Incarnation::new(incarnation),
+                n_removals,
+            }
         }
         Op::Leave { group, node, incarnation } => Command::LeaveGroup {
             group: GroupId::new(group),
@@ -620,28 +627,20 @@ fn publishing_command(op: Op, model: &Model) -> Command {
                 attempts: 1,
                 records: plain_records(topic, 1).to_vec(),
             };
-            let emitted = emitted.iter().map(|&(topic, n)| plain_records(topic, n).to_vec());
+            let emitted = emitted.iter().map(|&(topic, n)| plain_records(topic, n).into());
             let emitted = emitted.collect();
-            Command::AddDeadLetterEmitting { dead_letter, wall_ms: 7, emitted }
+            Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted }
         }
         Op::Schedule { topic, n_events } => {
-            Command::Schedule { records: scheduled_records(topic, n_events).to_vec() }
+            Command::Schedule { records: scheduled_records(topic, n_events).into() }
         }
-        Op::CancelScheduled => Command::CancelScheduled {
-            topic: TopicId::new(1),
-            id: "e0".to_owned(),
-            key: None,
-            credential: None,
-        },
         Op::RemoveScheduled { choices, n_since } => {
             let removed = || model.scheduled().zip(&choices).filter(|(_, choice)| choice.0);
             let released = removed().filter(|(_, choice)| choice.1);
             Command::RemoveScheduled {
                 read_at: LogIndex::new(model.index().get().saturating_sub(1 + n_since)),
                 events: removed().map(|(event, _)| event.clone()).collect(),
-                released: released
-                    .map(|(it, _)| plain_records(it.topic.get(), 1).to_vec())
-                    .collect(),
+                released: released.map(|(it, _)| plain_records(it.topic.get(), 1).into()).collect(),
             }
         }
         other => panic!("{other:?} publishes nothing"),
@@ -992,12 +991,7 @@ proptest! {
         0..9,
     )) {
         let mut builder = EntryBuilder::with_capacity(0);
-        let setup = Command::CreateGroup {
-            name: group_name(0),
-            topics: vec![topic_name(0)],
-            start: GroupStart::Now,
-            types: DeclaredTypes::default(),
-        };
+        let setup = Command::CreateGroup { name: group_name(0), topics: vec![topic_name(0)], start: GroupStart::Now, types: DeclaredTypes::default(), credential: None };
         builder.push(SectionKind::Command, &setup.encode());
         let kinds = [
             SectionKind::Records,
@@ -1027,7 +1021,7 @@ proptest! {
         entries in entries(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 1_u8..), 32),
     ) {
-        let _ = StateMachine::decode(&bytes);
+        let _ = StateMachine::decode(&[b"TDGS\x01\0", &bytes[..]].concat());
         let whole = compare(entries, &mut |_| {}).encode();
         for (at, flip) in flips {
             let mut flipped = whole.clone();

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::attachment::Attachment;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
@@ -504,7 +505,7 @@ impl Model {
         &mut self,
         read_at: LogIndex,
         events: Vec<ScheduledRef>,
-        released: Vec<Vec<u8>>,
+        released: Vec<Attachment>,
         end: u32,
     ) -> Result<CommandReply, Refused> {
         if self.scheduled_removals.iter().any(|&index| read_at < index) {
@@ -515,92 +516,66 @@ impl Model {
             let removed = self.scheduled[event.key.sequence as usize - 1].take().unwrap();
             self.effects.extend(removed.deletes().map(Effect::Write));
         }
-        let mut at = end - released.iter().map(|section| 8 + section.len() as u32).sum::<u32>();
-        for section in released {
-            let n_bytes = section.len() as u32;
-            self.accept(at + 8, section.into()).unwrap();
-            at += 8 + n_bytes;
+        for (at, section) in placed(released, end) {
+            self.accept(at, section).unwrap();
         }
         Ok(CommandReply::Done)
     }
 
-    /// A dead letter with which events are published. `at` is the start of the command.
-    fn reaction(
-        &mut self,
-        dead_letter: DeadLetter,
-        wall_ms: u64,
-        emitted: Vec<Vec<u8>>,
-        mut end: u32,
-    ) -> Result<CommandReply, Refused> {
-        let n_before = self.effects.len();
-        let reply = self.dead_letter(dead_letter, wall_ms, false)?;
-        if matches!(self.effects[n_before], Effect::Settled { .. }) {
-            // The sections are at the end of the command, each after its length.
-            let mut places = Vec::new();
-            for section in emitted.iter().rev() {
-                end -= section.len() as u32;
-                places.push(end);
-                end -= 8;
-            }
-            for (section, at) in emitted.into_iter().zip(places.into_iter().rev()) {
-                let _ = self.accept(at, section.into());
-            }
-        }
-        Ok(reply)
-    }
-
-    fn apply_command(&mut self, at: u32, body: &[u8]) -> Result<CommandReply, Refused> {
+    fn apply_command(&mut self, at: u32, body: &Bytes) -> Result<CommandReply, Refused> {
+        let end = at + body.len() as u32;
         match Command::parse(body).map_err(|_| Refused::Malformed)? {
             Command::ChangeCredential { .. }
-            | Command::OnBehalfOf { .. }
-            | Command::CountPublished { .. }
             | Command::AppendFromSource { .. }
             | Command::OpenInstance { .. }
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")
             }
-            Command::RequestCron(_) | Command::ChangeCron(_) => {
+            Command::ChangeCron(_) => {
                 unreachable!("the model has no cron schedules; `cron_test.rs` covers them")
             }
             Command::FireTimers { .. } | Command::ResetState { .. } => {
                 unreachable!("the model has no stateful groups; `keyed_state_test.rs` covers them")
             }
-            Command::CreateTopic { name } => {
+            Command::CreateTopic { name, creator: None } => {
                 let is_new = self.topic(&name).is_none();
                 Ok(CommandReply::Topic { topic: self.ensure_topic(name), is_new })
             }
-            Command::CreateGroup { name, topics, start, types } => {
+            Command::CreateGroup { name, topics, start, types, credential: None } => {
                 Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
             }
             Command::Unsubscribe { group, topic } => self.unsubscribe(group, topic),
             Command::ForgetType { group, filters, .. } => self.forget_type(group, &filters),
-            Command::JoinGroup { group, node, incarnation } => {
-                self.join(group, node, incarnation, 0)
-            }
-            Command::RejoinGroup { group, node, incarnation, n_removals } => {
+            Command::JoinGroup { group, node, incarnation, n_removals } => {
                 self.join(group, node, incarnation, n_removals)
             }
             Command::LeaveGroup { group, node, incarnation } => {
                 self.leave(group, node, incarnation)
             }
-            Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
-                self.dead_letter(dead_letter, wall_ms, is_forced)
+            Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
+                let n_before = self.effects.len();
+                let reply = self.dead_letter(dead_letter, wall_ms, is_forced)?;
+                if matches!(self.effects[n_before], Effect::Settled { .. }) {
+                    for (at, section) in placed(emitted, end) {
+                        let _ = self.accept(at, section);
+                    }
+                }
+                Ok(reply)
             }
-            Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
-                self.reaction(dead_letter, wall_ms, emitted, at + body.len() as u32)
-            }
-            Command::Schedule { records } => self.schedule(records.into()),
+            Command::Schedule { records } => self.schedule(records.body),
             Command::RemoveScheduled { read_at, events, released } => {
-                self.remove_scheduled(read_at, events, released, at + body.len() as u32)
+                self.remove_scheduled(read_at, events, released, end)
             }
-            Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
             Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
             Command::CreateAuditTopic | Command::AppendAudit { .. } => {
                 unreachable!("the tests of the gateway cover the audit topic")
             }
-            Command::CreateTopicForOutbox { .. } => unreachable!("`shares_test` covers outboxes"),
+            Command::CreateTopic { creator: Some(_), .. }
+            | Command::CreateGroup { credential: Some(_), .. } => {
+                unreachable!("`shares_test` covers shares")
+            }
             Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")
@@ -1491,4 +1466,15 @@ fn unchangeable(records: &Bytes) -> Option<Unchangeable> {
         kind: event.kind.to_owned(),
         key: event.key.to_vec(),
     })
+}
+
+/// The attachments of a command section that ends at `end`, each with a position that the parser has not computed.
+fn placed(attachments: Vec<Attachment>, mut end: u32) -> Vec<(u32, Bytes)> {
+    let mut placed = Vec::new();
+    for Attachment { body, .. } in attachments.into_iter().rev() {
+        let at = end - body.len() as u32;
+        placed.insert(0, (at, body));
+        end = at - 4;
+    }
+    placed
 }

@@ -52,7 +52,8 @@ impl Cluster {
     ) -> Result<(), Refused> {
         let name = GroupName::new("audit").unwrap();
         let types = DeclaredTypes::Add(filters(pattern, ["*"]));
-        let create = Command::CreateGroup { name, topics: Vec::new(), start, types };
+        let create =
+            Command::CreateGroup { name, topics: Vec::new(), start, types, credential: None };
         self.run(create.on_behalf_of(Some(&CredentialName::new(credential).unwrap())))
     }
 
@@ -62,7 +63,7 @@ impl Cluster {
 
     fn create(&mut self, topic: &str) -> TopicId {
         let name = TopicName::new(topic).unwrap();
-        self.run(Command::CreateTopic { name: name.clone() }).unwrap();
+        self.run(Command::CreateTopic { name: name.clone(), creator: None }).unwrap();
         self.0.topic_id(&name).unwrap()
     }
 
@@ -286,7 +287,8 @@ fn one_team_does_not_crowd_others_out_of_a_pattern() {
             cluster.declare("team", "*").unwrap();
         }
         let create = |cluster: &mut Cluster, credential: &str, topic: &str| {
-            let create = Command::CreateTopic { name: TopicName::new(topic).unwrap() };
+            let create =
+                Command::CreateTopic { name: TopicName::new(topic).unwrap(), creator: None };
             let credential = CredentialName::new(credential).unwrap();
             cluster.run(create.on_behalf_of(Some(&credential))).unwrap();
         };
@@ -318,7 +320,7 @@ fn a_pattern_survives_a_restore_and_matches_no_internal_topic() {
     let topics = vec![name.timer_topic().unwrap(), TopicName::new("orders").unwrap()];
     let start = GroupStart::Earliest;
     let types = DeclaredTypes::default();
-    cluster.run(Command::CreateGroup { name, topics, start, types }).unwrap();
+    cluster.run(Command::CreateGroup { name, topics, start, types, credential: None }).unwrap();
     let topic = cluster.create("orders");
     assert_eq!(cluster.0.group_topics(GROUP).unwrap().1.collect::<Vec<_>>(), [topic]);
     let unsubscribed = cluster.run(Command::Unsubscribe { group: GROUP, topic });

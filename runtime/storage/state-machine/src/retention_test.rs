@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
@@ -33,12 +34,25 @@ const LATER_MS: u64 = 60_000;
 fn two_topics() -> StateMachine {
     let mut state = StateMachine::new();
     create_group(&mut state, "group", &names("topic", 1)).unwrap();
-    command(&mut state, Command::CreateTopic { name: TopicName::new("other").unwrap() }).unwrap();
-    command(&mut state, Command::join(GROUP, NodeId::new(1), Incarnation::new(1), 0)).unwrap();
+    command(
+        &mut state,
+        Command::CreateTopic { name: TopicName::new("other").unwrap(), creator: None },
+    )
+    .unwrap();
+    command(
+        &mut state,
+        Command::JoinGroup {
+            group: GROUP,
+            node: NodeId::new(1),
+            incarnation: Incarnation::new(1),
+            n_removals: 0,
+        },
+    )
+    .unwrap();
     state
 }
 
-fn section(topic: TopicId, is_scheduled: bool) -> Vec<u8> {
+fn section(topic: TopicId, is_scheduled: bool) -> Bytes {
     let mut event =
         NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
     let mut records = RecordsBuilder::with_capacity(0);
@@ -48,7 +62,7 @@ fn section(topic: TopicId, is_scheduled: bool) -> Vec<u8> {
     if is_scheduled {
         records.mark_scheduled();
     }
-    records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec()
+    records.finish(topic, ProducerId::NONE, Sequence::new(0))
 }
 
 /// Publishes each event in a section of its own.
@@ -233,7 +247,7 @@ fn every_command_that_gives_up_events_records_the_loss() {
         retention: TopicRetention { drops: true, ..Default::default() },
     };
     let trim = |idle_group| Command::Trim { retention: Retention { idle_group, ..IMPATIENT } };
-    let schedule = Command::Schedule { records: section(TOPIC, true) };
+    let schedule = Command::Schedule { records: section(TOPIC, true).into() };
     let cases = [
         (vec![trim(FOREVER), seek(11), seek(0)], vec![]),
         (vec![trim(Duration::ZERO)], vec![(IdleGroup, 8)]),
@@ -266,7 +280,13 @@ fn group_that_starts_after_deleted_events_is_told() {
     let mut is_told = |name: &str, start| {
         let name = GroupName::new(name).unwrap();
         let topics = vec![TopicName::new("other").unwrap()];
-        let create = Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() };
+        let create = Command::CreateGroup {
+            name,
+            topics,
+            start,
+            types: DeclaredTypes::default(),
+            credential: None,
+        };
         let effects = apply(&mut state, SectionKind::Command, &create.encode());
         effects.iter().any(|it| matches!(it, Effect::Missed { topic: OTHER, n_events: 7, .. }))
     };
@@ -351,7 +371,7 @@ fn retained_events_are_copied_when_much_garbage_is_between_them() {
 fn scheduled_events_hold_no_purge_back() {
     let mut state = two_topics();
     for _ in 0..20 {
-        command(&mut state, Command::Schedule { records: section(OTHER, true) }).unwrap();
+        command(&mut state, Command::Schedule { records: section(OTHER, true).into() }).unwrap();
     }
     let index = checkpoint(&mut state);
     assert_eq!(state.due_purge(&by_size(1), LATER_MS, true), Some(index));
@@ -387,7 +407,12 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
     );
     assert!(epoch.get() + 1_000_000 < group.epoch.get());
     assert_eq!(state.purged(), state.applied());
-    let first_start = Command::join(GroupId::new(1), NodeId::new(1), Incarnation::new(0), 0);
+    let first_start = Command::JoinGroup {
+        group: GroupId::new(1),
+        node: NodeId::new(1),
+        incarnation: Incarnation::new(0),
+        n_removals: 0,
+    };
     assert_eq!(command(&mut state, first_start), Ok(CommandReply::Done));
 }
 

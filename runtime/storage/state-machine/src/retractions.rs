@@ -18,11 +18,11 @@ use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
-use tidings_types::version::ClusterVersion;
+use tidings_types::version::{ClusterVersion, MAGIC};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ancestry::KnownUntil;
-use crate::checkpoint::DecodeError;
+use crate::checkpoint::{DecodeError, check_version};
 use crate::erased_keys::ErasedKeys;
 use crate::instances::Credentials;
 use crate::state::StateMachine;
@@ -61,9 +61,9 @@ pub struct Missed {
 }
 
 impl Retractions {
-    /// Encodes the retractions. The encoding is bincode, followed by its hash.
+    /// Encodes the retractions: the magic number, bincode, and the hash of both.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = codec::encode(self);
+        let mut bytes = codec::encode(&(MAGIC, self));
         let checksum = xxh3_64(&bytes);
         bytes.extend(checksum.to_le_bytes());
         bytes
@@ -78,10 +78,7 @@ impl Retractions {
             .split_last_chunk()
             .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
             .ok_or(DecodeError::Unsound { what: "checksum" })?;
-        if let Some(&number) = body.first_chunk() {
-            ClusterVersion::known(u16::from_le_bytes(number).into())?;
-        }
-        Ok(codec::decode_checkpoint(body)?)
+        Ok(codec::decode_checkpoint(check_version(body)?)?)
     }
 
     /// The number of its erasures.

@@ -16,7 +16,7 @@ use crate::places::Creator;
 use crate::state::StateMachine;
 
 impl StateMachine {
-    /// Checks the command in a [`Command::OnBehalfOf`].
+    /// Checks a command that counts towards the shares of [its credential](Command::credential).
     pub(crate) fn check_shares(
         &self,
         name: &CredentialName,
@@ -25,7 +25,7 @@ impl StateMachine {
         let revoked = || Refused::NoSuchCredential { name: name.clone() };
         let permissions = &self.credentials.get(name).ok_or_else(revoked)?.permissions;
         let topics = match command {
-            Command::CreateTopic { name } => BTreeSet::from([name]),
+            Command::CreateTopic { name, .. } => BTreeSet::from([name]),
             Command::CreateGroup { name, topics, types, .. } => {
                 let topics = topics.iter().collect();
                 self.check_group_shares(permissions, name, &topics, types)?;
@@ -36,7 +36,7 @@ impl StateMachine {
                 self.schemas.check_share(name, self.topics.id(topic), schema)?;
                 BTreeSet::from([topic])
             }
-            _ => return Err(Refused::Malformed),
+            _ => BTreeSet::new(),
         };
         let n_new = topics.iter().filter(|topic| self.topics.id(topic).is_none()).count();
         if n_new > 0

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::disk_share::ShareLimits;
 use tidings_types::effect::Refused;
-use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{
+    Command, CredentialChange, DeclaredTypes, GroupStart, TopicCreator,
+};
 use tidings_types::limits::SCHEMA_BYTES_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
@@ -47,6 +49,7 @@ fn group(name: &str, number: usize, topics: &[String], n_types: usize) -> Comman
         topics: topics.iter().map(|it| TopicName::new(it).unwrap()).collect(),
         start: GroupStart::Earliest,
         types: DeclaredTypes::Add(filters("a", names("type", n_types))),
+        credential: None,
     }
 }
 
@@ -65,9 +68,10 @@ fn every_way_to_create_a_topic_counts() {
     }
     run(&mut state, "noise", schema("noise", 0, "a", 1)).unwrap();
     let exceeded = ShareExceeded { share: Share::Topics, limit: 2_500 };
-    for further in
-        [schema("noise", 0, "ab", 1), Command::CreateTopic { name: TopicName::new("ab").unwrap() }]
-    {
+    for further in [
+        schema("noise", 0, "ab", 1),
+        Command::CreateTopic { name: TopicName::new("ab").unwrap(), creator: None },
+    ] {
         assert_eq!(run(&mut state, "noise", further), Err(exceeded.into()));
     }
 }
@@ -103,7 +107,7 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
     let mut state = with_credentials();
     let create = |state: &mut StateMachine, credential, number: u32| {
         let name = TopicName::new(format!("a.{credential}.{number}")).unwrap();
-        run(state, credential, Command::CreateTopic { name })?;
+        run(state, credential, Command::CreateTopic { name, creator: None })?;
         state.topics.assign_offsets(state.topics.last_id(), events_size(1, 10 << 20), state.ts_ms);
         Ok(())
     };
@@ -126,7 +130,11 @@ fn one_topic_does_not_stop_the_others_of_its_outbox_but_many_do() {
     let mut n_used_up_after = |name: &str, size_mib: u64| {
         let outbox = GroupName::new("bridge.shop").unwrap();
         let name = TopicName::new(name).unwrap();
-        command(&mut state, Command::CreateTopicForOutbox { outbox, name }).unwrap();
+        command(
+            &mut state,
+            Command::CreateTopic { name, creator: Some(TopicCreator::Outbox(outbox)) },
+        )
+        .unwrap();
         let size = events_size(1, size_mib << 20);
         state.topics.assign_offsets(state.topics.last_id(), size, state.ts_ms);
         state.due_disk_shares(ShareLimits::of_spare(40 << 20)).unwrap().used_up.len()

@@ -20,7 +20,7 @@ fn append(
 ) -> Result<CommandReply, Refused> {
     let sections = topics.iter().map(|&it| records(it, 2, ProducerId::NONE, Sequence::new(0)));
     let source = source.to_owned();
-    let sections = sections.collect();
+    let sections = sections.map(Into::into).collect();
     command(
         state,
         Command::AppendFromSource { source, after, through, bookmarks: [].into(), sections },

@@ -45,7 +45,10 @@ pub(super) fn create_group(
     let name = GroupName::new(name).unwrap();
     let topics = topics.iter().map(|topic| TopicName::new(topic).unwrap()).collect();
     let types = DeclaredTypes::default();
-    command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
+    command(
+        state,
+        Command::CreateGroup { name, topics, start: GroupStart::Earliest, types, credential: None },
+    )
 }
 
 /// A filter for each of these types, all with one topic or pattern.
@@ -96,7 +99,8 @@ pub(super) fn add_dead_letter_of(
         attempts: 1,
         records: records.to_vec(),
     };
-    let add = Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false };
+    let add =
+        Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted: Vec::new() };
     match &apply(state, SectionKind::Command, &add.encode())[..] {
         [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), _] => {
             Ok(DeadLetterRow::parse(value).unwrap())

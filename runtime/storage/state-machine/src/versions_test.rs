@@ -13,12 +13,12 @@ use crate::state::StateMachine;
 use crate::support_test::command;
 
 fn create_topic() -> Command {
-    Command::CreateTopic { name: TopicName::new("orders").unwrap() }
+    Command::CreateTopic { name: TopicName::new("orders").unwrap(), creator: None }
 }
 
 #[test]
 fn a_command_is_refused_below_its_version() {
-    let mut state = StateMachine { version: ClusterVersion::new(1), ..StateMachine::new() };
+    let mut state = StateMachine { version: ClusterVersion::new(0), ..StateMachine::new() };
     let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
     assert_eq!(command(&mut state, create_topic()), Err(refused));
     assert_eq!(state.topics().count(), 0);
@@ -28,7 +28,7 @@ fn a_command_is_refused_below_its_version() {
 #[test]
 fn the_version_never_falls() {
     let mut state = StateMachine::new();
-    for version in [ClusterVersion::NEWEST, ClusterVersion::new(1)] {
+    for version in [ClusterVersion::NEWEST, ClusterVersion::new(0)] {
         assert_eq!(command(&mut state, Command::RaiseVersion(version)), Ok(CommandReply::Done));
         assert_eq!(state.version(), ClusterVersion::NEWEST);
     }
@@ -42,6 +42,6 @@ fn no_part_of_an_entry_with_an_unknown_version_is_applied() {
     let mut state = StateMachine::new();
     let mut effects = Vec::new();
     let applied = state.apply(LogIndex::new(1), &entry.finish(NodeId::new(1), 3, 0), &mut effects);
-    assert_eq!(applied, Err(ApplyError::Version(UnknownVersion(999))));
+    assert_eq!(applied, Err(ApplyError::Version(UnknownVersion::Newer(999))));
     assert_eq!((state, effects), (StateMachine::new(), Vec::new()));
 }

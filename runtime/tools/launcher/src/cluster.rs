@@ -69,16 +69,13 @@ struct ClusterFile {
     /// The project file that `tidings up` has used last.
     project: Option<PathBuf>,
     /// The settings that this project gives to the nodes, as environment variables.
-    #[serde(default)]
     variables: BTreeMap<String, String>,
     /// HTTP port of each node. The next two ports are for the other nodes and for instances.
     ports: BTreeMap<String, u16>,
     /// The nodes that join the other nodes if they have no data. The rest create the cluster
     /// together.
-    #[serde(default)]
     joined: BTreeSet<String>,
     /// The largest id that was ever given to a node.
-    #[serde(default)]
     newest: u32,
     cell: Option<CellFlags>,
 }

@@ -31,9 +31,7 @@ pub(crate) struct StartRecord {
     /// The HTTP port on 127.0.0.1. A client of the HTTP API may have none.
     pub(crate) port: Option<u16>,
     pub(crate) checks: Vec<ReadyCheck>,
-    #[serde(default)]
     pub(crate) is_dependency: bool,
-    #[serde(default)]
     pub(crate) stop_signal: StopSignal,
     pub(crate) drain_timeout: Duration,
     pub(crate) program: PathBuf,

@@ -32,8 +32,9 @@ pub(crate) fn create(node: &mut Node<'_>) -> Result<(), Stop> {
         topics,
         start: GroupStart::Earliest,
         types: Default::default(),
+        credential: None,
     };
-    let result = node.command(Input::Command { command, reply: () })?;
+    let result = node.command(Input::Request { request: command.into(), reply: () })?;
     if result != Ok(CommandReply::Group(GROUP)) {
         return Err(Stop::wrong(format!("the group cannot be created: {result:?}")));
     }
@@ -88,8 +89,9 @@ fn schedule(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
     let payload = &[7; 1_500];
     builder.push(&NewEvent { id: &id, kind, key: b"", time_ms, headers: b"", payload });
     builder.mark_scheduled();
-    let records = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).to_vec();
-    node.command(Input::Command { command: Command::Schedule { records }, reply: () }).map(drop)
+    let records = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).into();
+    node.command(Input::Request { request: Command::Schedule { records }.into(), reply: () })
+        .map(drop)
 }
 
 fn retry(after: Duration) -> DeliveryResult {
@@ -108,7 +110,7 @@ fn dead_letter() -> DeliveryResult {
 /// One step of a run.
 pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
     publish(node, 1 + (step % u64::from(N_PRODUCERS)) as u8)?;
-    let command = |command| Input::Command { command, reply: () };
+    let command = |command: Command| Input::Request { request: command.into(), reply: () };
     match step % 8 {
         // The first event is retried, so that the ack floor stays at it.
         1 => node.handle(GROUP, |event| match event {

@@ -71,14 +71,20 @@ impl CrashSubject for WipeSubject {
 /// Puts the key into the archive, into the log and into a deleted row, each time beside other data.
 fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
     for (name, topic, key) in [("users", TOPIC, 1), ("removed", REMOVED_TOPIC, ERASED)] {
-        execute(node, Command::CreateTopic { name: TopicName::new(name).expect("it is valid") })?;
+        execute(
+            node,
+            Command::CreateTopic {
+                name: TopicName::new(name).expect("it is valid"),
+                creator: None,
+            },
+        )?;
         let mut builder = batch(&[key]);
         builder.mark_scheduled();
-        let records = builder.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+        let records = builder.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
         execute(node, Command::Schedule { records })?;
     }
     let publish = |after| {
-        let sections = vec![batch(&KEYS).finish(TOPIC, ProducerId::NONE, Sequence::new(0))];
+        let sections = vec![batch(&KEYS).finish(TOPIC, ProducerId::NONE, Sequence::new(0)).into()];
         Command::AppendFromSource {
             source: "test".to_owned(),
             after,
@@ -114,7 +120,7 @@ fn batch(keys: &[u64]) -> RecordsBuilder {
 }
 
 fn execute(node: &mut Node<'_>, command: Command) -> Result<(), Stop> {
-    let result = node.command(Input::Command { command, reply: () })?;
+    let result = node.command(Input::Request { request: command.into(), reply: () })?;
     result.map(drop).map_err(|failure| Stop::wrong(format!("a command has failed: {failure:?}")))
 }
 

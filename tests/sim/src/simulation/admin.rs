@@ -7,6 +7,7 @@ use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::TopicName;
 use tidings_types::retention::TopicRetention;
 
@@ -21,6 +22,11 @@ use crate::workload::EventType;
 #[derive(Clone, Debug)]
 pub(crate) enum AdminRequest {
     Command(Command),
+    /// Cancels the scheduled events of a topic with this id.
+    CancelScheduled {
+        topic: TopicId,
+        id: String,
+    },
     /// Sets or removes the state of a key of the stateful group.
     Edit(StateEdit),
     /// Removes nodes. Another node may take over their vote.
@@ -43,7 +49,8 @@ impl Admin {
     /// Starts with the creation of all credentials, topics and groups.
     pub(crate) fn new(plan: &Plan) -> Self {
         let names: Vec<TopicName> = (0..plan.n_topics).map(topic_name).collect();
-        let topics = names.iter().map(|name| Command::CreateTopic { name: name.clone() });
+        let topics =
+            names.iter().map(|name| Command::CreateTopic { name: name.clone(), creator: None });
         let groups = plan.groups.iter().enumerate().map(|(number, reads)| {
             let name = group_name(number);
             let timers = name.timer_topic().ok().filter(|_| plan.is_stateful && number == 0);
@@ -60,12 +67,14 @@ impl Admin {
                         })
                         .collect(),
                 ),
+                credential: None,
             }
         });
         let machines = plan.n_stores..plan.n_stores + plan.n_instances;
         let credentials = machines.map(|at| create_credential(plan, at, 0));
         let private = (plan.forbidden_percent > 0).then(|| Command::CreateTopic {
             name: TopicName::new("private").expect("the name is valid"),
+            creator: None,
         });
         let compaction = plan.compacts.then(|| Command::SetRetention {
             topic: COMPACTED_TOPIC,
@@ -155,7 +164,12 @@ impl Simulation {
         let reply = Caller::Operator(request);
         match admin_request {
             AdminRequest::Command(command) => {
-                self.send_input(at, Input::Command { command, reply })
+                self.send_input(at, Input::Request { request: command.into(), reply })
+            }
+            AdminRequest::CancelScheduled { topic, id } => {
+                let request =
+                    LeaderRequest::CancelScheduled { topic, id, key: None, credential: None };
+                self.send_input(at, Input::Request { request, reply })
             }
             AdminRequest::Edit(edit) => {
                 self.stateful.model.send_edit(edit.clone());

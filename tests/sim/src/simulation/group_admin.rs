@@ -78,7 +78,12 @@ impl Simulation {
             records: single_event(topic, &event.as_new()).to_vec(),
         };
         self.forced.insert((group.get(), topic.get(), offset.get()));
-        let command = Command::AddDeadLetter { dead_letter, wall_ms: 0, is_forced: true };
+        let command = Command::AddDeadLetter {
+            dead_letter,
+            wall_ms: 0,
+            is_forced: true,
+            emitted: Vec::new(),
+        };
         self.admin.request(AdminRequest::Command(command));
     }
 }

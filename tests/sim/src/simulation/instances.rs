@@ -89,7 +89,10 @@ impl Simulation {
             } else {
                 let command =
                     Command::OpenInstance { credential: Some(credential), nonce, host: None };
-                self.send_input(node, Input::Command { command, reply: Caller::Nobody });
+                self.send_input(
+                    node,
+                    Input::Request { request: command.into(), reply: Caller::Nobody },
+                );
                 self.run_process(node);
             }
         }
@@ -123,7 +126,7 @@ impl Simulation {
             return;
         };
         let command = Command::CloseInstance { instance, incarnation };
-        self.send_input(at, Input::Command { command, reply: Caller::Nobody });
+        self.send_input(at, Input::Request { request: command.into(), reply: Caller::Nobody });
         self.run_process(at);
         self.end_process(at, Exit::Goodbye);
     }
@@ -236,8 +239,8 @@ impl Simulation {
             let topics = vec![topic_name(0)];
             let start = GroupStart::Now;
             let types = DeclaredTypes::default();
-            let command = Command::CreateGroup { name, topics, start, types };
-            self.send_input(at, Input::Command { command, reply: Caller::Nobody });
+            let command = Command::CreateGroup { name, topics, start, types, credential: None };
+            self.send_input(at, Input::Request { request: command.into(), reply: Caller::Nobody });
             self.run_process(at);
             if self.rng.percent(30) { self.kill(at) } else { self.drain(at, 0) }
         }

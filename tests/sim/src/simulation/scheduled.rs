@@ -46,8 +46,11 @@ impl Simulation {
     pub(crate) fn schedule_event(&mut self, at: usize) {
         let later_ms = self.later_ms();
         let (event, section) = self.unanswered_event(Some(later_ms));
-        let command = Command::Schedule { records: section.to_vec() };
-        self.send_input(at, Input::Command { command, reply: Caller::Publisher(event) });
+        let command = Command::Schedule { records: section.into() };
+        self.send_input(
+            at,
+            Input::Request { request: command.into(), reply: Caller::Publisher(event) },
+        );
     }
 
     /// The reply to [`Simulation::schedule_event`].
@@ -113,12 +116,7 @@ impl Simulation {
         let Some((&event, &(_, topic))) = self.scheduled.waiting.last_key_value() else { return };
         self.scheduled.cancelling = Some(event);
         let id = format!("event-{event}");
-        self.admin.request(AdminRequest::Command(Command::CancelScheduled {
-            topic,
-            id,
-            key: None,
-            credential: None,
-        }));
+        self.admin.request(AdminRequest::CancelScheduled { topic, id });
     }
 
     /// The reply to [`Simulation::cancel_scheduled`]. If the first reply was lost, the event may be

@@ -1,21 +1,29 @@
-//! A command section: an administrative change, as bincode of a versioned enum.
+//! A command section: a change of the replicated state, and the events that it stores.
 //!
-//! Variant numbers are persisted: variants may only be added at the end, and with a new [version](Command::since).
+//! ```text
+//!   len u32 · command as bincode, with empty attachments
+//!   len u32 · records section                                  (for each attachment, in order)
+//! ```
+//!
+//! Readers find events by their position in an entry, so the [attachments](Attachment) lie outside of bincode. Its
+//! variant numbers are persisted: a release adds its commands at the end, and names its version in [`Command::since`].
 
 use std::collections::BTreeMap;
+use std::{mem, slice};
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use super::byte_reader::Malformed;
+use super::byte_reader::{ByteReader, Malformed};
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::erasure_scope::{ErasureCut, ErasureScope};
-use super::scheduled::{ScheduleKey, ScheduledRef};
+use super::scheduled::ScheduledRef;
+use crate::attachment::Attachment;
 use crate::cell::CellSettings;
 use crate::codec;
 use crate::credential::{Credential, Expiry, Permissions, Verifier};
-use crate::cron::{ScheduleChange, ScheduleRequest};
+use crate::cron::ScheduleChange;
 use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
@@ -25,17 +33,35 @@ use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
 use crate::version::ClusterVersion;
 
-/// A command with the version of its encoding.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VersionedCommand {
-    V1(Command),
-}
-
-/// A change to topics, groups, members, dead letters or the log.
+/// A change of the replicated state, as the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
+    // Topics and their schemas
     /// Creates a topic if it does not exist.
-    CreateTopic { name: TopicName },
+    CreateTopic {
+        name: TopicName,
+        /// The party towards whose share it counts; `None` for an operator, or a service in a node.
+        creator: Option<TopicCreator>,
+    },
+    /// Replaces the retention settings of a topic.
+    SetRetention { topic: TopicId, retention: TopicRetention },
+    /// Deletes a topic that no group needs: a group that reads it only through a pattern must have handled its events.
+    /// A purge frees the space of its events.
+    RemoveTopic { topic: TopicId },
+    /// Makes a schema the newest version of its owner. The oldest versions beyond
+    /// [`SCHEMA_VERSIONS_MAX`](crate::limits::SCHEMA_VERSIONS_MAX) are deleted. A missing topic is created.
+    RegisterSchema { topic: TopicName, schema: RegisteredSchema },
+    /// Deletes schemas of an event type.
+    RemoveSchemas {
+        topic: TopicId,
+        event_type: String,
+        /// The name of their owner; `None` for all owners.
+        owner: Option<String>,
+        /// Whether each owner keeps its newest version.
+        keeps_newest: bool,
+    },
+
+    // Groups
     /// Creates a group, or adds topics to an existing group and changes its event types. Missing
     /// topics are created.
     ///
@@ -50,71 +76,17 @@ pub enum Command {
         /// The events that the group's service handles. The group also subscribes to the present and later topics of
         /// their patterns.
         types: DeclaredTypes,
+        /// The credential towards whose [shares](crate::share) the group and its new topics count.
+        credential: Option<CredentialName>,
     },
-    /// A process joins a group. It replaces an older incarnation of its node at once.
-    JoinGroup { group: GroupId, node: NodeId, incarnation: Incarnation },
-    /// A process leaves a group.
-    LeaveGroup {
-        group: GroupId,
-        node: NodeId,
-        /// The incarnation that leaves. An older incarnation changes nothing.
-        incarnation: Incarnation,
-    },
-    /// Delivers dead letters again, ahead of queued events with the same key. It takes the first dead
-    /// letters, as far as the window of redriven events has room.
-    Redrive {
-        group: GroupId,
-        /// The entry after which the proposer has read the rows. The command is refused if a later entry
-        /// has removed or replaced any dead letter of the group.
-        read_at: LogIndex,
-        dead_letters: Vec<DeadLetterRow>,
-    },
-    /// Every replica writes a checkpoint at this entry.
-    Checkpoint,
-    /// Deletes the log up to this entry. Each replica first copies the retained events to its archive.
-    /// Refused unless `index` is a known Checkpoint entry.
-    Purge {
-        /// The last entry to delete.
-        index: LogIndex,
-    },
-    /// [`Command::JoinGroup`] of a process that was removed from the group before.
-    ///
-    /// Both are refused if the process does not know of its latest removal, for example because the
-    /// command was delayed. Otherwise it would continue with its old deliveries as if it had never
-    /// been removed.
-    RejoinGroup {
-        group: GroupId,
-        node: NodeId,
-        incarnation: Incarnation,
-        /// How many removals the process knows of; 0 for a plain join.
-        n_removals: u32,
-    },
-    /// Retries events now instead of after their back-off, including paused events. Each gets one
-    /// more attempt, even if all were used.
-    RetryNow {
-        group: GroupId,
-        /// Events that are not waiting for a retry are ignored.
-        events: Vec<TopicOffset>,
-    },
-    /// Deletes dead letters and their payloads permanently.
-    DiscardDeadLetters {
-        group: GroupId,
-        /// As in [`Command::Redrive`].
-        read_at: LogIndex,
-        /// The dead letters, each with the bytes of the quota that it holds.
-        dead_letters: Vec<(DeadLetterKey, u64)>,
-    },
-    /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
-    /// until the dead letter is settled or discarded.
-    EditDeadLetter {
-        group: GroupId,
-        /// As in [`Command::Redrive`].
-        read_at: LogIndex,
-        /// The bytes of the quota that the dead letter has held so far.
-        n_bytes_before: u64,
-        /// The result of [`DeadLetterRow::edited`].
-        edited: DeadLetterRow,
-    },
+    /// Removes filters that a group remembers. Their events then no longer wait for a member that handles them, and
+    /// the group leaves the topics that it has read only through their patterns. The proposer has found at most
+    /// `n_unsettled` such events.
+    ForgetType { group: GroupId, filters: EventFilters, n_unsettled: u64 },
+    /// Deletes the position of a group on a topic, and the filters that name the topic. The proposer has checked that
+    /// no member handles it. Refused if the group has dead letters of that topic, a pattern that matches it, or members
+    /// and no other filter.
+    Unsubscribe { group: GroupId, topic: TopicId },
     /// Pauses or resumes delivery to a group. Events in flight are not affected.
     SetPaused { group: GroupId, is_paused: bool },
     /// Moves a group's position on a topic. Earlier events are marked settled, later events are
@@ -131,6 +103,43 @@ pub enum Command {
         /// Whether a stateful group may get settled events again, which then change its state twice.
         keeps_state: bool,
     },
+    /// Deletes a group without members, with its positions, dead letters, state and timers.
+    RemoveGroup { group: GroupId },
+
+    // Members, and their deliveries
+    /// A process joins a group. It replaces an older incarnation of its node at once.
+    JoinGroup {
+        group: GroupId,
+        node: NodeId,
+        incarnation: Incarnation,
+        /// How often the process knows that it was removed from the group. The command is refused if it was removed
+        /// more often, for example because the command was delayed. Otherwise the process would continue with its old
+        /// deliveries as if it had never been removed.
+        n_removals: u32,
+    },
+    /// A process leaves a group.
+    LeaveGroup {
+        group: GroupId,
+        node: NodeId,
+        /// The incarnation that leaves. An older incarnation changes nothing.
+        incarnation: Incarnation,
+    },
+    /// Retries events now instead of after their back-off, including paused events. Each gets one
+    /// more attempt, even if all were used.
+    RetryNow {
+        group: GroupId,
+        /// Events that are not waiting for a retry are ignored.
+        events: Vec<TopicOffset>,
+    },
+    /// A process crashed while it handled these events, so one of them may have caused the crash.
+    /// From now on each of them is delivered alone. For an event that was already delivered alone,
+    /// the crash counts as a failed attempt.
+    ReportCrash { events: Vec<PoisonEvent> },
+    /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
+    /// been in another crash since then is left as it is.
+    RetractCrash { events: Vec<PoisonEvent> },
+
+    // Dead letters
     /// Settles an event for one group and stores it as a dead letter, in one step.
     AddDeadLetter {
         dead_letter: DeadLetter,
@@ -138,51 +147,100 @@ pub enum Command {
         wall_ms: u64,
         /// Whether an operator gives the event up, wherever it is. Otherwise its epoch must be current.
         is_forced: bool,
+        /// The events with which the service reacts to the dead letter: one records section per topic.
+        emitted: Vec<Attachment>,
     },
-    /// A process crashed while it handled these events, so one of them may have caused the crash.
-    /// From now on each of them is delivered alone. For an event that was already delivered alone,
-    /// the crash counts as a failed attempt.
-    ReportCrash { events: Vec<PoisonEvent> },
-    /// Moves the start of each topic past the events that have expired at the time of this entry.
-    Trim {
-        /// The leader's settings.
-        retention: Retention,
+    /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
+    /// until the dead letter is settled or discarded.
+    EditDeadLetter {
+        group: GroupId,
+        /// As in [`Command::Redrive`].
+        read_at: LogIndex,
+        /// The bytes of the quota that the dead letter has held so far.
+        n_bytes_before: u64,
+        /// The result of [`DeadLetterRow::edited`].
+        edited: DeadLetterRow,
     },
-    /// Replaces the retention settings of a topic.
-    SetRetention { topic: TopicId, retention: TopicRetention },
-    /// Deletes a group without members, with its positions, dead letters, state and timers.
-    RemoveGroup { group: GroupId },
-    /// Deletes a topic that no group needs: a group that reads it only through a pattern must have handled its events.
-    /// A purge frees the space of its events.
-    RemoveTopic { topic: TopicId },
+    /// Delivers dead letters again, ahead of queued events with the same key. It takes the first dead
+    /// letters, as far as the window of redriven events has room.
+    Redrive {
+        group: GroupId,
+        /// The entry after which the proposer has read the rows. The command is refused if a later entry
+        /// has removed or replaced any dead letter of the group.
+        read_at: LogIndex,
+        dead_letters: Vec<DeadLetterRow>,
+    },
+    /// Deletes dead letters and their payloads permanently.
+    DiscardDeadLetters {
+        group: GroupId,
+        /// As in [`Command::Redrive`].
+        read_at: LogIndex,
+        /// The dead letters, each with the bytes of the quota that it holds.
+        dead_letters: Vec<(DeadLetterKey, u64)>,
+    },
+    /// Replaces the quota of a group for its dead letters. A lower quota deletes no dead letter.
+    SetDeadLetterQuota { group: GroupId, n_bytes: u64 },
+
+    // Keyed state
+    /// Takes timers of a stateful group out of their index, and appends their events.
+    FireTimers {
+        group: GroupId,
+        /// See [`RowTimer::index_key`](super::row::RowTimer::index_key).
+        index_keys: Vec<Vec<u8>>,
+        /// A records section for the group's timer topic.
+        records: Attachment,
+    },
+    /// Replaces the limit of a stateful group for its keyed state. A lower limit deletes no state.
+    SetStateLimit {
+        group: GroupId,
+        /// The new limit; `None` if only the share of the disk limits the state.
+        n_bytes: Option<u64>,
+    },
+    /// Deletes the state, the timers and the dead letters of a stateful group, and moves the group to the earliest
+    /// retained event of each topic, in one step. Timers that have fired are skipped.
+    ResetState { group: GroupId },
+
+    // Scheduled events and cron
     /// Stores events that are appended to their topic later, each at its time.
     Schedule {
         /// A records section that is marked as scheduled.
-        records: Vec<u8>,
+        records: Attachment,
     },
-    /// [`Command::AddDeadLetter`], and publishes the events with which the service reacts to it.
-    AddDeadLetterEmitting {
-        dead_letter: DeadLetter,
-        /// Wall time of its proposer, to show to operators.
-        wall_ms: u64,
-        /// One records section per topic. It must be the last field: the log reads them from the end of
-        /// the command.
-        emitted: Vec<Vec<u8>>,
+    /// Takes events that are due or cancelled out of the store, and appends the due events to their topics.
+    RemoveScheduled {
+        /// The store had the events after this entry. The command is refused if scheduled events were
+        /// removed since.
+        read_at: LogIndex,
+        events: Vec<ScheduledRef>,
+        /// The due events, as records sections.
+        released: Vec<Attachment>,
     },
-    /// Deletes the scheduled events of a topic with this id. It never reaches the log: the leader looks the events
-    /// up, and replies when a [`Command::RemoveScheduled`] has removed them.
-    CancelScheduled {
-        topic: TopicId,
-        id: String,
-        /// Selects one of these events.
-        key: Option<ScheduleKey>,
-        /// Selects the events that this credential has scheduled, or that its groups have emitted.
-        credential: Option<CredentialName>,
+    /// Stores or removes cron schedules, or appends a tick.
+    ChangeCron(ScheduleChange),
+
+    // Events from outside the cluster
+    /// Stores events that were read from a source outside the cluster, and the new position in that source, in one
+    /// step. So no event is stored twice, however late a reader repeats it.
+    AppendFromSource {
+        /// Names the source, in at most [`ID_BYTES_MAX`](crate::limits::ID_BYTES_MAX) bytes.
+        source: String,
+        /// The position that must be stored, or the command is refused. A new source has the position 0.
+        after: u64,
+        /// The new position, which must be higher.
+        through: u64,
+        /// The reader's new notes on parts of the source, such as its offset in each partition. Other parts keep theirs.
+        bookmarks: BTreeMap<u32, Bytes>,
+        /// Records sections, which may be marked as scheduled.
+        sections: Vec<Attachment>,
     },
-    /// Removes filters that a group remembers. Their events then no longer wait for a member that handles them, and
-    /// the group leaves the topics that it has read only through their patterns. The proposer has found at most
-    /// `n_unsettled` such events.
-    ForgetType { group: GroupId, filters: EventFilters, n_unsettled: u64 },
+    /// Makes the cluster a [cell](crate::cell), or adds shared topics to it. Repeating it changes nothing.
+    JoinCells {
+        settings: CellSettings,
+        /// A random number. Other cells tell the events of a newly shared topic from all other events by it.
+        seed: u64,
+    },
+
+    // Credentials, instances and the audit topic
     /// Creates, changes or revokes a credential.
     ChangeCredential { name: CredentialName, change: CredentialChange },
     /// Gives a service instance its id. The node that proposes it has checked the instance's secret.
@@ -196,85 +254,15 @@ pub enum Command {
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
     /// member lease has expired.
     CloseInstance { instance: NodeId, incarnation: Incarnation },
-    /// Deletes the position of a group on a topic, and the filters that name the topic. The proposer has checked that
-    /// no member handles it. Refused if the group has dead letters of that topic, a pattern that matches it, or members
-    /// and no other filter.
-    Unsubscribe { group: GroupId, topic: TopicId },
-    /// Takes timers of a stateful group out of their index, and appends their events.
-    FireTimers {
-        group: GroupId,
-        /// See [`RowTimer::index_key`](super::row::RowTimer::index_key).
-        index_keys: Vec<Vec<u8>>,
-        /// A records section for the group's timer topic. It must be the last field: the log reads it from the
-        /// end of the command.
-        records: Vec<u8>,
+    /// Creates the [audit topic](crate::name::AUDIT_TOPIC) if it does not exist.
+    CreateAuditTopic,
+    /// Appends events to the audit topic, which nothing else can do.
+    AppendAudit {
+        /// A records section.
+        records: Attachment,
     },
-    /// Deletes the state, the timers and the dead letters of a stateful group, and moves the group to the earliest
-    /// retained event of each topic, in one step. Timers that have fired are skipped.
-    ResetState { group: GroupId },
-    /// Takes events that are due or cancelled out of the store, and appends the due events to their topics.
-    RemoveScheduled {
-        /// The store had the events after this entry. The command is refused if scheduled events were
-        /// removed since.
-        read_at: LogIndex,
-        events: Vec<ScheduledRef>,
-        /// The due events, as records sections. It must be the last field: the log reads them from the end
-        /// of the command.
-        released: Vec<Vec<u8>>,
-    },
-    /// Replaces the quota of a group for its dead letters. A lower quota deletes no dead letter.
-    SetDeadLetterQuota { group: GroupId, n_bytes: u64 },
-    /// Makes a schema the newest version of its owner. The oldest versions beyond
-    /// [`SCHEMA_VERSIONS_MAX`](crate::limits::SCHEMA_VERSIONS_MAX) are deleted. A missing topic is created.
-    RegisterSchema { topic: TopicName, schema: RegisteredSchema },
-    /// Deletes schemas of an event type.
-    RemoveSchemas {
-        topic: TopicId,
-        event_type: String,
-        /// The name of their owner; `None` for all owners.
-        owner: Option<String>,
-        /// Whether each owner keeps its newest version.
-        keeps_newest: bool,
-    },
-    /// Replaces the limit of a stateful group for its keyed state. A lower limit deletes no state.
-    SetStateLimit {
-        group: GroupId,
-        /// The new limit; `None` if only the share of the disk limits the state.
-        n_bytes: Option<u64>,
-    },
-    /// Replaces the holders that may not grow. The leader proposes it whenever they change.
-    SetDiskShares(DiskShares),
-    /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
-    /// been in another crash since then is left as it is.
-    RetractCrash { events: Vec<PoisonEvent> },
-    /// Creates a topic, a group or a schema within the [shares](crate::share) of a credential.
-    OnBehalfOf {
-        credential: CredentialName,
-        /// An encoded command. As bytes, it cannot make the decoder recurse.
-        command: Vec<u8>,
-    },
-    /// Counts the events of an HTTP request towards the publish rate of a credential. It never reaches the log:
-    /// the leader replies at once.
-    CountPublished { credential: CredentialName, n_events: u32 },
-    /// Stores events that were read from a source outside the cluster, and the new position in that source, in one
-    /// step. So no event is stored twice, however late a reader repeats it.
-    AppendFromSource {
-        /// Names the source, in at most [`ID_BYTES_MAX`](crate::limits::ID_BYTES_MAX) bytes.
-        source: String,
-        /// The position that must be stored, or the command is refused. A new source has the position 0.
-        after: u64,
-        /// The new position, which must be higher.
-        through: u64,
-        /// The reader's new notes on parts of the source, such as its offset in each partition. Other parts keep theirs.
-        bookmarks: BTreeMap<u32, Bytes>,
-        /// Records sections, which may be marked as scheduled. It must be the last field: the log reads them from
-        /// the end of the command.
-        sections: Vec<Bytes>,
-    },
-    /// Asks the leader to set or run a cron schedule. It never reaches the log.
-    RequestCron(Box<ScheduleRequest>),
-    /// Stores or removes cron schedules, or appends a tick.
-    ChangeCron(ScheduleChange),
+
+    // Erasures
     /// Settles events without a handler in every group that has not settled them, because they will be erased. The
     /// outcome of a handler that runs meanwhile is refused.
     SkipEvents { events: Vec<TopicOffset> },
@@ -288,31 +276,43 @@ pub enum Command {
         /// Whether the nodes wipe their files at once.
         is_urgent: bool,
     },
-    /// Lowers the sizes of topics whose events were compressed or removed in the archive. The leader proposes it.
-    ShrinkTopics(Vec<ArchivedSize>),
     /// Records how far the nodes have wiped erased data from their files, and forgets old erasures. The leader
     /// proposes it.
     ReportWipes {
         /// Every member of the cluster, with the last entry that its wipes have covered.
         wiped: BTreeMap<NodeId, LogIndex>,
     },
-    /// Makes the cluster a [cell](crate::cell), or adds shared topics to it. Repeating it changes nothing.
-    JoinCells {
-        settings: CellSettings,
-        /// A random number. Other cells tell the events of a newly shared topic from all other events by it.
-        seed: u64,
+
+    // Disk space
+    /// Moves the start of each topic past the events that have expired at the time of this entry.
+    Trim {
+        /// The leader's settings.
+        retention: Retention,
     },
-    /// Creates the [audit topic](crate::name::AUDIT_TOPIC) if it does not exist.
-    CreateAuditTopic,
-    /// Appends events to the audit topic, which nothing else can do.
-    AppendAudit {
-        /// A records section. It must be the last field: the log reads it from the end of the command.
-        records: Bytes,
+    /// Lowers the sizes of topics whose events were compressed or removed in the archive. The leader proposes it.
+    ShrinkTopics(Vec<ArchivedSize>),
+    /// Replaces the holders that may not grow. The leader proposes it whenever they change.
+    SetDiskShares(DiskShares),
+
+    // The log itself
+    /// Every replica writes a checkpoint at this entry.
+    Checkpoint,
+    /// Deletes the log up to this entry. Each replica first copies the retained events to its archive.
+    /// Refused unless `index` is a known Checkpoint entry.
+    Purge {
+        /// The last entry to delete.
+        index: LogIndex,
     },
-    /// Creates a topic that a row has named, within the [share](crate::share) of an outbox without a credential.
-    CreateTopicForOutbox { outbox: GroupName, name: TopicName },
     /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
     RaiseVersion(ClusterVersion),
+}
+
+/// A party that has a [share](crate::share) of the topics. The order is persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TopicCreator {
+    Credential(CredentialName),
+    /// An outbox without a credential, by the name of its relay. One of its rows has named the topic.
+    Outbox(GroupName),
 }
 
 /// A change to one credential. The order is persisted.
@@ -411,12 +411,6 @@ pub struct DeadLetter {
     pub records: Vec<u8>,
 }
 
-impl From<ScheduleRequest> for Command {
-    fn from(request: ScheduleRequest) -> Self {
-        Self::RequestCron(Box::new(request))
-    }
-}
-
 impl From<ScheduleChange> for Command {
     fn from(change: ScheduleChange) -> Self {
         Self::ChangeCron(change)
@@ -424,30 +418,27 @@ impl From<ScheduleChange> for Command {
 }
 
 impl Command {
-    /// Joins a group, as a rejoin if the process was removed from it before.
-    pub const fn join(
-        group: GroupId,
-        node: NodeId,
-        incarnation: Incarnation,
-        n_removals: u32,
-    ) -> Self {
-        match n_removals {
-            0 => Self::JoinGroup { group, node, incarnation },
-            _ => Self::RejoinGroup { group, node, incarnation, n_removals },
+    /// Makes a command that takes room in the replicated state count towards the shares of a credential, whichever
+    /// party it has named before. Other commands stay as they are.
+    #[must_use]
+    pub fn on_behalf_of(mut self, name: Option<&CredentialName>) -> Self {
+        let Some(name) = name.cloned() else { return self };
+        match &mut self {
+            Self::CreateTopic { creator, .. } => *creator = Some(TopicCreator::Credential(name)),
+            Self::CreateGroup { credential, .. } => *credential = Some(name),
+            Self::RegisterSchema { schema, .. } => schema.credential = Some(name),
+            _ => {}
         }
+        self
     }
 
-    /// Makes a command that takes room in the replicated state count towards the shares of a credential. Other
-    /// commands stay as they are.
-    #[must_use]
-    pub fn on_behalf_of(self, credential: Option<&CredentialName>) -> Self {
-        let takes_room = matches!(
-            self,
-            Self::CreateTopic { .. } | Self::CreateGroup { .. } | Self::RegisterSchema { .. }
-        );
-        match credential.filter(|_| takes_room).cloned() {
-            Some(credential) => Self::OnBehalfOf { credential, command: self.encode() },
-            None => self,
+    /// The credential towards whose shares the command counts.
+    pub const fn credential(&self) -> Option<&CredentialName> {
+        match self {
+            Self::CreateTopic { creator: Some(TopicCreator::Credential(name)), .. } => Some(name),
+            Self::CreateGroup { credential, .. } => credential.as_ref(),
+            Self::RegisterSchema { schema, .. } => schema.credential.as_ref(),
+            _ => None,
         }
     }
 
@@ -456,76 +447,151 @@ impl Command {
     pub const fn since(&self) -> ClusterVersion {
         match self {
             Self::CreateTopic { .. }
+            | Self::SetRetention { .. }
+            | Self::RemoveTopic { .. }
+            | Self::RegisterSchema { .. }
+            | Self::RemoveSchemas { .. }
             | Self::CreateGroup { .. }
-            | Self::JoinGroup { .. }
-            | Self::LeaveGroup { .. }
-            | Self::Redrive { .. }
-            | Self::Checkpoint
-            | Self::Purge { .. }
-            | Self::RejoinGroup { .. }
-            | Self::RetryNow { .. }
-            | Self::DiscardDeadLetters { .. }
-            | Self::EditDeadLetter { .. }
+            | Self::ForgetType { .. }
+            | Self::Unsubscribe { .. }
             | Self::SetPaused { .. }
             | Self::Seek { .. }
-            | Self::AddDeadLetter { .. }
-            | Self::ReportCrash { .. }
-            | Self::Trim { .. }
-            | Self::SetRetention { .. }
             | Self::RemoveGroup { .. }
-            | Self::RemoveTopic { .. }
+            | Self::JoinGroup { .. }
+            | Self::LeaveGroup { .. }
+            | Self::RetryNow { .. }
+            | Self::ReportCrash { .. }
+            | Self::RetractCrash { .. }
+            | Self::AddDeadLetter { .. }
+            | Self::EditDeadLetter { .. }
+            | Self::Redrive { .. }
+            | Self::DiscardDeadLetters { .. }
+            | Self::SetDeadLetterQuota { .. }
+            | Self::FireTimers { .. }
+            | Self::SetStateLimit { .. }
+            | Self::ResetState { .. }
             | Self::Schedule { .. }
-            | Self::AddDeadLetterEmitting { .. }
-            | Self::CancelScheduled { .. }
-            | Self::ForgetType { .. }
+            | Self::RemoveScheduled { .. }
+            | Self::ChangeCron(_)
+            | Self::AppendFromSource { .. }
+            | Self::JoinCells { .. }
             | Self::ChangeCredential { .. }
             | Self::OpenInstance { .. }
             | Self::CloseInstance { .. }
-            | Self::Unsubscribe { .. }
-            | Self::FireTimers { .. }
-            | Self::ResetState { .. }
-            | Self::RemoveScheduled { .. }
-            | Self::SetDeadLetterQuota { .. }
-            | Self::RegisterSchema { .. }
-            | Self::RemoveSchemas { .. }
-            | Self::SetStateLimit { .. }
-            | Self::SetDiskShares(_)
-            | Self::RetractCrash { .. }
-            | Self::OnBehalfOf { .. }
-            | Self::CountPublished { .. }
-            | Self::AppendFromSource { .. }
-            | Self::RequestCron(_)
-            | Self::ChangeCron(_)
-            | Self::SkipEvents { .. }
-            | Self::Erase { .. }
-            | Self::ShrinkTopics(_)
-            | Self::ReportWipes { .. }
-            | Self::JoinCells { .. }
-            | Self::CreateTopicForOutbox { .. }
             | Self::CreateAuditTopic
             | Self::AppendAudit { .. }
+            | Self::SkipEvents { .. }
+            | Self::Erase { .. }
+            | Self::ReportWipes { .. }
+            | Self::Trim { .. }
+            | Self::ShrinkTopics(_)
+            | Self::SetDiskShares(_)
+            | Self::Checkpoint
+            | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
         }
     }
 
     /// The version in an encoded [`Command::RaiseVersion`]. It does not decode long commands.
-    pub fn raised_version(bytes: &[u8]) -> Option<ClusterVersion> {
-        // Two variant numbers, and the version.
-        let bytes: &[u8; 10] = bytes.try_into().ok()?;
-        if let Ok(Self::RaiseVersion(version)) = Self::parse(bytes) { Some(version) } else { None }
-    }
-
-    pub fn encode(self) -> Vec<u8> {
-        codec::encode(&VersionedCommand::V1(self))
-    }
-
-    /// Parses a section of a known version.
-    pub fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
-        match codec::decode(bytes) {
-            Ok(VersionedCommand::V1(command)) => Ok(command),
-            Err(_) => Err(Malformed { what: "command section", why: "does not decode" }),
+    pub fn raised_version(section: &Bytes) -> Option<ClusterVersion> {
+        /// The length, the variant number, and the version.
+        const SECTION_BYTES: usize = 10;
+        match (section.len() == SECTION_BYTES).then(|| Self::parse(section))? {
+            Ok(Self::RaiseVersion(version)) => Some(version),
+            _ => None,
         }
     }
+
+    /// Encodes the command as a section.
+    pub fn encode(mut self) -> Vec<u8> {
+        let attachments: Vec<_> = self.attachments_mut().iter_mut().map(mem::take).collect();
+        let mut section = Vec::new();
+        put_length_prefixed(&mut section, &codec::encode(&self));
+        for attachment in &attachments {
+            put_length_prefixed(&mut section, &attachment.body);
+        }
+        section
+    }
+
+    /// Parses a section whose position does not matter.
+    pub fn parse(section: &Bytes) -> Result<Self, Malformed> {
+        Self::parse_at(0, section)
+    }
+
+    /// Parses a section that starts at `at` in the data of an entry. The attachments share its memory, and get their
+    /// own positions in that data.
+    pub fn parse_at(at: u32, section: &Bytes) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::new("command section", section.clone());
+        let encoded = reader.length_prefixed()?;
+        let mut command: Self =
+            codec::decode(&encoded).map_err(|_| reader.malformed("does not decode"))?;
+        for attachment in command.attachments_mut() {
+            if !attachment.body.is_empty() {
+                return Err(reader.malformed("an attachment lies within the command"));
+            }
+            let body = reader.length_prefixed()?;
+            let start = at as usize + section.len() - reader.n_left() - body.len();
+            let at = u32::try_from(start).map_err(|_| reader.malformed("too long"))?;
+            *attachment = Attachment { at, body };
+        }
+        reader.end()?;
+        Ok(command)
+    }
+
+    /// The attachments, in their order in the section. Each command is listed, so that a new one cannot be forgotten.
+    fn attachments_mut(&mut self) -> &mut [Attachment] {
+        match self {
+            Self::FireTimers { records, .. }
+            | Self::Schedule { records }
+            | Self::ChangeCron(ScheduleChange::Tick { records, .. })
+            | Self::AppendAudit { records } => slice::from_mut(records),
+            Self::AddDeadLetter { emitted: sections, .. }
+            | Self::RemoveScheduled { released: sections, .. }
+            | Self::AppendFromSource { sections, .. } => sections,
+            Self::CreateTopic { .. }
+            | Self::SetRetention { .. }
+            | Self::RemoveTopic { .. }
+            | Self::RegisterSchema { .. }
+            | Self::RemoveSchemas { .. }
+            | Self::CreateGroup { .. }
+            | Self::ForgetType { .. }
+            | Self::Unsubscribe { .. }
+            | Self::SetPaused { .. }
+            | Self::Seek { .. }
+            | Self::RemoveGroup { .. }
+            | Self::JoinGroup { .. }
+            | Self::LeaveGroup { .. }
+            | Self::RetryNow { .. }
+            | Self::ReportCrash { .. }
+            | Self::RetractCrash { .. }
+            | Self::EditDeadLetter { .. }
+            | Self::Redrive { .. }
+            | Self::DiscardDeadLetters { .. }
+            | Self::SetDeadLetterQuota { .. }
+            | Self::SetStateLimit { .. }
+            | Self::ResetState { .. }
+            | Self::ChangeCron(ScheduleChange::Store { .. } | ScheduleChange::Remove { .. })
+            | Self::JoinCells { .. }
+            | Self::ChangeCredential { .. }
+            | Self::OpenInstance { .. }
+            | Self::CloseInstance { .. }
+            | Self::CreateAuditTopic
+            | Self::SkipEvents { .. }
+            | Self::Erase { .. }
+            | Self::ReportWipes { .. }
+            | Self::Trim { .. }
+            | Self::ShrinkTopics(_)
+            | Self::SetDiskShares(_)
+            | Self::Checkpoint
+            | Self::Purge { .. }
+            | Self::RaiseVersion(_) => &mut [],
+        }
+    }
+}
+
+fn put_length_prefixed(section: &mut Vec<u8>, bytes: &[u8]) {
+    section.put_u32_le(u32::try_from(bytes.len()).expect("a command fits an entry"));
+    section.put_slice(bytes);
 }
 
 #[cfg(test)]
@@ -534,20 +600,25 @@ mod tests {
 
     use super::*;
 
+    /// The section of a command without attachments, from its variant number and its fields.
+    fn section(variant: u8, fields: &[&[u8]]) -> Vec<u8> {
+        let fields = fields.concat();
+        let len = 4 + fields.len() as u32;
+        [&len.to_le_bytes()[..], &[variant, 0, 0, 0], &fields].concat()
+    }
+
     #[test]
     fn commands_have_their_golden_bytes() {
-        let topic = TopicName::new("users").unwrap();
-        let create = Command::CreateTopic { name: topic };
-        assert_eq!(create.encode(), b"\0\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0users");
+        let create = Command::CreateTopic { name: TopicName::new("users").unwrap(), creator: None };
+        assert_eq!(create.encode(), b"\x12\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0users\0");
         let purge = Command::Purge { index: LogIndex::new(9) };
-        assert_eq!(purge.clone().encode(), b"\0\0\0\0\x06\0\0\0\x09\0\0\0\0\0\0\0");
-        assert_eq!(Command::parse(&purge.clone().encode()), Ok(purge));
+        assert_eq!(purge.encode(), section(41, &[&9_u64.to_le_bytes()]));
         let group = GroupId::new(2);
         let topic = TopicId::new(3);
         let read_at = LogIndex::new(4);
+        let group_and_read_at = b"\x02\0\0\0\x04\0\0\0\0\0\0\0";
         let discard = Command::DiscardDeadLetters { group, read_at, dead_letters: Vec::new() };
-        let golden = b"\0\0\0\0\x09\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
-        assert_eq!(discard.encode(), golden);
+        assert_eq!(discard.encode(), section(19, &[group_and_read_at, &[0; 8]]));
         let edited = DeadLetterRow {
             topic,
             offset: Offset::new(4),
@@ -559,27 +630,52 @@ mod tests {
             records: vec![5].into(),
             original: None,
         };
-        let golden = b"\0\0\0\0\x0A\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0";
-        let golden = [&golden[..], &edited.encode()].concat();
+        let golden = section(17, &[group_and_read_at, &6_u64.to_le_bytes(), &edited.encode()]);
         let edit = Command::EditDeadLetter { group, read_at, n_bytes_before: 6, edited };
         assert_eq!(edit.encode(), golden);
-        // It is the last command of the first version, so its number also pins the count of those commands.
-        let raise = Command::RaiseVersion(ClusterVersion::new(16)).encode();
-        assert_eq!(raise, [0, 0, 0, 0, 49, 0, 0, 0, 16, 0]);
-        assert_eq!(Command::raised_version(&raise), Some(ClusterVersion::new(16)));
         let pause = Command::SetPaused { group, is_paused: true };
-        assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");
+        assert_eq!(pause.encode(), section(8, &[b"\x02\0\0\0\x01"]));
         let dead_letters = DeadLetterCount::default();
         let seek =
             Command::Seek { group, topic, to: Offset::new(4), dead_letters, keeps_state: false };
-        let golden = b"\0\0\0\0\x0C\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
-        assert_eq!(seek.encode(), [&golden[..], &[0; 25]].concat());
+        let place = b"\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
+        assert_eq!(seek.encode(), section(9, &[place, &[0; 25]]));
+        // It is the last command of the first version, so its number also pins the count of those commands.
+        let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
+        assert_eq!(raise, section(42, &[&[2, 0]]));
+        assert_eq!(Command::raised_version(&raise.into()), Some(ClusterVersion::new(2)));
+    }
+
+    #[test]
+    fn attachments_follow_the_command_and_know_their_positions() {
+        let released = vec![Bytes::from("ab").into(), Bytes::from("xyz").into()];
+        let command =
+            Command::RemoveScheduled { read_at: LogIndex::new(4), events: Vec::new(), released };
+        // The entry, no events, and two empty attachments.
+        let fields = [4_u64, 0, 2, 0, 0].map(u64::to_le_bytes);
+        let mut golden = section(25, &[fields.as_flattened()]);
+        golden.extend(b"\x02\0\0\0ab\x03\0\0\0xyz");
+        assert_eq!(command.clone().encode(), golden);
+
+        let mut parsed = Command::parse_at(100, &golden.into()).unwrap();
+        assert_eq!(parsed, command);
+        let positions: Vec<_> = parsed.attachments_mut().iter().map(|it| it.at).collect();
+        assert_eq!(positions, [152, 158]);
+    }
+
+    #[test]
+    fn an_attachment_within_the_command_is_rejected() {
+        let mut bytes = section(24, &[&1_u64.to_le_bytes(), b"x"]);
+        bytes.extend([0; 4]);
+        let malformed = Command::parse(&bytes.into()).unwrap_err();
+        assert_eq!(malformed.why, "an attachment lies within the command");
     }
 
     proptest! {
         #[test]
-        fn parsing_arbitrary_bytes_never_panics(bytes in any::<Vec<u8>>()) {
-            let _ = Command::parse(&bytes);
+        fn parsing_arbitrary_bytes_never_panics(variant in 0_u8..50, fields in any::<Vec<u8>>()) {
+            let _ = Command::parse(&section(variant, &[&fields]).into());
+            let _ = Command::parse(&fields.into());
         }
     }
 }

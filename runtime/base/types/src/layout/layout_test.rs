@@ -15,15 +15,17 @@ use super::headers;
 use super::records::{Records, RecordsBuilder};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use super::transaction::Transaction;
+use crate::attachment::Attachment;
 use crate::credential::Verifier;
+use crate::cron::ScheduleChange;
 use crate::disk_share::{DiskShares, Holder, Overdraft};
 use crate::event::NewEvent;
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
-use crate::layout::command::CredentialChange;
+use crate::layout::command::{CredentialChange, TopicCreator};
 use crate::name::CredentialName;
-use crate::name::{GroupName, TopicName};
+use crate::name::{GroupName, ScheduleName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
 use crate::retention::{Retention, TopicRetention};
 use crate::schema::{RegisteredSchema, SchemaOwner};
@@ -54,6 +56,10 @@ fn group_name() -> impl Strategy<Value = GroupName> {
 
 fn content() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..40)
+}
+
+fn attachment() -> impl Strategy<Value = Attachment> {
+    content().prop_map(|body| Bytes::from(body).into())
 }
 
 fn acks() -> impl Strategy<Value = Acks> {
@@ -147,9 +153,9 @@ fn declarations() -> impl Strategy<Value = Command> {
         prop::sample::select(vec![GroupStart::Earliest, GroupStart::Now, GroupStart::Replay]);
     let topics = prop::collection::vec(topic_name(), 0..4);
     prop_oneof![
-        topic_name().prop_map(|name| Command::CreateTopic { name }),
+        topic_name().prop_map(|name| Command::CreateTopic { name, creator: None }),
         (group_name(), topics, start, declared_types()).prop_map(|(name, topics, start, types)| {
-            Command::CreateGroup { name, topics, start, types }
+            Command::CreateGroup { name, topics, start, types, credential: None }
         }),
         (group(), filters()).prop_map(|(group, filters)| Command::ForgetType {
             group,
@@ -191,7 +197,7 @@ fn scheduled() -> impl Strategy<Value = ScheduledRef> {
 /// Commands that publish events.
 fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
-        content().prop_map(|records| Command::Schedule { records }),
+        attachment().prop_map(|records| Command::Schedule { records }),
         (any::<(String, u64, u64)>(), content()).prop_map(|((source, after, through), section)| {
             let bookmarks = [(7, section.clone().into())].into();
             Command::AppendFromSource {
@@ -199,35 +205,31 @@ fn publishing() -> impl Strategy<Value = Command> {
                 after,
                 through,
                 bookmarks,
-                sections: vec![section.into()],
+                sections: vec![Bytes::from(section).into()],
             }
         }),
-        (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
+        (group(), prop::collection::vec(content(), 0..3), attachment()).prop_map(
             |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
         ),
-        scheduled().prop_map(|ScheduledRef { topic, id, key, .. }| Command::CancelScheduled {
-            topic,
-            id,
-            key: Some(key),
-            credential: None,
-        }),
         (
             any::<u64>(),
             prop::collection::vec(scheduled(), 0..4),
-            prop::collection::vec(content(), 0..4)
+            prop::collection::vec(attachment(), 0..4)
         )
             .prop_map(|(read_at, events, released)| Command::RemoveScheduled {
                 read_at: LogIndex::new(read_at),
                 events,
                 released,
             }),
-        (dead_letter(), any::<u64>(), prop::collection::vec(content(), 0..4)).prop_map(
-            |(dead_letter, wall_ms, emitted)| Command::AddDeadLetterEmitting {
-                dead_letter,
-                wall_ms,
-                emitted,
+        (dead_letter(), any::<(u64, bool)>(), prop::collection::vec(attachment(), 0..4)).prop_map(
+            |(dead_letter, (wall_ms, is_forced), emitted)| {
+                Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted }
             }
         ),
+        attachment().prop_map(|records| {
+            let name = ScheduleName::new("nightly").unwrap();
+            Command::ChangeCron(ScheduleChange::Tick { name, advance: None, records })
+        }),
     ]
 }
 
@@ -295,13 +297,6 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(group, node, start)| {
                 let node = NodeId::new(node);
                 let incarnation = Incarnation::new(start);
-                Command::JoinGroup { group, node, incarnation }
-            })
-            .boxed(),
-        member()
-            .prop_map(|(group, node, start)| {
-                let node = NodeId::new(node);
-                let incarnation = Incarnation::new(start);
                 Command::LeaveGroup { group, node, incarnation }
             })
             .boxed(),
@@ -309,14 +304,7 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|((group, node, start), n_removals)| {
                 let node = NodeId::new(node);
                 let incarnation = Incarnation::new(start);
-                Command::RejoinGroup { group, node, incarnation, n_removals }
-            })
-            .boxed(),
-        (dead_letter(), any::<(u64, bool)>())
-            .prop_map(|(dead_letter, (wall_ms, is_forced))| Command::AddDeadLetter {
-                dead_letter,
-                wall_ms,
-                is_forced,
+                Command::JoinGroup { group, node, incarnation, n_removals }
             })
             .boxed(),
         dead_letter_changes().boxed(),
@@ -337,9 +325,12 @@ fn command() -> impl Strategy<Value = Command> {
         Just(Command::Checkpoint).boxed(),
         Just(Command::CreateAuditTopic).boxed(),
         (group_name(), topic_name())
-            .prop_map(|(outbox, name)| Command::CreateTopicForOutbox { outbox, name })
+            .prop_map(|(outbox, name)| Command::CreateTopic {
+                name,
+                creator: Some(TopicCreator::Outbox(outbox)),
+            })
             .boxed(),
-        any::<Vec<u8>>().prop_map(|it| Command::AppendAudit { records: it.into() }).boxed(),
+        attachment().prop_map(|records| Command::AppendAudit { records }).boxed(),
     ])
 }
 
@@ -367,10 +358,9 @@ fn instances() -> impl Strategy<Value = Command> {
     prop_oneof![
         any::<([[u8; 32]; 2], u64, u64)>()
             .prop_map(move |it| Command::ChangeCredential { name: name(), change: rotate(it) }),
-        any::<Vec<u8>>()
-            .prop_map(move |command| Command::OnBehalfOf { credential: name(), command }),
-        any::<u32>()
-            .prop_map(move |n_events| { Command::CountPublished { credential: name(), n_events } }),
+        topic_name().prop_map(move |topic| {
+            Command::CreateTopic { name: topic, creator: None }.on_behalf_of(Some(&name()))
+        }),
         any::<[u8; 16]>().prop_map(move |it| Command::OpenInstance {
             credential: Some(name()),
             nonce: InstanceNonce::new(it),
@@ -387,55 +377,48 @@ fn instances() -> impl Strategy<Value = Command> {
 fn kind_of(command: &Command) -> u8 {
     match command {
         Command::CreateTopic { .. } => 0,
-        Command::CreateGroup { .. } => 1,
-        Command::JoinGroup { .. } => 2,
-        Command::LeaveGroup { .. } => 3,
-        Command::Redrive { .. } => 4,
-        Command::Checkpoint => 5,
-        Command::Purge { .. } => 6,
-        Command::RejoinGroup { .. } => 7,
-        Command::RetryNow { .. } => 8,
-        Command::DiscardDeadLetters { .. } => 9,
-        Command::EditDeadLetter { .. } => 10,
-        Command::SetPaused { .. } => 11,
-        Command::Seek { .. } => 12,
-        Command::AddDeadLetter { .. } => 13,
+        Command::SetRetention { .. } => 1,
+        Command::RemoveTopic { .. } => 2,
+        Command::RegisterSchema { .. } => 3,
+        Command::RemoveSchemas { .. } => 4,
+        Command::CreateGroup { .. } => 5,
+        Command::ForgetType { .. } => 6,
+        Command::Unsubscribe { .. } => 7,
+        Command::SetPaused { .. } => 8,
+        Command::Seek { .. } => 9,
+        Command::RemoveGroup { .. } => 10,
+        Command::JoinGroup { .. } => 11,
+        Command::LeaveGroup { .. } => 12,
+        Command::RetryNow { .. } => 13,
         Command::ReportCrash { .. } => 14,
-        Command::Trim { .. } => 15,
-        Command::SetRetention { .. } => 16,
-        Command::RemoveGroup { .. } => 17,
-        Command::RemoveTopic { .. } => 18,
-        Command::Schedule { .. } => 19,
-        Command::AddDeadLetterEmitting { .. } => 20,
-        Command::CancelScheduled { .. } => 21,
-        Command::ForgetType { .. } => 22,
-        Command::ChangeCredential { .. } => 23,
-        Command::OpenInstance { .. } => 24,
-        Command::CloseInstance { .. } => 25,
-        Command::Unsubscribe { .. } => 26,
-        Command::FireTimers { .. } => 27,
-        Command::ResetState { .. } => 28,
-        Command::RemoveScheduled { .. } => 29,
-        Command::SetDeadLetterQuota { .. } => 30,
-        Command::RegisterSchema { .. } => 31,
-        Command::RemoveSchemas { .. } => 32,
-        Command::SetStateLimit { .. } => 33,
-        Command::SetDiskShares(_) => 34,
-        Command::RetractCrash { .. } => 35,
-        Command::OnBehalfOf { .. } => 36,
-        Command::CountPublished { .. } => 37,
-        Command::AppendFromSource { .. } => 38,
-        Command::RequestCron(_) => 39,
-        Command::ChangeCron(_) => 40,
-        Command::SkipEvents { .. } => 41,
-        Command::Erase { .. } => 42,
-        Command::ShrinkTopics(_) => 43,
-        Command::ReportWipes { .. } => 44,
-        Command::JoinCells { .. } => 45,
-        Command::CreateAuditTopic => 46,
-        Command::AppendAudit { .. } => 47,
-        Command::CreateTopicForOutbox { .. } => 48,
-        Command::RaiseVersion(_) => 49,
+        Command::RetractCrash { .. } => 15,
+        Command::AddDeadLetter { .. } => 16,
+        Command::EditDeadLetter { .. } => 17,
+        Command::Redrive { .. } => 18,
+        Command::DiscardDeadLetters { .. } => 19,
+        Command::SetDeadLetterQuota { .. } => 20,
+        Command::FireTimers { .. } => 21,
+        Command::SetStateLimit { .. } => 22,
+        Command::ResetState { .. } => 23,
+        Command::Schedule { .. } => 24,
+        Command::RemoveScheduled { .. } => 25,
+        Command::ChangeCron(_) => 26,
+        Command::AppendFromSource { .. } => 27,
+        Command::JoinCells { .. } => 28,
+        Command::ChangeCredential { .. } => 29,
+        Command::OpenInstance { .. } => 30,
+        Command::CloseInstance { .. } => 31,
+        Command::CreateAuditTopic => 32,
+        Command::AppendAudit { .. } => 33,
+        Command::SkipEvents { .. } => 34,
+        Command::Erase { .. } => 35,
+        Command::ReportWipes { .. } => 36,
+        Command::Trim { .. } => 37,
+        Command::ShrinkTopics(_) => 38,
+        Command::SetDiskShares(_) => 39,
+        Command::Checkpoint => 40,
+        Command::Purge { .. } => 41,
+        Command::RaiseVersion(_) => 42,
     }
 }
 
@@ -505,9 +488,9 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         behind in any::<u8>(),
     ) {
-        let bytes = command.clone().encode();
-        // Version and variant, each as a number of four bytes.
-        prop_assert_eq!(&bytes[..8], &[0, 0, 0, 0, kind_of(&command), 0, 0, 0]);
+        let bytes = Bytes::from(command.clone().encode());
+        // The variant number follows the length.
+        prop_assert_eq!(&bytes[4..8], &[kind_of(&command), 0, 0, 0]);
         prop_assert_eq!(Command::parse(&bytes), Ok(command));
         only_whole(&bytes, cut.index(bytes.len()), behind, |bytes| Command::parse(&bytes).ok())?;
     }

@@ -53,7 +53,12 @@ impl Cluster {
                 host: None,
             });
         }
-        cluster.apply(Command::join(OWN, INSTANCE, cluster.incarnation(INSTANCE), 0));
+        cluster.apply(Command::JoinGroup {
+            group: OWN,
+            node: INSTANCE,
+            incarnation: cluster.incarnation(INSTANCE),
+            n_removals: 0,
+        });
         cluster
     }
 
@@ -87,8 +92,8 @@ impl Cluster {
         }
     }
 
-    fn run(&self, command: Command) -> Option<Refused> {
-        self.refusal(Message::Command { id: Token::new(1), command })
+    fn run(&self, request: impl Into<LeaderRequest>) -> Option<Refused> {
+        self.refusal(Message::Request { id: Token::new(1), request: request.into() })
     }
 
     /// The message of a member, as the dispatcher gets it.
@@ -108,7 +113,7 @@ fn credential() -> CredentialName {
 fn create_group(name: &str, topic: &str, start: GroupStart) -> Command {
     let name = GroupName::new(name).unwrap();
     let topics = vec![TopicName::new(topic).unwrap()];
-    Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() }
+    Command::CreateGroup { name, topics, start, types: DeclaredTypes::default(), credential: None }
 }
 
 fn section(topic: TopicId, is_scheduled: bool) -> Bytes {
@@ -207,8 +212,8 @@ fn an_instance_runs_only_its_own_commands() {
     let cluster = Cluster::new();
     let of = |node, incarnation| {
         [
-            Command::join(OWN, node, incarnation, 0),
-            Command::join(OWN, node, incarnation, 1),
+            Command::JoinGroup { group: OWN, node, incarnation, n_removals: 0 },
+            Command::JoinGroup { group: OWN, node, incarnation, n_removals: 1 },
             Command::LeaveGroup { group: OWN, node, incarnation },
             Command::CloseInstance { instance: node, incarnation },
         ]
@@ -227,7 +232,7 @@ fn an_instance_runs_only_its_own_commands() {
         },
         Command::SetPaused { group: OWN, is_paused: true },
         Command::CreateAuditTopic,
-        Command::AppendAudit { records: Vec::new().into() },
+        Command::AppendAudit { records: Bytes::new().into() },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
         Command::RetractCrash { events: Vec::new() },
@@ -276,13 +281,18 @@ fn foreign_groups_and_topics_are_refused() {
     let cluster = Cluster::new();
     assert_eq!(cluster.run(create_group("billing.i1", "orders", GroupStart::Replay)), None);
     for command in [
-        Command::join(FOREIGN, INSTANCE, cluster.incarnation(INSTANCE), 0),
+        Command::JoinGroup {
+            group: FOREIGN,
+            node: INSTANCE,
+            incarnation: cluster.incarnation(INSTANCE),
+            n_removals: 0,
+        },
         create_group("audit", "orders", GroupStart::Now),
         create_group("billing", "private", GroupStart::Now),
         create_group("billing.i2", "orders", GroupStart::Now),
         create_group("billing.n1", "orders", GroupStart::Now),
-        Command::CreateTopic { name: TopicName::new("other").unwrap() },
-        Command::Schedule { records: section(PRIVATE, true).to_vec() },
+        Command::CreateTopic { name: TopicName::new("other").unwrap(), creator: None },
+        Command::Schedule { records: section(PRIVATE, true).into() },
     ] {
         assert!(matches!(cluster.run(command.clone()), Some(Refused::Forbidden(_))), "{command:?}");
     }
@@ -326,7 +336,7 @@ fn an_instance_cannot_publish_in_the_name_of_another_group() {
 
 #[test]
 fn an_instance_cancels_only_in_its_own_name_and_its_own_topics() {
-    let cancel = |topic, credential| Command::CancelScheduled {
+    let cancel = |topic, credential| LeaderRequest::CancelScheduled {
         topic,
         id: "e".to_owned(),
         key: None,
@@ -335,7 +345,7 @@ fn an_instance_cancels_only_in_its_own_name_and_its_own_topics() {
     let cluster = Cluster::new();
     assert!(matches!(cluster.run(cancel(PRIVATE, None)), Some(Refused::Forbidden(_))));
     for claimed in [None, CredentialName::new("other").ok()] {
-        let message = |command| Message::Command { id: Token::new(1), command };
+        let message = |request| Message::Request { id: Token::new(1), request };
         let allowed = Verdict::Allow(message(cancel(ALLOWED, Some(credential()))));
         assert_eq!(cluster.send(message(cancel(ALLOWED, claimed))).unwrap(), allowed);
     }
@@ -504,15 +514,14 @@ fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
     let remove =
         Command::RemoveSchemas { topic: ALLOWED, event_type, owner: None, keeps_newest: false };
     assert_eq!(cluster.run(remove), Some(Forbidden::Command.into()));
-    let message = |command| Message::Command { id: Token::new(1), command };
+    let message =
+        |command: Command| Message::Request { id: Token::new(1), request: command.into() };
     let passed = register("orders", publisher("billing")).on_behalf_of(Some(&credential()));
     let verdict = cluster.send(message(register("orders", publisher("shop"))));
     assert_eq!(verdict, Ok(Verdict::Allow(message(passed.clone()))));
-    assert_eq!(
-        cluster.run(passed),
-        Some(Forbidden::Command.into()),
-        "it could name any credential"
-    );
+    let other = CredentialName::new("other").unwrap();
+    let disguised = register("orders", publisher("billing")).on_behalf_of(Some(&other));
+    assert_eq!(cluster.send(message(disguised)), Ok(Verdict::Allow(message(passed))));
 }
 
 #[test]
@@ -520,15 +529,15 @@ fn an_instance_may_only_declare_the_schedules_of_its_own_group() {
     let cluster = Cluster::new();
     let name = ScheduleName::new("billing.nightly").unwrap();
     let declare = |group| {
-        cluster.run(ScheduleRequest::Declare { group, schedules: DeclaredSchedules::new() }.into())
+        cluster.run(ScheduleRequest::Declare { group, schedules: DeclaredSchedules::new() })
     };
     let read = |topic| cluster.run(create_group("billing", topic, GroupStart::Earliest));
     assert_eq!((declare(OWN), read("tidings.schedules.billing")), (None, None));
     for refusal in [
         declare(FOREIGN),
         read("tidings.schedules.audit"),
-        cluster.run(ScheduleRequest::Run { name: name.clone() }.into()),
-        cluster.run(ScheduleChange::Remove { name }.into()),
+        cluster.run(ScheduleRequest::Run { name: name.clone() }),
+        cluster.run(Command::ChangeCron(ScheduleChange::Remove { name })),
     ] {
         assert!(matches!(refusal, Some(Refused::Forbidden(_))), "{refusal:?}");
     }

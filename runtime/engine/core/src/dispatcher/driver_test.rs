@@ -258,6 +258,7 @@ impl World {
                 topics: topics.to_vec(),
                 start,
                 types: Default::default(),
+                credential: None,
             });
         }
         let [users, orders, mails] = names.map(|name| self.state.topic_id(&name).unwrap());
@@ -322,7 +323,7 @@ impl World {
         let incarnation = Incarnation::new(incarnation);
         let n_removals =
             removals.filter(|it| (it.0, it.1) == (node, incarnation)).map(|it| it.2).sum();
-        self.command(Command::join(group, node, incarnation, n_removals));
+        self.command(Command::JoinGroup { group, node, incarnation, n_removals });
     }
 
     pub(super) fn leave(&mut self, group: GroupId, node: NodeId) {
@@ -629,7 +630,7 @@ impl World {
             for (group, n_removals) in process.joins.clone() {
                 self.processes.get_mut(&node).unwrap().joins.remove(&group);
                 let incarnation = Incarnation::new(incarnation);
-                self.command(Command::join(group, node, incarnation, n_removals));
+                self.command(Command::JoinGroup { group, node, incarnation, n_removals });
                 self.begin(node, group);
             }
         }

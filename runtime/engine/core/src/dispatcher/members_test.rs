@@ -145,7 +145,7 @@ fn late_join_does_not_undo_a_removal() {
         !world.is_running(other, group, topic, Offset::ZERO),
         "the other member has handled it"
     );
-    world.command(Command::JoinGroup { group, node: away, incarnation });
+    world.command(Command::JoinGroup { group, node: away, incarnation, n_removals: 0 });
 
     world.break_link(other);
     world.follow();

@@ -119,11 +119,8 @@ impl PendingDeadLetter {
     /// The command that stores it, at this wall time.
     pub(super) fn command(&self, wall_ms: u64) -> Command {
         let dead_letter = self.dead_letter.clone();
-        if self.emitted.is_empty() {
-            return Command::AddDeadLetter { dead_letter, wall_ms, is_forced: false };
-        }
-        let emitted = self.emitted.iter().map(|section| section.to_vec()).collect();
-        Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted }
+        let emitted = self.emitted.iter().cloned().map(Into::into).collect();
+        Command::AddDeadLetter { dead_letter, wall_ms, is_forced: false, emitted }
     }
 }
 

@@ -100,7 +100,7 @@ impl Timers {
             index_keys.push(index_key.to_vec());
         }
         if !index_keys.is_empty() {
-            let records = records.finish(self.topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+            let records = records.finish(self.topic, ProducerId::NONE, Sequence::new(0)).into();
             let command = Command::FireTimers { group: step.group, index_keys, records };
             self.is_firing = true;
             step.propose(PendingProposal::Timers, command.encode().into());

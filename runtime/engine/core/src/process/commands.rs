@@ -7,6 +7,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, ProcessId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::leader_request::LeaderRequest;
 
 use crate::declaration::Declaration;
 use crate::input::StateEdit;
@@ -14,61 +15,61 @@ use crate::message::{CommandFailure, CommandResult, Message};
 use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
-use crate::process::requests::{Requester, WaitingCommand};
+use crate::process::requests::{Requester, WaitingRequest};
 use crate::process::{Drain, Process, Work};
 use crate::task::scheduled::ScheduledId;
 
 impl<R> Process<R> {
-    pub(super) fn command(
+    pub(super) fn request(
         &mut self,
         now: StepTime,
-        command: Command,
+        request: LeaderRequest,
         reply: R,
         out: &mut Vec<Output<R>>,
     ) {
         if self.leader() != Leader::Unknown {
-            self.send_command(now, command, Requester::Caller(reply), out);
-        } else if let Some(reply) = self.requests.wait(now.mono, command, reply) {
+            self.send_request(now, request, Requester::Caller(reply), out);
+        } else if let Some(reply) = self.requests.wait(now.mono, request, reply) {
             out.push(Output::Reply { reply, result: Err(CommandFailure::NotProposed) });
         }
     }
 
-    /// Sends a command to the leader, and returns the token of the request.
-    pub(super) fn send_command(
+    /// Sends a request to the leader, and returns its token.
+    pub(super) fn send_request(
         &mut self,
         now: StepTime,
-        command: Command,
+        request: LeaderRequest,
         requester: Requester<R>,
         out: &mut Vec<Output<R>>,
     ) -> Token {
         let token = self.requests.issue_for(requester);
         match self.leader() {
-            Leader::This => self.take_command(now, token, command, out),
+            Leader::This => self.take_request(now, token, request, out),
             // An older leader could not decode the message, and would close the link.
             Leader::Peer(to)
-                if self.search.version_of(to).is_some_and(|it| it < command.since()) =>
+                if self.search.version_of(to).is_some_and(|it| it < request.since()) =>
             {
-                let refused = Refused::NeedsUpgrade { needed: command.since() };
+                let refused = Refused::NeedsUpgrade { needed: request.since() };
                 self.reply(now, token, Err(CommandFailure::Refused(refused)), out);
             }
             Leader::Peer(to) => {
-                out.push(Output::Send { to, message: Message::Command { id: token, command } });
+                out.push(Output::Send { to, message: Message::Request { id: token, request } });
             }
             Leader::Unknown => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
         token
     }
 
-    /// Takes the command of a request, while this process leads.
-    pub(super) fn take_command(
+    /// Takes a request, while this process leads.
+    pub(super) fn take_request(
         &mut self,
         now: StepTime,
         token: Token,
-        command: Command,
+        request: LeaderRequest,
         out: &mut Vec<Output<R>>,
     ) {
-        let needed = command.since();
-        match command {
+        let needed = request.since();
+        match request {
             _ if self.replica().is_some_and(|replica| replica.state().version() < needed) => {
                 self.reply(
                     now,
@@ -77,27 +78,29 @@ impl<R> Process<R> {
                     out,
                 );
             }
-            Command::CancelScheduled { topic, id, key, credential } => {
+            LeaderRequest::CancelScheduled { topic, id, key, credential } => {
                 let id = ScheduledId::new(topic, id, key);
                 self.cancel_scheduled(now, token, id, credential, out)
             }
-            Command::RequestCron(request) => self.request_cron(now, token, *request, out),
-            Command::CountPublished { credential, n_events } => {
+            LeaderRequest::Cron(request) => self.request_cron(now, token, *request, out),
+            LeaderRequest::CountPublished { credential, n_events } => {
                 let result = match self.count_published(now, &credential, n_events, None, out) {
                     Ok(()) => Ok(CommandReply::Done),
                     Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
                 };
                 self.reply(now, token, result, out);
             }
-            command => self.propose(token, SectionKind::Command, command.encode().into()),
+            LeaderRequest::Propose(command) => {
+                self.propose(token, SectionKind::Command, command.encode().into())
+            }
         }
     }
 
-    /// There is a leader: sends the commands that have waited for a leader.
+    /// There is a leader: sends the requests that have waited for a leader.
     pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.refuse_expired(now, out);
-        for WaitingCommand { command, reply, .. } in self.requests.take_waiting() {
-            self.send_command(now, command, Requester::Caller(reply), out);
+        for WaitingRequest { request, reply, .. } in self.requests.take_waiting() {
+            self.send_request(now, request, Requester::Caller(reply), out);
         }
     }
 
@@ -223,8 +226,13 @@ impl<R> Process<R> {
             && self.poison_events.is_empty()
             && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
         {
-            let command = Command::join(group, self.node, self.incarnation, n_removals);
-            let token = self.send_command(now, command, Requester::Join(group), out);
+            let command = Command::JoinGroup {
+                group,
+                node: self.node,
+                incarnation: self.incarnation,
+                n_removals,
+            };
+            let token = self.send_request(now, command.into(), Requester::Join(group), out);
             self.memberships.joining(group, token, now.mono);
         }
     }
@@ -260,7 +268,7 @@ impl<R> Process<R> {
         }
         self.report_crash_at = now.mono + REPLY_TIMEOUT;
         let command = Command::ReportCrash { events: self.poison_events.clone() };
-        self.send_command(now, command, Requester::CrashReport, out);
+        self.send_request(now, command.into(), Requester::CrashReport, out);
     }
 
     fn crash_report_replied(

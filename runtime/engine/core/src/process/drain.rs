@@ -81,7 +81,7 @@ impl<R> Process<R> {
                 let node = self.node;
                 let incarnation = self.incarnation;
                 let command = Command::LeaveGroup { group, node, incarnation };
-                self.send_command(now, command, Requester::Leave(group), out);
+                self.send_request(now, command.into(), Requester::Leave(group), out);
             }
         }
     }

@@ -66,7 +66,7 @@ impl<R> Process<R> {
                 return;
             }
             // A late message of a connection that has ended.
-            Message::Propose { .. } | Message::Command { .. } | Message::ToLeader { .. }
+            Message::Propose { .. } | Message::Request { .. } | Message::ToLeader { .. }
                 if !self.connected_peers.is_connected(from) =>
             {
                 return;

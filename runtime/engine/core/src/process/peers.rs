@@ -143,9 +143,9 @@ impl<R> Process<R> {
                 let token = self.requests.issue_for(Requester::PeerBatch(from, id));
                 self.propose(token, SectionKind::Records, section);
             }
-            Message::Command { id, command } => {
+            Message::Request { id, request } => {
                 let token = self.requests.issue_for(Requester::PeerCommand(from, id));
-                self.take_command(now, token, command, out);
+                self.take_request(now, token, request, out);
             }
             Message::ToLeader { session, message } => {
                 self.connected_peers.set_session(from, session);

@@ -10,6 +10,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{CALL_TIMEOUT, PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::SplitMix;
@@ -134,8 +135,9 @@ impl Node {
             topics,
             start: GroupStart::Earliest,
             types: Default::default(),
+            credential: None,
         };
-        self.step(Input::Command { command, reply: 1 });
+        self.step(Input::Request { request: command.into(), reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
         self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
@@ -175,7 +177,7 @@ fn at(mono: Duration) -> StepTime {
 fn command_without_a_leader_is_refused_in_time() {
     let mut node = Node::with(None, None);
     let command = Command::Checkpoint;
-    node.step(Input::Command { command, reply: 7 });
+    node.step(Input::Request { request: command.into(), reply: 7 });
     node.now = CALL_TIMEOUT - Duration::from_millis(1);
     node.step(Input::Wake);
     assert_eq!(node.reply(), None);
@@ -204,7 +206,7 @@ fn leader_does_not_connect_a_process_with_another_history() {
 #[test]
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut node = Node::with(None, None);
-    node.step(Input::Command { command: Command::Checkpoint, reply: 7 });
+    node.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     node.now = Duration::from_secs(1);
     node.step(Input::Wake);
@@ -214,7 +216,7 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
     node.step(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(node.process.leader(), Leader::Peer(PEER));
     let sent = |it: &Output<u32>| {
-        matches!(it, Output::Send { to: PEER, message: Message::Command { .. } })
+        matches!(it, Output::Send { to: PEER, message: Message::Request { .. } })
     };
     assert!(node.outputs.iter().any(sent), "{:?}", node.outputs);
     node.step(Input::LinkDown(PEER));
@@ -226,11 +228,11 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
 #[test]
 fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
     let mut node = Node::with(None, None);
-    node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(1) });
+    node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(0) });
     node.now = Duration::from_secs(1);
     node.step(Input::Wake);
     node.step(Input::Message { from: PEER, message: Message::IsLeader });
-    node.step(Input::Command { command: Command::Checkpoint, reply: 7 });
+    node.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
     assert_eq!(node.reply(), Some((7, Err(CommandFailure::Refused(refused)))));
 }
@@ -239,8 +241,8 @@ fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
 #[test]
 fn unknown_version_halts_the_replica_without_a_loss() {
     let mut node = Node::lone();
-    node.step(Input::Command {
-        command: Command::RaiseVersion(ClusterVersion::new(999)),
+    node.step(Input::Request {
+        request: Command::RaiseVersion(ClusterVersion::new(999)).into(),
         reply: 7,
     });
     let has_halted = |it: &Output<u32>| matches!(it, Output::Damaged(damage) if !damage.is_loss());
@@ -306,8 +308,8 @@ fn busy_process_leaves_no_group_early() {
     node.now = Duration::from_millis(1_200);
     node.step(Input::Wake);
     let leaves = |it: &Output<u32>| {
-        matches!(it, Output::Send { message: Message::Command { command, .. }, .. }
-            if matches!(command, Command::LeaveGroup { .. }))
+        matches!(it, Output::Send { message: Message::Request { request, .. }, .. }
+            if matches!(request, LeaderRequest::Propose(Command::LeaveGroup { .. })))
     };
     assert!(!node.outputs.iter().any(leaves), "{:?}", node.outputs);
 }
@@ -324,7 +326,7 @@ fn deleted_group_does_not_stop_the_others() {
     for command in
         [Command::LeaveGroup { group, node: NODE, incarnation }, Command::RemoveGroup { group }]
     {
-        node.step(Input::Command { command, reply: 3 });
+        node.step(Input::Request { request: command.into(), reply: 3 });
         assert!(matches!(node.reply(), Some((3, Ok(_)))));
         while node.deliver() {}
     }

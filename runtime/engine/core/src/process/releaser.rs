@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tidings_replica::StepTime;
 use tidings_state_machine::StateMachine;
+use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
@@ -248,7 +249,7 @@ impl Releaser {
 }
 
 /// One records section for each run of events of one topic, so that the log keeps the order of their times.
-fn sections(due: &[(ScheduledRef, Event)]) -> Vec<Vec<u8>> {
+fn sections(due: &[(ScheduledRef, Event)]) -> Vec<Attachment> {
     let runs = due.chunk_by(|(left, _), (right, _)| left.topic == right.topic);
     let section = |run: &[(ScheduledRef, Event)]| {
         let mut records = RecordsBuilder::with_capacity(0);

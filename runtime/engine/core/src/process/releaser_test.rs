@@ -47,7 +47,9 @@ impl Leader {
         let store = Store::open(opened.unwrap().log.reader()).unwrap();
         let mut leader = Self { state, store, releaser, wall_ms: 0, appended };
         for name in ["a", "b"] {
-            leader.apply(Command::CreateTopic { name: TopicName::new(name).unwrap() }).unwrap();
+            leader
+                .apply(Command::CreateTopic { name: TopicName::new(name).unwrap(), creator: None })
+                .unwrap();
         }
         leader
     }

@@ -1,13 +1,13 @@
-//! Requests that wait for a reply, and commands that wait for a leader.
+//! Requests that wait for a reply, or for a leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, NodeId, Token};
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::CALL_TIMEOUT;
 
-/// Maximum number of commands that wait for a leader. Further commands are refused at once.
+/// Maximum number of requests that wait for a leader. Further requests are refused at once.
 const WAITING_MAX: usize = 1_024;
 
 /// The receiver of the reply to a request.
@@ -31,11 +31,11 @@ pub(crate) enum Requester<R> {
     PeerBatch(NodeId, Token),
 }
 
-/// A command that waits for a leader, and its caller.
+/// A request that waits for a leader, and its caller.
 #[derive(Debug)]
-pub(crate) struct WaitingCommand<R> {
+pub(crate) struct WaitingRequest<R> {
     deadline: Duration,
-    pub(crate) command: Command,
+    pub(crate) request: LeaderRequest,
     pub(crate) reply: R,
 }
 
@@ -44,8 +44,8 @@ pub(crate) struct WaitingCommand<R> {
 pub(crate) struct Requests<R> {
     n_issued: u64,
     in_flight: BTreeMap<Token, Requester<R>>,
-    /// The commands that wait for a leader, oldest first.
-    waiting: VecDeque<WaitingCommand<R>>,
+    /// The requests that wait for a leader, oldest first.
+    waiting: VecDeque<WaitingRequest<R>>,
 }
 
 impl<R> Requests<R> {
@@ -88,13 +88,13 @@ impl<R> Requests<R> {
         });
     }
 
-    /// Keeps a command until there is a leader. Returns the caller if too many commands are
+    /// Keeps a request until there is a leader. Returns the caller if too many requests are
     /// waiting.
-    pub(crate) fn wait(&mut self, now: Duration, command: Command, reply: R) -> Option<R> {
+    pub(crate) fn wait(&mut self, now: Duration, request: LeaderRequest, reply: R) -> Option<R> {
         if self.waiting.len() >= WAITING_MAX {
             return Some(reply);
         }
-        self.waiting.push_back(WaitingCommand { deadline: now + CALL_TIMEOUT, command, reply });
+        self.waiting.push_back(WaitingRequest { deadline: now + CALL_TIMEOUT, request, reply });
         None
     }
 
@@ -104,7 +104,7 @@ impl<R> Requests<R> {
         if is_expired { self.waiting.pop_front().map(|it| it.reply) } else { None }
     }
 
-    pub(crate) fn take_waiting(&mut self) -> VecDeque<WaitingCommand<R>> {
+    pub(crate) fn take_waiting(&mut self) -> VecDeque<WaitingRequest<R>> {
         std::mem::take(&mut self.waiting)
     }
 }

@@ -7,6 +7,7 @@ use tidings_replica::StepTime;
 use tidings_types::cron::ScheduleRequest;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::Token;
+use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{SCHEDULED_STEP_BYTES, TICK};
 use tidings_types::name::CredentialName;
@@ -101,8 +102,8 @@ impl<R> Process<R> {
         if self.is_stopping || replica.reader().space() != DiskSpace::Available {
             return;
         }
-        for command in self.ticker.start(now, replica.state(), &self.dispatcher) {
-            self.send_command(now, command, Requester::Ticker, out);
+        for request in self.ticker.start(now, replica.state(), &self.dispatcher) {
+            self.send_request(now, request, Requester::Ticker, out);
         }
     }
 
@@ -116,7 +117,7 @@ impl<R> Process<R> {
     ) {
         let state = self.replica().expect("a leader has a replica").state();
         match ticker::plan(request, now.wall_ms, state) {
-            Ok(Some(change)) => self.take_command(now, token, change.into(), out),
+            Ok(Some(change)) => self.take_request(now, token, Command::from(change).into(), out),
             Ok(None) => self.reply(now, token, Ok(CommandReply::Done), out),
             Err(refused) => self.reply(now, token, Err(CommandFailure::Refused(refused)), out),
         }

@@ -5,6 +5,7 @@ use tidings_replica::StepTime;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
 use tidings_types::share::ShareExceeded;
 
@@ -58,8 +59,11 @@ impl<R> Process<R> {
                 let reason = NotProposed::ShareExceeded(count(n_events(section), None)?);
                 return Some(Message::BatchRefused { id: *id, reason });
             }
-            Message::Command { id, command: Command::Schedule { records } } => {
-                let exceeded = count(n_events(&Bytes::copy_from_slice(records)), None)?;
+            Message::Request {
+                id,
+                request: LeaderRequest::Propose(Command::Schedule { records }),
+            } => {
+                let exceeded = count(n_events(&records.body), None)?;
                 let result = Err(CommandFailure::Refused(exceeded.into()));
                 return Some(Message::CommandReply { id: *id, result });
             }

@@ -20,6 +20,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::single_event;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::ScheduleName;
 use tracing::{error, info};
 
@@ -53,24 +54,26 @@ impl Ticker {
         *self = Self { n_pending: self.n_pending, ..Self::default() };
     }
 
-    /// The commands of the next round. Each needs a call of [`Self::replied`].
+    /// The requests of the next round. Each needs a call of [`Self::replied`].
     pub(crate) fn start(
         &mut self,
         now: StepTime,
         state: &StateMachine,
         dispatcher: &Dispatcher,
-    ) -> Vec<Command> {
+    ) -> Vec<LeaderRequest> {
         if self.n_pending > 0 {
             return Vec::new();
         }
-        let mut commands = self.due_ticks(now.wall_ms, state);
+        let ticks = self.due_ticks(now.wall_ms, state);
+        let mut requests: Vec<_> = ticks.into_iter().map(LeaderRequest::from).collect();
         if now.mono >= self.review_at {
             self.review_at = now.mono + REVIEW_INTERVAL;
-            commands.extend(changed(state, dispatcher).map(Command::from));
-            commands.extend(self.removals(now.mono, state, dispatcher));
+            requests.extend(changed(state, dispatcher).map(LeaderRequest::from));
+            let removals = self.removals(now.mono, state, dispatcher);
+            requests.extend(removals.into_iter().map(LeaderRequest::from));
         }
-        self.n_pending = commands.len();
-        commands
+        self.n_pending = requests.len();
+        requests
     }
 
     /// Notes that a command has its result. If it has failed, the state is unchanged, and a later round repeats it.

@@ -1,6 +1,7 @@
 //! The first messages of a connection: versions, proofs, and the id of the instance.
 //!
-//! The messages with the versions never change their layout. All other messages are bincode.
+//! The messages with the versions never change their layout, and the node's greeting always begins with the magic
+//! number. All messages are bincode.
 
 use std::io;
 
@@ -13,13 +14,21 @@ use tidings_types::effect::Refused;
 use tidings_types::id::{ClusterId, Incarnation, InstanceNonce, NodeId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::CredentialName;
-use tidings_types::version::ClusterVersion;
+use tidings_types::version::{ClusterVersion, MAGIC};
 
 use crate::instances::connection::Connection;
 use crate::instances::secret::{Key, Secret, is_client_proof, server_proof};
 
 const OLDEST_VERSION: u16 = ClusterVersion::FIRST.get();
 const VERSION: u16 = ClusterVersion::NEWEST.get();
+const OWN_VERSIONS: Versions = Versions { oldest: OLDEST_VERSION, newest: VERSION };
+
+/// The cluster versions that one side speaks. They are its first message.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Versions {
+    oldest: u16,
+    newest: u16,
+}
 
 /// The node at the other side of a connection. It is proved only by an [`Admission`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +99,10 @@ pub enum HandshakeError {
          {OLDEST_VERSION} to {VERSION}; build the older of the two with a newer tidings"
     )]
     Version { oldest: u16, newest: u16 },
+    #[error(
+        "the node runs a development build from before tidings 0.1, which works with no release"
+    )]
+    Unreleased,
     #[error("the other side has sent an invalid message")]
     Malformed,
     #[error(
@@ -105,8 +118,11 @@ pub enum HandshakeError {
 /// # Errors
 /// If the other side is no node, or has no version in common with this program.
 pub async fn read_greeting(connection: &mut Connection) -> Result<Greeting, HandshakeError> {
-    check_versions(connection).await?;
-    read(connection).await
+    let versions = read(connection).await?;
+    let message = connection.read().await?;
+    let greeting = message.strip_prefix(&MAGIC).ok_or(HandshakeError::Unreleased)?;
+    agree(connection, versions)?;
+    decode(greeting).map_err(|_| HandshakeError::Malformed)
 }
 
 /// Asks the node to admit an instance. `is_open` says that another connection has admitted it before: then
@@ -123,7 +139,9 @@ pub async fn apply(
 ) -> Result<Admission, HandshakeError> {
     let credential = secret.name().clone();
     let proof = secret.client_proof(&connection.binding);
-    connection.write(&[&versions(), &encode(&Hello { credential, proof, nonce, is_open })]).await?;
+    connection
+        .write(&[&encode(&OWN_VERSIONS), &encode(&Hello { credential, proof, nonce, is_open })])
+        .await?;
     let (admission, proof) = read::<Result<(Admission, Key), Refusal>>(connection).await??;
     let is_proved = secret.is_server_proof(&connection.binding, &proof);
     if is_proved { Ok(admission) } else { Err(HandshakeError::Impostor) }
@@ -149,8 +167,9 @@ impl Applicant {
         connection: &mut Connection,
         greeting: Greeting,
     ) -> Result<Self, HandshakeError> {
-        connection.write(&[&versions(), &encode(&greeting)]).await?;
-        check_versions(connection).await?;
+        connection.write(&[&encode(&OWN_VERSIONS), &encode(&(MAGIC, greeting))]).await?;
+        let versions = read(connection).await?;
+        agree(connection, versions)?;
         let Hello { credential, proof, nonce, is_open } = read(connection).await?;
         Ok(Self { credential, nonce, is_open, proof, binding: connection.binding })
     }
@@ -175,12 +194,9 @@ impl Applicant {
     }
 }
 
-fn versions() -> Vec<u8> {
-    encode(&(OLDEST_VERSION, VERSION))
-}
-
-async fn check_versions(connection: &mut Connection) -> Result<(), HandshakeError> {
-    let (oldest, newest) = read(connection).await?;
+/// Checks that the other side has a version in common with this program, and notes its newest version.
+fn agree(connection: &mut Connection, other: Versions) -> Result<(), HandshakeError> {
+    let Versions { oldest, newest } = other;
     connection.version = ClusterVersion::new(newest);
     let have_one_in_common = oldest <= VERSION && newest >= OLDEST_VERSION;
     if have_one_in_common { Ok(()) } else { Err(HandshakeError::Version { oldest, newest }) }
@@ -242,9 +258,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_development_build_is_refused_whatever_versions_it_names() {
+        let (mut client, mut server) = connected().await;
+        server.write(&[&encode(&OWN_VERSIONS), &encode(&GREETING)]).await.unwrap();
+        assert!(matches!(read_greeting(&mut client).await, Err(HandshakeError::Unreleased)));
+    }
+
+    #[tokio::test]
     async fn a_node_without_a_common_version_is_refused_with_both_ranges() {
         let (mut client, mut server) = connected().await;
-        server.write(&[&encode(&(VERSION + 1, VERSION + 2))]).await.unwrap();
+        server.write(&[&encode(&(VERSION + 1, VERSION + 2)), &MAGIC]).await.unwrap();
         let error = read_greeting(&mut client).await.unwrap_err().to_string();
         assert!(error.contains(&format!("versions {} to {}", VERSION + 1, VERSION + 2)), "{error}");
     }

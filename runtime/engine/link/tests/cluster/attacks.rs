@@ -203,7 +203,8 @@ fn hello(ca: &Path, node: u32) -> Vec<u8> {
     body.extend_from_slice(&certs::cluster_id(ca).unwrap().get());
     body.extend_from_slice(&node.to_le_bytes());
     body.extend_from_slice(&1_u64.to_le_bytes());
-    body.extend_from_slice(&[0; 8 + 1 + 8 + 8]);
+    body.extend_from_slice(&[0; 8 + 1 + 8 + 8 + 1]);
+    body.extend_from_slice(&tidings_types::version::MAGIC);
     let mut message = u16::try_from(body.len()).unwrap().to_le_bytes().to_vec();
     message.extend_from_slice(&body);
     message

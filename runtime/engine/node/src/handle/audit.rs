@@ -31,7 +31,7 @@ impl NodeHandle {
         let event = NewEvent { id, kind, key: b"", time_ms, headers: b"", payload };
         let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());
         records.push_with(&event, DuplicateCheck::Off);
-        let records = records.finish_compressed(topic);
+        let records = records.finish_compressed(topic).into();
         self.commands.run(Command::AppendAudit { records }).await.map(drop)
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidings_link::instances::Secret;
 use tidings_types::credential::{Credential, Expiry};
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
 
 use crate::error::CommandError;
@@ -61,6 +61,6 @@ impl NodeHandle {
         }
         let credential = credential.clone();
         let n_events = n_events.try_into().unwrap_or(u32::MAX);
-        self.commands.run(Command::CountPublished { credential, n_events }).await.map(drop)
+        self.commands.run(LeaderRequest::CountPublished { credential, n_events }).await.map(drop)
     }
 }

@@ -23,6 +23,7 @@ use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers::with_publisher;
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
 };
@@ -88,7 +89,8 @@ impl RawPublisher {
         if let Some(topic) = self.known_topic(name) {
             return Ok(topic);
         }
-        let create = Command::CreateTopic { name: name.clone() }.on_behalf_of(credential);
+        let create =
+            Command::CreateTopic { name: name.clone(), creator: None }.on_behalf_of(credential);
         match self.inner.commands.run(create).await? {
             CommandReply::Topic { topic, .. } => {
                 // A node learns of topics from its log.
@@ -262,9 +264,9 @@ impl RawPublisher {
         let mut records = RecordsBuilder::with_capacity(n_bytes);
         records.push_all(events, checks);
         records.mark_scheduled();
-        let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+        let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
         let check_room = || self.check_room(topic, EventTiming::Scheduled);
-        match self.run_patiently(Command::Schedule { records }, check_room).await {
+        match self.run_patiently(Command::Schedule { records }.into(), check_room).await {
             Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
             Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
@@ -289,7 +291,7 @@ impl RawPublisher {
     /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
     pub async fn cancel_scheduled(&self, topic: TopicId, id: &str) -> Result<u32, PublishError> {
         let id = id.to_owned();
-        let cancel = Command::CancelScheduled { topic, id, key: None, credential: None };
+        let cancel = LeaderRequest::CancelScheduled { topic, id, key: None, credential: None };
         match self.run_patiently(cancel, || Ok(())).await {
             Ok(CommandReply::Discarded(n_events)) => Ok(n_events),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
@@ -300,18 +302,18 @@ impl RawPublisher {
         }
     }
 
-    /// Repeats the command while the leader is busy, as the producer repeats a batch.
+    /// Repeats the request while the leader is busy, as the producer repeats a batch.
     /// `check` runs before each attempt.
     async fn run_patiently(
         &self,
-        command: Command,
+        request: LeaderRequest,
         check: impl Fn() -> Result<(), Refused>,
     ) -> CommandResult {
         let deadline = self.inner.shared.clock.now() + PUBLISH_TIMEOUT;
         let mut pauses = Backoff::new(PUBLISH_REFUSED_PAUSE, 16 * PUBLISH_REFUSED_PAUSE);
         loop {
             check()?;
-            match self.inner.commands.run(command.clone()).await {
+            match self.inner.commands.run(request.clone()).await {
                 Err(CommandError::NotProposed) if self.inner.shared.clock.now() < deadline => {
                     tokio::time::sleep(pauses.next_delay()).await;
                 }

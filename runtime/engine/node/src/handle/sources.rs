@@ -13,7 +13,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, TopicCreator};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
@@ -114,7 +114,8 @@ impl NodeHandle {
         outbox: &GroupName,
         name: &TopicName,
     ) -> Result<TopicId, CommandError> {
-        let create = Command::CreateTopicForOutbox { outbox: outbox.clone(), name: name.clone() };
+        let creator = Some(TopicCreator::Outbox(outbox.clone()));
+        let create = Command::CreateTopic { name: name.clone(), creator };
         match self.run(create).await? {
             CommandReply::Topic { topic, .. } => Ok(topic),
             _ => Err(CommandError::Unknown),
@@ -171,7 +172,7 @@ impl NodeHandle {
             if is_scheduled {
                 records.mark_scheduled();
             }
-            sections.push(records.finish_compressed(topic));
+            sections.push(records.finish_compressed(topic).into());
         }
         let source = source.to_owned();
         let command = Command::AppendFromSource { source, after, through, bookmarks, sections };

@@ -67,7 +67,13 @@ impl Plan {
         let ticks = name.tick_topic().ok().filter(|_| !self.schedules.is_empty());
         let topics = self.named_topics().into_iter().chain(timers).chain(ticks).collect();
         let types = DeclaredTypes::Add(self.filters());
-        Command::CreateGroup { name: name.clone(), topics, start: self.start, types }
+        Command::CreateGroup {
+            name: name.clone(),
+            topics,
+            start: self.start,
+            types,
+            credential: None,
+        }
     }
 
     pub(super) fn declaration(&self) -> Declaration {

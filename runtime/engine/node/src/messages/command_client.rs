@@ -6,7 +6,7 @@ use tidings_core::{Input, Process};
 use tidings_replica::Replica;
 use tidings_types::cron::ScheduleRequest;
 use tidings_types::id::GroupId;
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 
 use crate::error::CallError;
 use crate::messages::call::{call, send_reply};
@@ -19,9 +19,10 @@ pub(crate) struct CommandClient {
 }
 
 impl CommandClient {
-    /// Runs a command and waits until it is committed and applied.
-    pub(crate) async fn run(&self, command: Command) -> CommandResult {
-        self.submit(|reply| Input::Command { command, reply }).await
+    /// Sends a command or another request to the leader, and waits for its result.
+    pub(crate) async fn run(&self, request: impl Into<LeaderRequest>) -> CommandResult {
+        let request = request.into();
+        self.submit(|reply| Input::Request { request, reply }).await
     }
 
     /// Makes this process a member of a group, with the event types, limits and schedules of its service.
@@ -33,7 +34,7 @@ impl CommandClient {
         // The leader would also learn them from the declaration, but could not tell the service of a refusal.
         if !declaration.schedules.is_empty() {
             let schedules = declaration.schedules.clone();
-            self.run(ScheduleRequest::Declare { group, schedules }.into()).await?;
+            self.run(ScheduleRequest::Declare { group, schedules }).await?;
         }
         self.submit(|reply| Input::JoinGroup { group, declaration, reply }).await
     }

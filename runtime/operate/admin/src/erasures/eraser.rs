@@ -9,7 +9,7 @@ use tidings_node::error::CommandError;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureScope;
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::offset::Term;
 use tokio::time::sleep;
 
@@ -74,8 +74,12 @@ impl Eraser {
         self.n_searched.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn run(&self, command: Command) -> Result<CommandReply, FindError> {
-        self.insist(|| self.admin.node.run(command.clone())).await
+    pub(super) async fn run(
+        &self,
+        request: impl Into<LeaderRequest>,
+    ) -> Result<CommandReply, FindError> {
+        let request: LeaderRequest = request.into();
+        self.insist(|| self.admin.node.run(request.clone())).await
     }
 
     /// Repeats a change for which the leader has no room at the moment.

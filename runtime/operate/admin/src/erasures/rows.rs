@@ -17,6 +17,7 @@ use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::Row;
 use tidings_types::layout::scheduled::ScheduledRef;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
 use tokio::task::JoinSet;
@@ -111,8 +112,12 @@ impl Eraser {
                 {
                     self.count(Found::in_topic(DataKind::ScheduledEvents, topic), 1);
                     let this = Arc::clone(self);
-                    let cancel =
-                        Command::CancelScheduled { topic, id, key: Some(key), credential: None };
+                    let cancel = LeaderRequest::CancelScheduled {
+                        topic,
+                        id,
+                        key: Some(key),
+                        credential: None,
+                    };
                     self.start(&mut removals, async move { this.run(cancel).await.map(drop) });
                 }
             }

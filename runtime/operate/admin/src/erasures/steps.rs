@@ -187,7 +187,8 @@ impl Eraser {
             {
                 self.count(Found::in_topic(DataKind::Schedules, definition.topic), 1);
                 if !self.request.dry_run {
-                    self.run(ScheduleChange::Remove { name: name.clone() }.into()).await?;
+                    self.run(Command::ChangeCron(ScheduleChange::Remove { name: name.clone() }))
+                        .await?;
                 }
             }
         }

@@ -8,10 +8,10 @@ use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::TopicId;
-use tidings_types::layout::command::Command;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
@@ -75,7 +75,8 @@ impl Admin {
         let mut n_cancelled = 0;
         for key in keys {
             let credential = credential.cloned();
-            let cancel = Command::CancelScheduled { topic, id: id.to_owned(), key, credential };
+            let cancel =
+                LeaderRequest::CancelScheduled { topic, id: id.to_owned(), key, credential };
             match self.node.run(cancel).await {
                 Ok(CommandReply::Discarded(n_events)) => n_cancelled += n_events,
                 Err(error) if n_cancelled == 0 => return Err(error.into()),

@@ -7,11 +7,16 @@ use crate::problems::text::problem;
 
 /// An upgrade that waits for some nodes, or nodes that a finished upgrade has left behind.
 pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
+    of_versions_up_to(ClusterVersion::NEWEST, nodes)
+}
+
+/// [`of_versions`] for a program that knows the versions up to `known`.
+fn of_versions_up_to(known: ClusterVersion, nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     let current = nodes.iter().map(|node| node.cluster_version).max()?;
     let running = nodes.iter().filter(|node| node.state == "up" && node.cluster_version > 0);
     let newest = running.clone().map(|node| node.cluster_version_max).max()?;
     // If all nodes are held, none of them reports the version that this program knows.
-    let newest = newest.max(ClusterVersion::NEWEST.get());
+    let newest = newest.max(known.get());
     let command = "tidings node ls".to_owned();
     if let Some(too_old) = names(running.filter(|node| node.cluster_version_max < current)) {
         let detail = format!(
@@ -41,7 +46,7 @@ fn names<'a>(nodes: impl Iterator<Item = &'a NodeInfo>) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn title(nodes: &[(&str, u16, u16)]) -> Option<String> {
+    fn title(known: u16, nodes: &[(&str, u16, u16)]) -> Option<String> {
         let nodes =
             nodes.iter().zip(1..).map(|(&(state, cluster_version, cluster_version_max), id)| {
                 NodeInfo {
@@ -52,22 +57,22 @@ mod tests {
                     ..NodeInfo::default()
                 }
             });
-        of_versions(&nodes.collect::<Vec<_>>()).map(|problem| problem.title)
+        of_versions_up_to(ClusterVersion::new(known), &nodes.collect::<Vec<_>>())
+            .map(|problem| problem.title)
     }
 
     #[test]
     fn the_nodes_that_need_an_upgrade_are_named() {
-        assert_eq!(title(&[("up", 16, 16), ("unreachable", 16, 17), ("up", 0, 0)]), None);
-        let waiting = title(&[("up", 16, 17), ("up", 16, 16), ("unreachable", 16, 17)]);
-        assert_eq!(waiting.unwrap(), "The upgrade to cluster version 17 waits for n2, n3");
-        let too_old = title(&[("up", 17, 17), ("up", 16, 16), ("up", 16, 17)]);
-        assert_eq!(too_old.unwrap(), "Cluster version 17 is too new for n2");
+        assert_eq!(title(1, &[("up", 1, 1), ("unreachable", 1, 2), ("up", 0, 0)]), None);
+        let waiting = title(1, &[("up", 1, 2), ("up", 1, 1), ("unreachable", 1, 2)]);
+        assert_eq!(waiting.unwrap(), "The upgrade to cluster version 2 waits for n2, n3");
+        let too_old = title(1, &[("up", 2, 2), ("up", 1, 1), ("up", 1, 2)]);
+        assert_eq!(too_old.unwrap(), "Cluster version 2 is too new for n2");
     }
 
     #[test]
     fn a_hold_on_all_nodes_is_not_forgotten() {
-        let newest = ClusterVersion::NEWEST.get();
-        let expected = format!("The upgrade to cluster version {newest} waits for n1, n2");
-        assert_eq!(title(&[("up", newest - 1, newest - 1); 2]), Some(expected));
+        let expected = "The upgrade to cluster version 2 waits for n1, n2";
+        assert_eq!(title(2, &[("up", 1, 1); 2]).unwrap(), expected);
     }
 }

@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     fn view_of(report: Option<serde_json::Value>) -> InstanceView {
-        let permissions = json!({"consume": {"billing": ["orders"]}, "publish": ["invoices"]});
+        let permissions = json!({"consume": {"billing": ["orders"]}, "publish": ["invoices"], "own": [], "role": "service"});
         let report = report.map(|report| Arc::new(serde_json::from_value(report).unwrap()));
         let incarnation = Incarnation::new(1);
         let address = String::new();

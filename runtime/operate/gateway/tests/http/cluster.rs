@@ -42,6 +42,7 @@ fn a_command_changes_the_group_that_it_names() {
             topics,
             start: GroupStart::Earliest,
             types: Default::default(),
+            credential: None,
         };
         nodes[0].services_runtime.block_on(core.command(create)).unwrap();
     }

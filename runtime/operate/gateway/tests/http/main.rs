@@ -724,6 +724,7 @@ fn unused_groups_and_topics_are_removed() {
         topics,
         start: GroupStart::Earliest,
         types: Default::default(),
+        credential: None,
     });
     let CommandReply::Group(group) = created else { panic!("{created:?}") };
     let change =
@@ -734,7 +735,7 @@ fn unused_groups_and_topics_are_removed() {
     let delete = |path: &str| served.ask("DELETE", path, "", "");
     let node = NodeId::new(9);
     let incarnation = Incarnation::new(1);
-    command(Command::JoinGroup { group, node, incarnation });
+    command(Command::JoinGroup { group, node, incarnation, n_removals: 0 });
     for path in ["/v1/topics/users", "/v1/groups/former"] {
         assert_eq!(delete(path).status, 409, "{path}");
         assert_eq!(delete(&format!("{path}?dry_run=true")).status, 409, "{path}");

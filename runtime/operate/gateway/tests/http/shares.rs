@@ -173,6 +173,7 @@ fn an_invalid_report_creates_no_topic_and_a_valid_one_only_a_share() {
             topics,
             start: GroupStart::Now,
             types: DeclaredTypes::default(),
+            credential: None,
         };
         let create = create.on_behalf_of(Some(&CredentialName::new("noise").unwrap()));
         node.services_runtime.block_on(node.admin.node().run(create)).unwrap();

@@ -21,6 +21,7 @@ fn with_idle_group() -> Served {
         topics,
         start: GroupStart::Earliest,
         types: Default::default(),
+        credential: None,
     };
     served.services_runtime.block_on(served.core.as_ref().unwrap().command(create)).unwrap();
     served

@@ -681,7 +681,7 @@ fn command(token: Token, command: Command) -> Proposal {
 }
 
 fn create_topic(token: Token) -> Proposal {
-    command(token, Command::CreateTopic { name: TopicName::new("users").unwrap() })
+    command(token, Command::CreateTopic { name: TopicName::new("users").unwrap(), creator: None })
 }
 
 fn batch(token: Token, producer: ProducerId, sequence: u64) -> Proposal {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use tidings_types::attachment::Attachment;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::TopicId;
-use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::name::TopicName;
 use tidings_types::retention::TopicRetention;
@@ -37,7 +37,7 @@ pub(super) fn create_topic(
 /// Appends a section to the audit topic.
 pub(super) fn append(
     state: &mut StateMachine,
-    section: Section,
+    section: Attachment,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let records = Records::parse(section.body).map_err(|_| Refused::Malformed)?;

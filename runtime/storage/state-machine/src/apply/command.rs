@@ -10,9 +10,10 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
+use tidings_types::layout::command::{
+    Command, DeclaredTypes, GroupStart, PoisonEvent, TopicCreator,
+};
 use tidings_types::layout::dead_letter::DeadLetterCount;
-use tidings_types::layout::entry::{Section, SectionKind};
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
@@ -20,7 +21,7 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, apply_reaction, audit, cron, dead_letters, erase, keyed_state, losses,
+    apply_dead_letter, audit, cron, dead_letters, emit_reaction, erase, keyed_state, losses,
     patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
@@ -38,7 +39,7 @@ pub(super) fn apply(
     stored_ms: u64,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let command = parse(state, body)?;
+    let command = parse(state, at, body)?;
     let losses = losses::of_command(state, &command);
     let last_topic = state.topics.last_id();
     let n_groups = state.groups.len();
@@ -50,8 +51,16 @@ pub(super) fn apply(
             | Command::RemoveTopic { .. }
             | Command::ResetState { .. }
     );
-    let command = patterns::expand(state, command, None)?;
-    let reply = execute(state, command, at, body, effects)?;
+    let credential = command.credential().cloned();
+    let command = patterns::expand(state, command, credential.as_ref())?;
+    if let Some(credential) = &credential {
+        check_shares(state, credential, &command, effects)?;
+    }
+    let reply = execute(state, command, effects);
+    if let Some(credential) = &credential {
+        state.topics.set_creator_after(last_topic, credential);
+    }
+    let reply = reply?;
     if changes_scope_or_room || state.groups.len() < n_groups {
         patterns::follow(state, last_topic, |_| true, effects);
     } else if state.topics.last_id() > last_topic || matches!(reply, CommandReply::Group(_)) {
@@ -61,9 +70,10 @@ pub(super) fn apply(
     Ok(reply)
 }
 
-/// Decodes a command, and refuses it if an older replica of this cluster may be unable to decode it.
-pub(super) fn parse(state: &StateMachine, bytes: &[u8]) -> Result<Command, Refused> {
-    let command = Command::parse(bytes).map_err(|_| Refused::Malformed)?;
+/// Decodes a command section that starts at `at`, and refuses it if an older replica of this cluster may be unable to
+/// decode it.
+pub(super) fn parse(state: &StateMachine, at: u32, body: &Bytes) -> Result<Command, Refused> {
+    let command = Command::parse_at(at, body).map_err(|_| Refused::Malformed)?;
     let needed = command.since();
     if needed <= state.version { Ok(command) } else { Err(Refused::NeedsUpgrade { needed }) }
 }
@@ -71,173 +81,13 @@ pub(super) fn parse(state: &StateMachine, bytes: &[u8]) -> Result<Command, Refus
 fn execute(
     state: &mut StateMachine,
     command: Command,
-    at: u32,
-    body: &Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     match command {
-        Command::CreateTopic { name } => create_topic(state, name, effects),
-        Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, name, None, topics, start, &types, effects).map(CommandReply::Group)
-        }
-        Command::ForgetType { group, filters, .. } => {
-            purge::forget_type(state, group, &filters, effects)
-        }
-        Command::JoinGroup { group, node, incarnation } => {
-            join(state, group, node, incarnation, 0, effects).map(|()| CommandReply::Done)
-        }
-        Command::RejoinGroup { group, node, incarnation, n_removals } => {
-            join(state, group, node, incarnation, n_removals, effects).map(|()| CommandReply::Done)
-        }
-        Command::LeaveGroup { group, node, incarnation } => {
-            leave(state, group, node, incarnation, effects).map(|()| CommandReply::Done)
-        }
-        Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
-            apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)
-        }
-        Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
-            let sections = last_sections(at, body, &emitted);
-            apply_reaction(state, dead_letter, wall_ms, sections, effects)
-        }
-        Command::ReportCrash { events } => Ok(count_crashes(state, &events, false, effects)),
-        Command::RetractCrash { events } => Ok(count_crashes(state, &events, true, effects)),
-        Command::Redrive { group, read_at, dead_letters } => {
-            dead_letters::redrive(state, group, read_at, dead_letters, effects)
-        }
-        Command::RetryNow { group, events } => {
-            retry_now(state, group, &events, effects).map(CommandReply::Retried)
-        }
-        Command::DiscardDeadLetters { group, read_at, dead_letters } => {
-            dead_letters::discard(state, group, read_at, &dead_letters, effects)
-        }
-        Command::EditDeadLetter { group, read_at, n_bytes_before, edited } => {
-            dead_letters::edit(state, group, read_at, n_bytes_before, &edited, effects)
-        }
-        Command::SetDeadLetterQuota { group, n_bytes } => {
-            group_mut(&mut state.groups, group)?.dead_letters.bytes_max = n_bytes;
-            effects.push(Effect::Discarded { group });
-            Ok(CommandReply::Done)
-        }
-        Command::SetStateLimit { group, n_bytes } => {
-            let found = group_mut(&mut state.groups, group)?;
-            found.state.ok_or(Refused::NotStateful)?;
-            found.state_bytes_max = n_bytes;
-            Ok(CommandReply::Done)
-        }
-        Command::ReportWipes { wiped } => {
-            state.erasures.report(wiped, state.ts_ms);
-            Ok(CommandReply::Done)
-        }
-        Command::ShrinkTopics(sizes) => {
-            sizes.iter().for_each(|size| state.shrink_topic(size));
-            Ok(CommandReply::Done)
-        }
-        Command::SetDiskShares(shares) => {
-            state.set_disk_shares(shares);
-            Ok(CommandReply::Done)
-        }
-        Command::Seek { group, topic, to, dead_letters, keeps_state } => {
-            if !keeps_state {
-                keyed_state::check_seek(state, group, TopicOffset::new(topic, to))?;
-            }
-            seek(state, group, TopicOffset::new(topic, to), dead_letters, effects)
-                .map(|()| CommandReply::Done)
-        }
-        Command::SetPaused { group, is_paused } => {
-            let found = group_mut(&mut state.groups, group)?;
-            found.is_paused = is_paused;
-            found.idle_since_ms = state.ts_ms;
-            effects.push(Effect::Paused { group, is_paused });
-            Ok(CommandReply::Done)
-        }
-        Command::RaiseVersion(version) => {
-            state.version = state.version.max(version);
-            Ok(CommandReply::Done)
-        }
-        Command::Checkpoint => {
-            effects.push(Effect::Checkpoint);
-            Ok(CommandReply::Done)
-        }
-        Command::Purge { index } => purge::purge(state, index, effects),
-        Command::Trim { retention } => {
-            purge::trim(state, &retention, effects);
-            Ok(CommandReply::Done)
-        }
-        Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
-        Command::Unsubscribe { group, topic } => purge::unsubscribe(state, group, topic, effects),
-        Command::RemoveTopic { topic } => {
-            audit::check_changeable(state, topic)?;
-            purge::remove_topic(state, topic, effects)
-        }
-        Command::CreateTopicForOutbox { outbox, name } => {
+        Command::CreateTopic { name, creator: Some(TopicCreator::Outbox(outbox)) } => {
             create_topic_for_outbox(state, outbox, name, effects)
         }
-        Command::CreateAuditTopic => audit::create_topic(state, effects),
-        Command::AppendAudit { records } => {
-            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            audit::append(state, section, effects)
-        }
-        Command::Schedule { records } => scheduled::add(state, records.into(), effects),
-        Command::RemoveScheduled { read_at, events, released } => {
-            let released = last_sections(at, body, &released);
-            scheduled::remove(state, read_at, &events, released, effects)
-        }
-        // The leader proposes a `RemoveScheduled` instead.
-        Command::CancelScheduled { .. } => Err(Refused::Malformed),
-        Command::ChangeCredential { name, change } => {
-            let owned = |state: &StateMachine| {
-                state.credential(&name).map(|it| it.permissions.own.clone()).unwrap_or_default()
-            };
-            let owned_before = owned(state);
-            let reply = state.change_credential(name.clone(), change)?;
-            state.remove_forbidden_schemas(&name, effects);
-            // The owners of a topic decide which of its schemas are enforced.
-            effects.extend((owned(state) != owned_before).then_some(Effect::SchemasChanged));
-            Ok(reply)
-        }
-        Command::OnBehalfOf { credential, command } => {
-            apply_on_behalf_of(state, &credential, &command, effects)
-        }
-        // The leader answers it without the log.
-        Command::CountPublished { .. } => Err(Refused::Malformed),
-        // The leader proposes a `ChangeCron` instead.
-        Command::RequestCron(_) => Err(Refused::Malformed),
-        Command::ChangeCron(ScheduleChange::Store { wall_ms, schedules }) => {
-            cron::store(state, wall_ms, schedules, effects).map(|()| CommandReply::Done)
-        }
-        Command::ChangeCron(ScheduleChange::Remove { name }) => {
-            cron::remove(state, name, effects).map(|()| CommandReply::Done)
-        }
-        Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
-            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            cron::tick(state, &name, advance, section, effects).map(|()| CommandReply::Done)
-        }
-        Command::OpenInstance { credential, nonce, host } => {
-            state.open_instance(credential, nonce, host)
-        }
-        Command::CloseInstance { instance, incarnation } => {
-            state.close_instance(ProcessId { node: instance, incarnation }, effects);
-            Ok(CommandReply::Done)
-        }
-        Command::FireTimers { group, index_keys, records } => {
-            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            keyed_state::fire_timers(state, group, index_keys, section, effects)
-        }
-        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
-            let sections = last_sections(at, body, &sections);
-            let new = Source { position: through, bookmarks };
-            sources::append(state, source, after, new, sections, effects)
-        }
-        Command::JoinCells { settings, seed } => {
-            state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
-        }
-        Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
-        Command::Erase { scope, through, cut, is_urgent } => {
-            let index = state.applied;
-            let ts_ms = state.ts_ms;
-            erase::erase(state, Erasure { index, through, cut, scope, ts_ms, is_urgent }, effects)
-        }
-        Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
+        Command::CreateTopic { name, .. } => create_topic(state, name, effects),
         Command::SetRetention { topic, retention } => {
             audit::check_changeable(state, topic)?;
             if retention.drops && state.is_timer_topic(topic) {
@@ -249,6 +99,10 @@ fn execute(
             effects.push(Effect::RetentionChanged);
             Ok(CommandReply::Done)
         }
+        Command::RemoveTopic { topic } => {
+            audit::check_changeable(state, topic)?;
+            purge::remove_topic(state, topic, effects)
+        }
         Command::RegisterSchema { topic, schema } => register_schema(state, topic, schema, effects),
         Command::RemoveSchemas { topic, event_type, owner, keeps_newest } => {
             let is_selected = |schema: &RegisteredSchema| {
@@ -258,38 +112,159 @@ fn execute(
             effects.push(Effect::SchemasChanged);
             Ok(CommandReply::Discarded(state.schemas.remove(topic, is_selected, keeps_newest)))
         }
+        Command::CreateGroup { name, topics, start, types, credential } => {
+            create_group(state, name, credential.as_ref(), topics, start, &types, effects)
+                .map(CommandReply::Group)
+        }
+        Command::ForgetType { group, filters, .. } => {
+            purge::forget_type(state, group, &filters, effects)
+        }
+        Command::Unsubscribe { group, topic } => purge::unsubscribe(state, group, topic, effects),
+        Command::SetPaused { group, is_paused } => {
+            let found = group_mut(&mut state.groups, group)?;
+            found.is_paused = is_paused;
+            found.idle_since_ms = state.ts_ms;
+            effects.push(Effect::Paused { group, is_paused });
+            Ok(CommandReply::Done)
+        }
+        Command::Seek { group, topic, to, dead_letters, keeps_state } => {
+            if !keeps_state {
+                keyed_state::check_seek(state, group, TopicOffset::new(topic, to))?;
+            }
+            seek(state, group, TopicOffset::new(topic, to), dead_letters, effects)
+                .map(|()| CommandReply::Done)
+        }
+        Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
+        Command::JoinGroup { group, node, incarnation, n_removals } => {
+            join(state, group, node, incarnation, n_removals, effects).map(|()| CommandReply::Done)
+        }
+        Command::LeaveGroup { group, node, incarnation } => {
+            leave(state, group, node, incarnation, effects).map(|()| CommandReply::Done)
+        }
+        Command::RetryNow { group, events } => {
+            retry_now(state, group, &events, effects).map(CommandReply::Retried)
+        }
+        Command::ReportCrash { events } => Ok(count_crashes(state, &events, false, effects)),
+        Command::RetractCrash { events } => Ok(count_crashes(state, &events, true, effects)),
+        Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
+            let group = dead_letter.group;
+            let n_before = effects.len();
+            let reply = apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)?;
+            if matches!(effects.get(n_before), Some(Effect::Settled { dead: true, .. })) {
+                emit_reaction(state, group, emitted, effects);
+            }
+            Ok(reply)
+        }
+        Command::EditDeadLetter { group, read_at, n_bytes_before, edited } => {
+            dead_letters::edit(state, group, read_at, n_bytes_before, &edited, effects)
+        }
+        Command::Redrive { group, read_at, dead_letters } => {
+            dead_letters::redrive(state, group, read_at, dead_letters, effects)
+        }
+        Command::DiscardDeadLetters { group, read_at, dead_letters } => {
+            dead_letters::discard(state, group, read_at, &dead_letters, effects)
+        }
+        Command::SetDeadLetterQuota { group, n_bytes } => {
+            group_mut(&mut state.groups, group)?.dead_letters.bytes_max = n_bytes;
+            effects.push(Effect::Discarded { group });
+            Ok(CommandReply::Done)
+        }
+        Command::FireTimers { group, index_keys, records } => {
+            keyed_state::fire_timers(state, group, index_keys, records, effects)
+        }
+        Command::SetStateLimit { group, n_bytes } => {
+            let found = group_mut(&mut state.groups, group)?;
+            found.state.ok_or(Refused::NotStateful)?;
+            found.state_bytes_max = n_bytes;
+            Ok(CommandReply::Done)
+        }
+        Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
+        Command::Schedule { records } => scheduled::add(state, records.body, effects),
+        Command::RemoveScheduled { read_at, events, released } => {
+            scheduled::remove(state, read_at, &events, released, effects)
+        }
+        Command::ChangeCron(ScheduleChange::Store { wall_ms, schedules }) => {
+            cron::store(state, wall_ms, schedules, effects).map(|()| CommandReply::Done)
+        }
+        Command::ChangeCron(ScheduleChange::Remove { name }) => {
+            cron::remove(state, name, effects).map(|()| CommandReply::Done)
+        }
+        Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
+            cron::tick(state, &name, advance, records, effects).map(|()| CommandReply::Done)
+        }
+        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
+            let new = Source { position: through, bookmarks };
+            sources::append(state, source, after, new, sections, effects)
+        }
+        Command::JoinCells { settings, seed } => {
+            state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
+        }
+        Command::ChangeCredential { name, change } => {
+            let owned = |state: &StateMachine| {
+                state.credential(&name).map(|it| it.permissions.own.clone()).unwrap_or_default()
+            };
+            let owned_before = owned(state);
+            let reply = state.change_credential(name.clone(), change)?;
+            state.remove_forbidden_schemas(&name, effects);
+            // The owners of a topic decide which of its schemas are enforced.
+            effects.extend((owned(state) != owned_before).then_some(Effect::SchemasChanged));
+            Ok(reply)
+        }
+        Command::OpenInstance { credential, nonce, host } => {
+            state.open_instance(credential, nonce, host)
+        }
+        Command::CloseInstance { instance, incarnation } => {
+            state.close_instance(ProcessId { node: instance, incarnation }, effects);
+            Ok(CommandReply::Done)
+        }
+        Command::CreateAuditTopic => audit::create_topic(state, effects),
+        Command::AppendAudit { records } => audit::append(state, records, effects),
+        Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
+        Command::Erase { scope, through, cut, is_urgent } => {
+            let index = state.applied;
+            let ts_ms = state.ts_ms;
+            erase::erase(state, Erasure { index, through, cut, scope, ts_ms, is_urgent }, effects)
+        }
+        Command::ReportWipes { wiped } => {
+            state.erasures.report(wiped, state.ts_ms);
+            Ok(CommandReply::Done)
+        }
+        Command::Trim { retention } => {
+            purge::trim(state, &retention, effects);
+            Ok(CommandReply::Done)
+        }
+        Command::ShrinkTopics(sizes) => {
+            sizes.iter().for_each(|size| state.shrink_topic(size));
+            Ok(CommandReply::Done)
+        }
+        Command::SetDiskShares(shares) => {
+            state.set_disk_shares(shares);
+            Ok(CommandReply::Done)
+        }
+        Command::Checkpoint => {
+            effects.push(Effect::Checkpoint);
+            Ok(CommandReply::Done)
+        }
+        Command::Purge { index } => purge::purge(state, index, effects),
+        Command::RaiseVersion(version) => {
+            state.version = state.version.max(version);
+            Ok(CommandReply::Done)
+        }
     }
 }
 
-/// Applies an encoded command within the shares of a credential, which then holds its new topics and schemas.
-fn apply_on_behalf_of(
-    state: &mut StateMachine,
+/// Checks that a command stays within the shares of its credential.
+fn check_shares(
+    state: &StateMachine,
     credential: &CredentialName,
-    command: &[u8],
+    command: &Command,
     effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    let command = parse(state, command)?;
-    let command = patterns::expand(state, command, Some(credential))?;
-    state.check_shares(credential, &command).inspect_err(|refused| {
+) -> Result<(), Refused> {
+    state.check_shares(credential, command).inspect_err(|refused| {
         if let &Refused::ShareExceeded(exceeded) = refused {
             effects.push(Effect::ShareExceeded(credential.clone(), exceeded));
         }
-    })?;
-    let last_topic = state.topics.last_id();
-    let reply = match command {
-        Command::CreateTopic { name } => create_topic(state, name, effects),
-        Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, name, Some(credential), topics, start, &types, effects)
-                .map(CommandReply::Group)
-        }
-        Command::RegisterSchema { topic, schema } => {
-            let schema = RegisteredSchema { credential: Some(credential.clone()), ..schema };
-            register_schema(state, topic, schema, effects)
-        }
-        _ => Err(Refused::Malformed),
-    };
-    state.topics.set_creator_after(last_topic, credential);
-    reply
+    })
 }
 
 fn register_schema(
@@ -632,24 +607,4 @@ fn seek(
     effects.extend(dead_letters::forget_from(group, rows, to, totals, *applied));
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     Ok(())
-}
-
-/// Size of the length before a list of bytes, in the encoding of commands.
-const LENGTH_BYTES: usize = 8;
-
-/// The records sections at the end of a command that starts at `at`, each with its own start. They
-/// share the memory of the command.
-fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<Section> {
-    let lengths = sections.iter().map(|section| section.as_ref().len());
-    let mut start = body.len() - lengths.clone().map(|len| LENGTH_BYTES + len).sum::<usize>();
-    let place = |len: usize| {
-        let first = start + LENGTH_BYTES;
-        start = first + len;
-        Section {
-            kind: SectionKind::Records,
-            at: at + first as u32,
-            body: body.slice(first..start),
-        }
-    };
-    lengths.map(place).collect()
 }

@@ -1,12 +1,12 @@
 //! Applies the changes of cron schedules, and appends their ticks.
 
+use tidings_types::attachment::Attachment;
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::{Advance, Definition, ScheduleRefused};
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::EventTiming;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
-use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::{GROUP_SCHEDULES_MAX, SCHEDULES_MAX};
 use tidings_types::name::ScheduleName;
@@ -109,7 +109,7 @@ pub(super) fn tick(
     state: &mut StateMachine,
     name: &ScheduleName,
     advance: Option<Advance>,
-    section: Section,
+    section: Attachment,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let schedule = state.cron_schedule(name)?;

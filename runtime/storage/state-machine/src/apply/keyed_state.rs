@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::ack_ranges;
-use tidings_types::layout::entry::Section;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
 };
@@ -138,7 +138,7 @@ pub(super) fn fire_timers(
     state: &mut StateMachine,
     group: GroupId,
     index_keys: Vec<Vec<u8>>,
-    section: Section,
+    section: Attachment,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;

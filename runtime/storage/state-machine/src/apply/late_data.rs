@@ -76,7 +76,7 @@ fn dropped_keys(
         (SectionKind::Command, [.., Effect::CommandApplied { reply, .. }])
             if reply.as_ref().map_or(true, has_duplicates) =>
         {
-            published_by(command::parse(state, &body).ok()?)
+            published_by(command::parse(state, 0, &body).ok()?)
         }
         _ => return None,
     };
@@ -95,8 +95,10 @@ fn has_duplicates(reply: &CommandReply) -> bool {
 /// The records sections of a command that publishers repeat.
 fn published_by(command: Command) -> Vec<Bytes> {
     match command {
-        Command::Schedule { records } => vec![records.into()],
-        Command::AppendFromSource { sections, .. } => sections,
+        Command::Schedule { records } => vec![records.body],
+        Command::AppendFromSource { sections, .. } => {
+            sections.into_iter().map(|it| it.body).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use tidings_types::attachment::Attachment;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::EventTiming;
 use tidings_types::id::GroupId;
-use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::offset::{LogIndex, Offset};
@@ -56,11 +56,11 @@ pub(super) fn remove(
     state: &mut StateMachine,
     read_at: LogIndex,
     events: &[ScheduledRef],
-    released: Vec<Section>,
+    released: Vec<Attachment>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let mut checked = Vec::with_capacity(released.len());
-    for Section { at, body, .. } in released {
+    for Attachment { at, body } in released {
         let records = Records::parse(body).ok().filter(|it| !it.is_scheduled());
         let records = records.ok_or(Refused::Malformed)?;
         check_topic_records(state, &records)?;

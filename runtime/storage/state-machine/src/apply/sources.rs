@@ -1,8 +1,8 @@
 //! Applies the command that stores the events of a source together with its position.
 
 use bytes::Bytes;
+use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
-use tidings_types::layout::entry::Section;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::ID_BYTES_MAX;
 
@@ -19,7 +19,7 @@ pub(super) fn append(
     source: String,
     after: u64,
     new: Source,
-    sections: Vec<Section>,
+    sections: Vec<Attachment>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let position = state.source_position(&source);

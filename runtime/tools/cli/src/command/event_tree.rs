@@ -127,7 +127,7 @@ mod tests {
 
     fn group(name: &str, state: &str, attempts: Value) -> Value {
         let settled_as = (state == "settled").then_some("handled");
-        json!({"group": name, "service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "attempt_history": attempts})
+        json!({"group": name, "service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "uncounted_attempts": 0, "emitted": [], "attempt_history": attempts})
     }
 
     #[test]

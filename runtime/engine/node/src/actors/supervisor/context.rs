@@ -70,8 +70,13 @@ pub(crate) async fn join_group(
         node.shared.read_models.begin_join(&name, node.shared.clock.now());
     }
     let handled = declaration.handled.clone().unwrap_or_default();
-    let create =
-        |types| Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
+    let create = |types| Command::CreateGroup {
+        name: name.clone(),
+        topics: topics.clone(),
+        start,
+        types,
+        credential: None,
+    };
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
     if is_sending_bridge {

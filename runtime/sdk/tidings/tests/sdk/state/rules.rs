@@ -143,6 +143,7 @@ async fn group_is_stateful_from_its_start_or_never() {
         topics: vec![TopicName::new(topic).unwrap()],
         start: GroupStart::Earliest,
         types: DeclaredTypes::default(),
+        credential: None,
     };
     let refusal = async |command| node.handle().run(command).await.err();
     let refused = |why| Some(CommandError::Refused(why));

@@ -9,7 +9,8 @@ fn grow_state(world: &mut World) {
     for number in 0..60 {
         let name = TopicName::new(format!("{number:0120}")).unwrap();
         let leader = world.leader().unwrap();
-        let create = command(Token::new(5_000 + number), Command::CreateTopic { name });
+        let create =
+            command(Token::new(5_000 + number), Command::CreateTopic { name, creator: None });
         world.step(leader, Input::Propose(vec![create]));
         world.run_for(20 * MS);
     }
@@ -280,7 +281,10 @@ mod slow {
                 // They are in its log, and in no other.
                 for token in 0..20 {
                     let name = TopicName::new(format!("lost-{token}")).unwrap();
-                    let create = command(Token::new(8_000 + token), Command::CreateTopic { name });
+                    let create = command(
+                        Token::new(8_000 + token),
+                        Command::CreateTopic { name, creator: None },
+                    );
                     world.step(old, Input::Propose(vec![create]));
                     world.run_for(5 * MS);
                 }

@@ -33,7 +33,7 @@ fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
             payload: &[7; 300],
         });
         records.mark_scheduled();
-        let records = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).to_vec();
+        let records = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).into();
         let proposal = command(Token::new(number), Command::Schedule { records });
         world.step(world.leader().unwrap(), Input::Propose(vec![proposal]));
         world.run_for(20 * MS);

@@ -60,7 +60,7 @@ fn create_group(
     let name = GroupName::new(name).unwrap();
     let topics = vec![TopicName::new("orders").unwrap()];
     let types = DeclaredTypes::default();
-    match run(state, Command::CreateGroup { name, topics, start, types })? {
+    match run(state, Command::CreateGroup { name, topics, start, types, credential: None })? {
         CommandReply::Group(group) => Ok(group),
         other => panic!("{other:?}"),
     }
@@ -80,7 +80,7 @@ fn a_closed_instance_cannot_act_for_the_next_one_with_its_id() {
 
     let second = open(&mut state, 2).unwrap();
     assert!(second.node == instance && second.incarnation > old);
-    let join = Command::join(group, instance, old, 0);
+    let join = Command::JoinGroup { group, node: instance, incarnation: old, n_removals: 0 };
     assert_eq!(run(&mut state, join), Err(Refused::InstanceClosed));
     run(&mut state, close).unwrap();
     assert!(state.is_open(second));
@@ -136,7 +136,11 @@ mod slow {
             let ProcessId { node: instance, incarnation } = open(&mut state, number).unwrap();
             let own = create_group(&mut state, &format!("view.{instance}"), GroupStart::Earliest);
             for group in [shared, own.unwrap()] {
-                run(&mut state, Command::join(group, instance, incarnation, 0)).unwrap();
+                run(
+                    &mut state,
+                    Command::JoinGroup { group, node: instance, incarnation, n_removals: 0 },
+                )
+                .unwrap();
             }
             if number % 2 == 0 {
                 run(&mut state, Command::LeaveGroup { group: shared, node: instance, incarnation })
