@@ -84,7 +84,7 @@ class System:
         self.binary, self.database = binary, f"postgres://postgres@127.0.0.1:{port}/postgres"
         start(signal.SIGQUIT, SERVE, "postgres", ".", port, "--fsync=on")
         wait_until(lambda: self.sql("select 1"))
-        self.sql(run(binary, "outbox", "sql"))
+        self.sql(run(binary, "bridge", "outbox-sql"))
 
         port = free_port()
         self.server = f"http://127.0.0.1:{port}"

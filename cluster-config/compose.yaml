@@ -34,7 +34,7 @@ services:
     build:
       context: ../target/release
       dockerfile: ../../packaging/Dockerfile
-    command: [tidings, certs, dev]
+    command: [tidings, node, certs, create]
     environment: *settings
     volumes: [certs:/certs]
 

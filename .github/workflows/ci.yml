@@ -29,4 +29,4 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
       - run: cargo test --locked --no-fail-fast --lib --bins --test sdk --test http
-      - run: cargo run --locked --bin tidings -- verify --nodes 3
+      - run: cargo run --locked --bin tidings -- verify cluster --nodes 3

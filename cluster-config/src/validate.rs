@@ -242,7 +242,8 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         wrong.push(("cluster.nodes", reason));
     }
     if config.cluster.certs.as_os_str().is_empty() {
-        let reason = "must be set with cluster.nodes; `tidings certs dev` makes certificates";
+        let reason =
+            "must be set with cluster.nodes; `tidings node certs create` makes certificates";
         wrong.push(("cluster.certs", reason.to_owned()));
     }
     let own_address = config.cluster.own_address(node);

@@ -99,7 +99,7 @@ fn validate_webhook(webhook: &WebhookConfig, check: Check<'_>) {
             );
         }
     }
-    let reason = "set either secret or secret_file; `tidings webhook secret` makes a secret";
+    let reason = "set either secret or secret_file; `tidings bridge webhook-secret` makes a secret";
     check("secret", is_one_set(&webhook.secret, &webhook.secret_file), reason.to_owned());
     validate_duration("timeout", webhook.timeout, &WEBHOOK_TIMEOUTS, check);
     check(

@@ -121,7 +121,7 @@ impl System {
             );
         }
         assert_eq!(self.lag_and_dead_letters(), json!([0, 1]));
-        assert_eq!(self.cluster.list("scheduled ls").len(), 1);
+        assert_eq!(self.cluster.list("event scheduled").len(), 1);
         assert_eq!(self.cluster.list("schedule ls").len(), 1);
         wait_until(PATIENCE, || self.instance.log().contains("belongs to another cluster"));
         self.instance = start_instance(&self.cluster, &self.secret, "second.log");
@@ -172,17 +172,17 @@ fn a_backup_under_load_brings_back_a_destroyed_cluster() {
     let mut system = System::start();
     let n_events =
         system.under_load(|| commands("Back up").iter().for_each(|line| drop(system.run(line))));
-    system.cluster.run("kill n1 n2 n3");
+    system.cluster.run("chaos kill n1 n2 n3");
     NODES.iter().for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
     commands("Restore a backup").iter().for_each(|line| drop(system.run(line)));
     system.assert_is_back(n_events);
 
     let failure = |words| system.cluster.command(words).try_text().unwrap_err();
     assert_contains(&failure("backup backups"), "has backups of cluster");
-    assert_contains(&failure("restore backups --data lost"), "lost is not empty");
+    assert_contains(&failure("backup restore backups --data lost"), "lost is not empty");
     let (file, _) = files(&system.cluster.folder.join("backups/events")).pop_last().unwrap();
     flip_byte(&file, 99);
-    for words in ["backup check backups", "restore backups --data other"] {
+    for words in ["backup check backups", "backup restore backups --data other"] {
         assert_contains(&failure(words), file.file_name().unwrap().to_str().unwrap());
     }
     assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
@@ -219,7 +219,7 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
     old.stop();
 
     let restore = |data: &Path| {
-        let mut command = tidings("restore --backup 1 --data");
+        let mut command = tidings("backup restore --backup 1 --data");
         command.arg(data).arg(&backups);
         command
     };
@@ -275,7 +275,7 @@ fn a_reader_learns_that_a_restore_has_undone_its_events() {
     let lost = old.json("/v1/topics/t/events")["cluster"].as_str().unwrap().to_owned();
     old.stop();
 
-    tidings("restore").arg(&backups).arg("--data").arg(&new.data).text();
+    tidings("backup restore").arg(&backups).arg("--data").arg(&new.data).text();
     new.start(tidings("serve"));
     assert_eq!(new.get("/v1/topics/t/events?from=200").unwrap().status, 409);
     publish(&new, 150);
@@ -316,7 +316,7 @@ fn retention_is_set_for_each_topic_and_a_group_holds_back_only_its_own() {
     node.run("topic set orders --age 1s");
     node.run("topic set clicks --age 1s");
     becomes(PATIENCE, 10, || number(&node.run("topic show clicks")["start"]));
-    assert_eq!(problem(&node, "retention_held_back")["command"], "tidings event orders@0");
+    assert_eq!(problem(&node, "retention_held_back")["command"], "tidings event show orders@0");
     assert_eq!([node.events("orders").len(), node.events("audit").len()], [10, 10]);
     assert_eq!(node.get("/v1/topics/clicks/events?from=0").unwrap().status, 410);
 }
@@ -380,7 +380,7 @@ mod release {
         cluster.run("up");
         for old in NODES {
             let new = cluster.add_node();
-            cluster.run(&format!("revive {new}"));
+            cluster.run(&format!("chaos revive {new}"));
             cluster.run(&format!("node replace {old} --with {new} --timeout 60s"));
             assert_eq!(cluster.at(&[&new]).events("settings"), expected);
             assert_small(&new);
@@ -399,14 +399,14 @@ mod slow {
         system.under_load(|| ());
         // A read waits until the node has every acknowledged event.
         let n_events = system.cluster.at(&["n1"]).events("t").len() as u64;
-        system.cluster.run("kill n2 n3");
+        system.cluster.run("chaos kill n2 n3");
         ["n2", "n3"]
             .iter()
             .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
         wait_until(PATIENCE, || {
             problem(&system.cluster, "unavailable").to_string().contains("tidings node recover")
         });
-        system.cluster.run("kill n1");
+        system.cluster.run("chaos kill n1");
         let old = system.cluster.folder.join("lost/cluster/n1");
         let mut before = None;
         for line in commands("Recover from one surviving node") {
@@ -420,7 +420,7 @@ mod slow {
         system.assert_is_back(n_events);
         assert!(before == Some(files(&old)), "the survivor's directory was changed");
 
-        system.cluster.run("kill n1");
+        system.cluster.run("chaos kill n1");
         let mut serve = system.cluster.serve("n1");
         serve.env("TIDINGS_NODE__DATA_DIR", old.join("data"));
         assert_contains(&serve.try_text().unwrap_err(), "the data directory belongs to cluster");

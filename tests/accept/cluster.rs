@@ -18,9 +18,9 @@ use crate::harness::*;
 fn any_one_node_can_fail() {
     let cluster = Cluster::started(&[RELAXED]);
     for node in NODES {
-        cluster.run(&format!("kill {node}"));
+        cluster.run(&format!("chaos kill {node}"));
         cluster.publish(node).unwrap();
-        cluster.run(&format!("revive {node}"));
+        cluster.run(&format!("chaos revive {node}"));
         assert!(!cluster.shows_a_node_down(), "{node} is shown as down");
     }
     assert_eq!(cluster.events("t").len(), 3);
@@ -34,11 +34,11 @@ fn a_publish_without_a_majority_is_refused_and_not_stored() {
     let survivor = cluster.with_role("follower");
     let killed: Vec<_> = NODES.into_iter().filter(|node| *node != survivor).collect();
     let servers = cluster.at(&[&[survivor.as_str()], killed.as_slice()].concat());
-    cluster.run(&format!("kill {}", killed.join(" ")));
+    cluster.run(&format!("chaos kill {}", killed.join(" ")));
     // The error must be the answer of the survivor, which is asked first, and not that the others are down.
     let error = servers.try_run("publish t 4 --type a.v1 --timeout 10s").unwrap_err();
     assert!(!error.contains("cannot reach"), "{error}");
-    cluster.run(&format!("revive {}", killed.join(" ")));
+    cluster.run(&format!("chaos revive {}", killed.join(" ")));
     eventually(secs(10), || servers.publish(5));
     assert!(servers.events("t").iter().all(|event| event["data"] == 5));
 }
@@ -87,8 +87,8 @@ mod slow {
                 sleep(millis(1_250));
                 signal(pid, Signal::CONT);
             }
-            cluster.run(&format!("kill {leader}"));
-            cluster.run(&format!("revive {leader}"));
+            cluster.run(&format!("chaos kill {leader}"));
+            cluster.run(&format!("chaos revive {leader}"));
         });
 
         let events = follower.events("t");

@@ -24,7 +24,6 @@ fn help_names_every_command() {
     for command in [
         "serve",
         "publish",
-        "reply",
         "tail",
         "event",
         "topic",
@@ -38,14 +37,10 @@ fn help_names_every_command() {
         "down",
         "ps",
         "logs",
-        "kill",
-        "pause",
-        "revive",
+        "chaos",
         "scale",
         "restart",
-        "certs",
         "credential",
-        "instance",
         "demo",
         "verify",
         "bench",
@@ -133,7 +128,10 @@ fn events_go_in_and_come_out() {
     let numbers: Vec<_> = node.events("orders").iter().map(|it| number(&it["data"]["n"])).collect();
     assert_eq!(numbers, [1, 2, 2, 2]);
     assert!(
-        node.command("event").arg(stored["id"].as_str().unwrap()).text().starts_with("orders @0")
+        node.command("event show")
+            .arg(stored["id"].as_str().unwrap())
+            .text()
+            .starts_with("orders @0")
     );
     assert_contains(&node.printed("topic ls"), "orders");
     assert_contains(&node.printed("status"), "ready");
@@ -144,11 +142,10 @@ fn events_go_in_and_come_out() {
     let second = tidings("serve --port 0 --data").arg(&node.data).exits_with(78);
     assert_contains(&second.stderr, "error[T0107]");
 
-    // The node shuts down cleanly, and its log is sound. `log check` is the former name.
+    // The node shuts down cleanly, and its log is sound.
     node.stop();
-    for words in ["node check -o json", "log check -o json"] {
-        assert_contains(&tidings(words).arg(&node.data).text(), r#""diagnosis":"sound""#);
-    }
+    let checked = tidings("node check -o json").arg(&node.data).text();
+    assert_contains(&checked, r#""diagnosis":"sound""#);
 }
 
 /// The output of `tail` must give the same events when it is published, whatever their payloads

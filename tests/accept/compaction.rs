@@ -15,9 +15,12 @@ mod slow {
     #[ignore = "slow"]
     fn hundred_versions_take_little_more_space_than_the_newest() {
         let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__ARCHIVE_AFTER", "1s")]);
-        for words in
-            ["topic create prices", "topic create newest", "topic set prices --compact", "kill n3"]
-        {
+        for words in [
+            "topic create prices",
+            "topic create newest",
+            "topic set prices --compact",
+            "chaos kill n3",
+        ] {
             cluster.run(words);
         }
         let publish =

@@ -241,17 +241,17 @@ fn a_dead_node_is_named_by_the_others() {
     browser.wait_for_text("All events are handled");
     let text = browser.evaluate("document.querySelector('.connection').textContent");
     assert_eq!(text, "3/3");
-    cluster.run("kill n3");
+    cluster.run("chaos kill n3");
     browser.wait_for_text("n3 is down.");
     browser.open(&format!("{url}/ui/#/cluster"), WIDE);
-    browser.wait_for_text("tidings revive n3");
+    browser.wait_for_text("tidings chaos revive n3");
     browser.wait_for_text("2 of 3 nodes are up");
     browser.wait_for_text("Not safe to stop: only 1 of 3 nodes would remain");
     browser.wait_for_text("n3 is unreachable");
     browser.picture("node-down-cluster");
     // A new node takes over the vote of the node that is down.
     cluster.run("node add");
-    cluster.run("revive n4");
+    cluster.run("chaos revive n4");
     browser.wait_for_text("learner");
     browser.click("button", "Replace");
     browser.wait_for_text("Replace n3 with n4?");

@@ -79,13 +79,13 @@ fn case(kind: DataKind) -> Case {
             plant: |shop, Sample { key, address }| {
                 shop.node.run(&format!(r#"state set customers {key} "{address}""#));
             },
-            read: |_| "audit".to_owned(),
+            read: |_| "credential audit".to_owned(),
             content: Content::Nothing,
             limit: Limit::Share("events of tidings.audit"),
         },
         DataKind::UnhandledEvents => Case {
             plant: Shop::fail,
-            read: |sample| format!("event {}", sample.id()),
+            read: |sample| format!("event show {}", sample.id()),
             content: Content::Address,
             limit: Limit::Share("events of customers"),
         },
@@ -97,7 +97,7 @@ fn case(kind: DataKind) -> Case {
         },
         DataKind::ScheduledEvents => Case {
             plant: handled,
-            read: |_| "scheduled ls".to_owned(),
+            read: |_| "event scheduled".to_owned(),
             content: Content::Address,
             limit: Limit::Share("scheduled events of parcels"),
         },
@@ -181,7 +181,7 @@ struct Shop {
 impl Shop {
     fn start() -> Self {
         let mut shop = Self { node: Node::new(), postgres: Postgres::started() };
-        let secret_file = shop.node.folder.write("secret", tidings("webhook secret").text());
+        let secret_file = shop.node.folder.write("secret", tidings("bridge webhook-secret").text());
         let settings = format!(
             "[outbox.shop]\nurl = {:?}\n\
              [webhook.crm]\nurl = {:?}\ntopics = ['hooks']\nstart = 'earliest'\nsecret_file = {secret_file:?}\n",
@@ -207,7 +207,7 @@ impl Shop {
 
     fn fail(&self, sample: &Sample) {
         self.handle(sample, "fail");
-        self.node.wait_for_text(&format!("event {}", sample.id()), "cannot reach");
+        self.node.wait_for_text(&format!("event show {}", sample.id()), "cannot reach");
     }
 
     fn insert_invalid_row(&self, Sample { key, address }: &Sample) {
@@ -362,7 +362,7 @@ fn every_kind_is_concealed_limited_erased_and_restored() {
     shop.in_folder("backup export backups").text();
     assert_eq!(places(&shop.node.folder.join("backups/exports"), ERASED), BTreeSet::new());
     shop.node.kill();
-    let restored = shop.in_folder("restore backups --data restored").json();
+    let restored = shop.in_folder("backup restore backups --data restored").json();
     assert_eq!(restored["retracted"]["erasures"], 1);
     shop.node.data = shop.node.folder.join("restored");
     shop.start_node();

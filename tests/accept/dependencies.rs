@@ -12,7 +12,7 @@ fn write_project(folder: &Folder, rest: &str) {
         "database.sh",
         "echo start >>steps
         setsid flock lock sleep 300 &
-        trap \"kill -TERM -$!\" INT
+        trap \"chaos kill -TERM -$!\" INT
         wait",
     );
     let project = format!(
@@ -36,9 +36,9 @@ fn a_dependency_starts_first_stops_last_and_is_killed_with_its_children() {
     write_project(&cluster.folder, "");
     cluster.up("").text();
     assert_contains(&cluster.command("scale database=2").error(), "only one instance");
-    cluster.run("kill database");
+    cluster.run("chaos kill database");
     File::open(cluster.folder.join("lock")).unwrap().try_lock().expect("the child has ended");
-    cluster.run("revive database");
+    cluster.run("chaos revive database");
 
     write_project(&cluster.folder, "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'");
     cluster.run("up");
@@ -72,7 +72,7 @@ mod slow {
         write_project(&folder, &rest);
         let events = include_str!("../../services/welcome/verify.toml");
         folder.write("verify.toml", format!("load = 'exit 3'\n{events}"));
-        let flags = format!("-o json --project {FILE} --for 3s --kill-dependency-every 2s");
+        let flags = format!("-o json project {FILE} --for 3s --fault kill-dependency:2s");
         assert_contains(
             &verify_in(&folder, &flags).error(),
             "really use the server of [outbox.stock]",

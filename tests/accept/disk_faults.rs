@@ -306,7 +306,7 @@ mod release {
         };
         assert_ne!((1..=8).filter(crashes_at_rename).count(), 0);
 
-        cluster.run(&format!("revive {new}"));
+        cluster.run(&format!("chaos revive {new}"));
         cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
         let retained = |node: &str| -> Vec<_> {
             let events = cluster.at(&[node]).events("t").into_iter();

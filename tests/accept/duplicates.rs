@@ -51,7 +51,7 @@ pub(crate) fn assert_stored_once_while_leaders_are_killed(cluster: &Cluster, n_i
             }
         };
         answers.extend(meanwhile([(); 8], publisher, || {}).into_iter().flatten());
-        cluster.run(&format!("revive {leader}"));
+        cluster.run(&format!("chaos revive {leader}"));
     }
 
     let mut n_new = BTreeMap::<u64, u32>::new();

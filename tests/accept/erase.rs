@@ -25,7 +25,7 @@ const READS: [&str; 8] = [
     "tail customers --from start --no-follow",
     "tail parcels --from start --no-follow",
     "dead export customers",
-    "scheduled ls --limit 1000",
+    "event scheduled --limit 1000",
     "state ls customers",
     "state ls customers --timers --limit 1000",
     "tail tidings.timers.customers --from start --no-follow",
@@ -111,15 +111,15 @@ impl Shop {
         let before = self.data_of_others();
         cluster.wait_for_text(ERASE, "T0315");
         let absent = cluster.with_role("follower");
-        cluster.run(&format!("kill {absent}"));
+        cluster.run(&format!("chaos kill {absent}"));
         let command = cluster.command(&format!("{ERASE} --discard-unhandled --wait"));
         let mut victim = cluster.leader();
         let mut erasure =
             Process::start(command, cluster.folder.join(format!("erase-{}.txt", self.n_published)));
         for &pause in pauses {
             sleep(pause);
-            cluster.run(&format!("kill {victim}"));
-            cluster.run(&format!("revive {victim}"));
+            cluster.run(&format!("chaos kill {victim}"));
+            cluster.run(&format!("chaos revive {victim}"));
             victim = cluster.leader();
         }
         eventually(PATIENCE, || {
@@ -135,7 +135,7 @@ impl Shop {
             assert_eq!(self.back_up(dir), BTreeSet::new(), "{dir}");
         }
 
-        cluster.run(&format!("revive {absent}"));
+        cluster.run(&format!("chaos revive {absent}"));
         assert!(erasure.wait(PATIENCE).success(), "{}", erasure.log());
         assert!(!erasure.log().contains(MARKER));
         for node in NODES {
@@ -188,18 +188,22 @@ mod slow {
         assert!(has_marker(&shop.run(&repeat)[0]));
         shop.prepare(30);
         assert!(has_marker(&shop.run(&repeat)[0]));
-        shop.cluster.run("kill n3");
+        shop.cluster.run("chaos kill n3");
         shop.run(&format!("{ERASE} --discard-unhandled"));
-        shop.cluster.run("revive n3");
+        shop.cluster.run("chaos revive n3");
         for node in NODES.into_iter().rev() {
             let server = shop.cluster.at(&[node]);
             for words in READS {
                 let items = eventually(PATIENCE, || server.try_list(words));
                 assert!(!items.iter().any(has_marker), "{words} at {node}");
             }
-            for words in
-                [&repeat, "status", "event first", "event customers@0", "event --key Zq7Marker-2"]
-            {
+            for words in [
+                &repeat,
+                "status",
+                "event show first",
+                "event show customers@0",
+                "event show --key Zq7Marker-2",
+            ] {
                 let ended = server.command(&format!("-o json {words}")).end();
                 assert!(!ended.stdout.contains(MARKER), "{words} at {node}: {ended:?}");
             }
@@ -232,11 +236,11 @@ mod slow {
     #[ignore = "slow"]
     fn a_late_wipe_is_a_problem_until_its_node_returns() {
         let shop = Shop::start(&[RELAXED, ("TIDINGS_RETENTION__WIPE_WITHIN", "2s")]);
-        shop.cluster.run("kill n3");
+        shop.cluster.run("chaos kill n3");
         shop.cluster.command(ERASE).text();
         shop.cluster.wait_for_text("status", "Erased data is still in the files of n3");
         shop.cluster.wait_for_metric("n1", "tidings_erasures_overdue 1");
-        shop.cluster.run("revive n3");
+        shop.cluster.run("chaos revive n3");
         shop.cluster.wait_for_metric("n1", "tidings_erasures_pending 0");
     }
 }

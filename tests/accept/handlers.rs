@@ -162,7 +162,7 @@ fn settle_on_three_nodes(
         n_running_min = n_running_min.min(3 - stopped.len());
         if !stopped.is_empty() {
             // The next crash can come before the revived node is ready.
-            let _ = cluster.try_run(&format!("revive {}", stopped.join(" ")));
+            let _ = cluster.try_run(&format!("chaos revive {}", stopped.join(" ")));
         }
         let dead_letters = cluster.try_list("dead ls payment").unwrap_or_default();
         let n_dead = dead_letters.iter().filter(|it| it["reason"] == "process_crashed").count();

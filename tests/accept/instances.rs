@@ -141,7 +141,7 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     bus.node.wait_until_settled();
     becomes(PATIENCE, json!(0), || bus.runnable());
     assert_eq!(first.terminate().code(), Some(0));
-    becomes(PATIENCE, Vec::new(), || bus.node.list("instance ls"));
+    becomes(PATIENCE, Vec::new(), || bus.node.list("service instances"));
     (2..5).for_each(|number| bus.sign_up(number));
     becomes(PATIENCE, json!(3), || bus.runnable());
     let gauge = r#"tidings_group_runnable_events{group="welcome"} 3"#;

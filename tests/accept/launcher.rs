@@ -30,15 +30,15 @@ fn nodes_are_killed_and_revived() {
     // A node that runs already is left alone.
     assert_eq!(rows("up")[0]["pid"], up[0]["pid"]);
 
-    assert_eq!(rows("pause n1")[0]["done"], "paused");
+    assert_eq!(rows("chaos pause n1")[0]["done"], "paused");
     shows("state", json!("paused"));
-    assert_eq!(rows("revive n1")[0]["done"], "resumed");
+    assert_eq!(rows("chaos revive n1")[0]["done"], "resumed");
     shows("state", json!("ready"));
 
-    assert_eq!(rows("kill n1")[0]["pid"], up[0]["pid"]);
-    assert_eq!(rows("kill n1")[0]["done"], "not_running");
+    assert_eq!(rows("chaos kill n1")[0]["pid"], up[0]["pid"]);
+    assert_eq!(rows("chaos kill n1")[0]["done"], "not_running");
     shows("state", json!("stopped"));
-    assert_eq!(rows("revive 1")[0]["done"], "started");
+    assert_eq!(rows("chaos revive 1")[0]["done"], "started");
 
     assert_eq!(rows("down")[0]["signal"], "TERM");
     shows("pid", Value::Null);
@@ -90,9 +90,9 @@ fn clusters_with_an_even_number_of_nodes_are_refused() {
     assert_contains(&told, "tolerates no more failures");
 }
 
-/// `tidings certs` for the example of three machines.
+/// `tidings node certs` for the example of three machines.
 fn certs(folder: &Folder, words: &str) -> Command {
-    let mut command = tidings(&format!("certs {words} -o json --config"));
+    let mut command = tidings(&format!("node certs {words} -o json --config"));
     command.arg(in_repository("cluster-config/three-node.toml")).current_dir(folder.path());
     command
 }
@@ -101,12 +101,12 @@ fn certs(folder: &Folder, words: &str) -> Command {
 #[test]
 fn certificates_are_made_and_shown() {
     let folder = Folder::new();
-    let made = certs(&folder, "dev").json();
+    let made = certs(&folder, "create").json();
     assert_eq!(made.as_array().unwrap().len(), 3);
     assert_eq!(made[1]["node"], "n2");
     assert_eq!(made[1]["is_valid"], true);
     assert_eq!(made[1]["cluster"], made[2]["cluster"]);
-    assert_eq!(certs(&folder, "dev").json(), made, "existing certificates stay");
+    assert_eq!(certs(&folder, "create").json(), made, "existing certificates stay");
     assert_eq!(certs(&folder, "show").json(), made);
     assert_eq!(certs(&folder, "show .tidings/certs/n3").json()[0], made[2]);
 }
@@ -117,17 +117,20 @@ fn certificates_are_renewed_and_get_a_new_authority() {
     let folder = Folder::new();
     let dir = folder.join(".tidings/certs");
     let read = |path: &str| fs::read(dir.join(path)).unwrap();
-    let made = certs(&folder, "dev").json();
+    let made = certs(&folder, "create").json();
     let authority = read("ca.crt");
     let first = read("n2/tls.crt");
-    certs(&folder, "dev --renew").json();
+    certs(&folder, "create --renew").json();
     assert!(read("n2/ca.crt") == authority && read("n2/tls.crt") != first);
 
     let id = made[0]["cluster"].as_str().unwrap();
-    assert_eq!(certs(&folder, &format!("dev --dir new --cluster {id}")).json()[1]["cluster"], id);
+    assert_eq!(
+        certs(&folder, &format!("create --dir new --cluster {id}")).json()[1]["cluster"],
+        id
+    );
     assert!(read("../../new/n2/ca.crt") != authority);
     // An authority is never replaced.
-    certs(&folder, &format!("dev --cluster {id}")).exits_with(2);
+    certs(&folder, &format!("create --cluster {id}")).exits_with(2);
 
     ["n1", "n3"].iter().for_each(|node| fs::remove_dir_all(dir.join(node)).unwrap());
     ["ca.crt", "ca.key"].iter().for_each(|file| fs::remove_file(dir.join(file)).unwrap());
@@ -137,7 +140,7 @@ fn certificates_are_renewed_and_get_a_new_authority() {
         ["n2"]
     );
     // n2 would not accept another authority.
-    certs(&folder, "dev").exits_with(2);
+    certs(&folder, "create").exits_with(2);
 }
 
 /// People usually add a token to a cluster that exists already, when the first colleague needs a role.

@@ -16,7 +16,7 @@ fn a_sign_up_is_mailed_and_counted_and_has_a_delivery_history() {
     let [mail] = node.mails().try_into().unwrap();
     assert_eq!(mail["to"], "ada@example.org");
     node.wait_until_settled();
-    let history = node.command("event").arg(mail["event_id"].as_str().unwrap()).text();
+    let history = node.command("event show").arg(mail["event_id"].as_str().unwrap()).text();
     assert_contains(&history, "notifications");
     assert_contains(&history, "analytics");
     node.stop();

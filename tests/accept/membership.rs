@@ -40,14 +40,14 @@ fn a_lone_node_becomes_three_whose_leader_hands_over_when_it_drains() {
 #[track_caller]
 fn assert_refused_and_replaced(cluster: &Cluster, reasons: &[&str], change: impl FnOnce(&str)) {
     let node = cluster.with_role("follower");
-    cluster.run(&format!("kill {node}"));
+    cluster.run(&format!("chaos kill {node}"));
     change(&node);
     // The node may be refused before or after it is ready.
-    let _ = cluster.try_run(&format!("revive {node}"));
+    let _ = cluster.try_run(&format!("chaos revive {node}"));
     let log = || text_of(cluster.file(&node, "log.txt"));
     wait_until(secs(15), || reasons.iter().any(|reason| log().contains(reason)));
     let new = cluster.add_node();
-    cluster.run(&format!("revive {new}"));
+    cluster.run(&format!("chaos revive {new}"));
     cluster.run(&format!("node replace {node} --with {new} --timeout 20s"));
     assert_eq!(cluster.n_voters(), 3);
 }
@@ -76,9 +76,9 @@ mod slow {
         assert_refused_and_replaced(&cluster, &reasons[1..], |node| {
             let old_copy = cluster.folder.join("copy");
             Command::new("cp").arg("-r").arg(data(node)).arg(&old_copy).text();
-            cluster.run(&format!("revive {node}"));
+            cluster.run(&format!("chaos revive {node}"));
             publish(&cluster, 1_000);
-            cluster.run(&format!("kill {node}"));
+            cluster.run(&format!("chaos kill {node}"));
             replace_data(node, old_copy);
         });
         assert_refused_and_replaced(&cluster, &["belongs to"], |node| {
@@ -96,7 +96,7 @@ mod slow {
             cluster.n_voters()
         };
         cluster.run("node add");
-        cluster.run("revive n4");
+        cluster.run("chaos revive n4");
         cluster.run("node replace n3 --with n4");
         assert_eq!(n_voters_after_restart(), 3);
 

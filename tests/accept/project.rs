@@ -99,11 +99,11 @@ fn example_programs_are_scaled_restarted_killed_and_stopped() {
     assert!(restarted.iter().all(|row| row["pid"].is_number() && !before.contains(&row["pid"])));
     becomes(secs(30), 6, || cluster.command("logs users").text().matches(" | listening: ").count());
 
-    cluster.run("kill users.2");
-    cluster.run("pause analytics");
+    cluster.run("chaos kill users.2");
+    cluster.run("chaos pause analytics");
     let expected = ["analytics.1 paused", "users.1 ready", "users.2 stopped", "users.3 ready"];
     wait_for_states(&cluster, &expected);
-    let revived = cluster.list("revive analytics users.2");
+    let revived = cluster.list("chaos revive analytics users.2");
     assert_eq!([&revived[0]["done"], &revived[1]["done"]], ["resumed", "started"]);
     // `up` returns to the numbers in the file.
     cluster.run("up");
@@ -232,7 +232,7 @@ mod slow {
         becomes(secs(180), 1, || number(&cluster.run("topic show users")["start"]));
 
         cluster.run("restart users");
-        cluster.run("kill analytics");
+        cluster.run("chaos kill analytics");
         cluster.run("down");
         cluster.run("up");
         wait_until_shown(&cluster, "users.2", &first);

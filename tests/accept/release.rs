@@ -75,8 +75,9 @@ fn the_demo_settles_on_three_nodes_that_are_killed() {
 #[test]
 #[ignore = "release"]
 fn the_crash_of_a_leader_causes_a_short_outage() {
-    let report =
-        verify("--nodes 3 --rate 1000 --keys 200 --for 300s --kill-every 15s --kill leader");
+    let report = verify(
+        "cluster --nodes 3 --rate 1000 --keys 200 --for 300s --fault kill:15s --target leader",
+    );
     let outage = |field: &str| report["outages"][field].as_f64().unwrap().floor();
     assert!(outage("publish_p50_ms") <= 1_200.0 && outage("publish_max_ms") <= 2_000.0);
     assert!(outage("delivery_p50_ms") <= 2_000.0 && outage("delivery_max_ms") <= 3_000.0);
@@ -85,14 +86,15 @@ fn the_crash_of_a_leader_causes_a_short_outage() {
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_when_leaders_crash_often() {
-    verify("--nodes 3 --rate 1000 --for 120s --kill-every 2s --kill leader");
+    verify("cluster --nodes 3 --rate 1000 --for 120s --fault kill:2s --target leader");
 }
 
 /// Only the requests that the follower was serving have no answer.
 #[test]
 #[ignore = "release"]
 fn the_crash_of_a_follower_refuses_no_publish() {
-    let report = verify("--nodes 3 --rate 1000 --for 60s --kill-every 5s --kill follower");
+    let report =
+        verify("cluster --nodes 3 --rate 1000 --for 60s --fault kill:5s --target follower");
     let history = Path::new(env!("CARGO_TARGET_TMPDIR")).join(report["history"].as_str().unwrap());
     // The report also counts a request as refused if it could not be sent to the follower.
     for refusal in text_of(history).lines().filter(|line| line.contains(r#""seen":"refused""#)) {
@@ -104,43 +106,46 @@ fn the_crash_of_a_follower_refuses_no_publish() {
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_when_nodes_are_suspended() {
-    verify("--nodes 3 --rate 1000 --for 120s --pause-every 7s --kill-every 0s");
+    verify("cluster --nodes 3 --rate 1000 --for 120s --fault pause:7s");
 }
 
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_when_all_nodes_are_killed_at_once() {
-    verify("--nodes 3 --rate 500 --for 130s --kill-all-every 6s --kill-every 0s");
+    verify("cluster --nodes 3 --rate 500 --for 130s --fault kill-all:6s");
 }
 
 #[test]
 #[ignore = "release"]
 fn growth_repeats_no_event() {
-    assert_eq!(verify("--nodes 1 --grow-to 3 --rate 1000 --for 120s")["duplicates"], 0);
+    assert_eq!(verify("cluster --nodes 1 --grow-to 3 --rate 1000 --for 120s")["duplicates"], 0);
 }
 
 #[test]
 #[ignore = "release"]
 fn rolling_restarts_repeat_no_event() {
-    assert_eq!(verify("--nodes 3 --rate 1000 --for 120s --restart-rolling 10s")["duplicates"], 0);
+    assert_eq!(
+        verify("cluster --nodes 3 --rate 1000 --for 120s --fault restart:10s")["duplicates"],
+        0
+    );
 }
 
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_while_nodes_are_replaced() {
-    verify("--nodes 3 --rate 5000 --for 120s --replace-every 30s");
+    verify("cluster --nodes 3 --rate 5000 --for 120s --fault replace:30s");
 }
 
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_while_nodes_are_replaced_and_suspended() {
-    verify("--nodes 3 --rate 300 --for 100s --replace-every 20s --pause-every 9s");
+    verify("cluster --nodes 3 --rate 300 --for 100s --fault replace:20s --fault pause:9s");
 }
 
 #[test]
 #[ignore = "release"]
 fn guarantees_hold_when_links_between_nodes_are_cut_and_delayed() {
-    verify("--nodes 3 --rate 1000 --for 90s --kill-every 0s --partition-every 6s");
+    verify("cluster --nodes 3 --rate 1000 --for 90s --fault partition:6s");
 }
 
 /// The checks of services that run as instances.
@@ -151,8 +156,8 @@ mod instances {
     #[ignore = "release"]
     fn a_project_survives_kills_partitions_scaling_and_a_deploy() {
         let project = WelcomeProject::new();
-        let faults = "--for 5m --kill-every 10s --partition-every 12s --scale-every 20s";
-        let report = verify(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+        let faults = "--for 5m --fault kill:10s --fault partition:12s --fault scale:20s";
+        let report = verify(&format!("{} {} {faults}", project.words(), project.deploy_flag()));
         assert_eq!((number(&report["missing"]), number(&report["out_of_order"])), (0, 0));
         assert!(project.has_run_second_version());
     }
@@ -160,26 +165,27 @@ mod instances {
     #[test]
     #[ignore = "release"]
     fn slow_and_failing_handlers_survive_kills_pauses_partitions_and_scaling() {
-        let faults = "--kill-every 10s --pause-every 15s --partition-every 10s --scale-every 20s";
-        verify(&format!("--nodes 3 --instances 3 --for 2m {faults}"));
+        let faults = "--fault kill:10s --fault pause:15s --fault partition:10s --fault scale:20s";
+        verify(&format!("cluster --nodes 3 --instances 3 --for 2m {faults}"));
     }
 
     #[test]
     #[ignore = "release"]
     fn a_hundred_graceful_restarts_repeat_no_event() {
-        let report =
-            verify("--nodes 3 --instances 3 --for 110s --restart-rolling 1s --kill instance");
+        let report = verify(
+            "cluster --nodes 3 --instances 3 --for 110s --fault restart:1s --target instance",
+        );
         assert!(n_faults(&report, &["restart", "instance"]) >= 100);
         assert_eq!(report["duplicates"], 0);
     }
 
-    /// Scaling to zero stops all instances gracefully, and `--kill-all-every` does it with SIGKILL.
+    /// Scaling to zero stops all instances gracefully, and the fault `kill-all` does it with SIGKILL.
     #[test]
     #[ignore = "release"]
     fn stopping_every_instance_does_not_disturb_publishing() {
         let project = WelcomeProject::new();
-        let faults = "--seed 1 --for 60s --kill instance --kill-all-every 8s --scale-every 3s";
-        let report = verify(&format!("{} {faults}", project.flag()));
+        let faults = "--seed 1 --for 60s --target instance --fault kill-all:8s --fault scale:3s";
+        let report = verify(&format!("{} {faults}", project.words()));
         assert!(n_faults(&report, &["kill of all"]) > 0 && n_faults(&report, &["to zero"]) > 0);
         assert_eq!((number(&report["refused"]), number(&report["unknown"])), (0, 0));
         assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
@@ -244,7 +250,7 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     let journal = || text_of(cluster.folder.join("handled"));
     becomes(secs(30), n_due, || journal().lines().count() as u64);
     assert_on_time(&journal(), n_due);
-    assert_eq!(cluster.list("scheduled ls --limit 1")[0]["deliver_at"], time_text(later_ms));
+    assert_eq!(cluster.list("event scheduled --limit 1")[0]["deliver_at"], time_text(later_ms));
 }
 
 #[test]
@@ -270,7 +276,7 @@ fn a_node_joins_a_large_log_under_load() {
     };
     meanwhile([()], publish, || {
         let began = Instant::now();
-        cluster.run(&format!("revive {new}"));
+        cluster.run(&format!("chaos revive {new}"));
         servers.run(&format!("node replace n3 --with {new} --timeout 60s"));
         println!("the new node is a voter after {:?}", began.elapsed());
     });

@@ -18,8 +18,8 @@ pub(crate) fn restart_nodes_under_a_waiting_caller(cluster: &Cluster, is_over_ht
     let is_waiting = || !is_over_http || has_served("events/{offset}/reply");
     wait_until(secs(60), is_waiting);
     for node in NODES {
-        cluster.run(&format!("kill {node}"));
-        cluster.run(&format!("revive {node}"));
+        cluster.run(&format!("chaos kill {node}"));
+        cluster.run(&format!("chaos revive {node}"));
     }
     wait_until(secs(60), is_waiting);
     assert!(!has_served("events"), "the caller has published its request again");
@@ -42,7 +42,7 @@ fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
         let is_stored = error.contains("the event is stored, but");
         if is_stored { Ok(error) } else { Err(error) }
     });
-    let wait = "reply orders@1 --id c-1 --from orders";
+    let wait = "event reply orders@1 --id c-1 --from orders";
     assert_contains(&advice, &format!("`tidings {wait}`"));
     node.run("group resume orders");
     assert_eq!(node.run(wait)["reply"]["result"], "accepted");
@@ -156,7 +156,7 @@ mod slow {
             let leader = cluster.leader();
             let orders = round * n_orders / n_kills..(round + 1) * n_orders / n_kills;
             clicks.extend(callers.click_twice(orders, cluster.pid(&leader)));
-            cluster.run(&format!("revive {leader}"));
+            cluster.run(&format!("chaos revive {leader}"));
         }
         let causes = causes(&cluster, n_orders);
         let n_repeats = callers.n_repeats.load(Ordering::Relaxed);

@@ -137,7 +137,7 @@ mod slow {
         install.args(["install", "--prefix", ".", "--ignore-scripts", "--no-audit", "--no-fund"]);
         install.arg("@asyncapi/parser@3.6.6").current_dir(folder.path()).text();
         let script = folder.write("check.mjs", include_str!("asyncapi.mjs"));
-        let document = folder.write("asyncapi.json", node.run("asyncapi").to_string());
+        let document = folder.write("asyncapi.json", node.run("schema asyncapi").to_string());
         let said =
             Command::new("node").arg(script).arg(document).arg(json!(payloads).to_string()).text();
         println!("@asyncapi/parser 3.6.6: {said}");

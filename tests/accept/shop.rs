@@ -69,8 +69,8 @@ mod slow {
     fn verify_shop(variant: &[&str], flags: &str) -> Value {
         let folder = Folder::new();
         copy_shop(&folder, variant);
-        let faults = "--kill-every 10s --kill-dependency-every 15s";
-        let flags = format!("-o json --project {FILE} {faults} {flags}");
+        let faults = "--fault kill:10s --fault kill-dependency:15s";
+        let flags = format!("-o json project {FILE} {faults} {flags}");
         let report = verify_in(&folder, &flags).end().json();
         println!("{report:#}{}", report["final_check"]["output"].as_str().unwrap_or_default());
         assert_eq!((number(&report["missing"]), number(&report["out_of_order"])), (0, 0));
@@ -81,7 +81,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn nothing_is_lost_doubled_stuck_or_out_of_order_under_kills() {
-        let report = verify_shop(&[], "--for 5m --kill-all-every 1m");
+        let report = verify_shop(&[], "--for 5m --fault kill-all:1m");
         assert_eq!(report["verdict"], "pass");
         assert!(report["final_check"].is_object());
     }
@@ -89,7 +89,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn the_same_check_fails_without_the_inbox() {
-        let report = verify_shop(&["--without-inbox"], "--for 1m --kill-all-every 15s");
+        let report = verify_shop(&["--without-inbox"], "--for 1m --fault kill-all:15s");
         assert_eq!(report["verdict"], "fail");
         assert_contains(report["final_check"]["output"].as_str().unwrap(), "something is doubled");
     }

@@ -52,10 +52,10 @@ fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
     assert_contains(&error_with(&[]), &format!("in use by process {}", cluster.pid("n2")));
     let error = error_with(&[(&data(&cluster, "n2"), &data(&other, "n1"))]);
     assert_contains(line_after(&error, "belongs to cluster "), ", not to ");
-    cluster.run("kill n1");
+    cluster.run("chaos kill n1");
     let error = error_with(&[(&data(&cluster, "n2"), &data(&cluster, "n1"))]);
     assert!(error.contains("belongs to n1") || error.contains("belongs to node"), "{error}");
-    cluster.run("revive n1");
+    cluster.run("chaos revive n1");
 
     let [first, second] = ["n1", "n2"].map(|node| address(&cluster, node));
     assert_contains(&error_with(&[(&first, &second)]), "n1 and n2 have the same address");
@@ -84,7 +84,7 @@ fn a_directory_of_an_older_format_is_refused_and_left_as_it_is() {
 #[ignore = "acceptance"]
 fn nodes_link_only_if_they_have_a_version_in_common() {
     let cluster = Cluster::started(&[RELAXED]);
-    cluster.run("kill n3");
+    cluster.run("chaos kill n3");
     let refusal = Some("n1 and n3 have no version in common; update the older one");
     assert_eq!(refusal_of_hello(&cluster, 1, 3).as_deref(), refusal);
     assert_eq!(refusal_of_hello(&cluster, 900, 999).as_deref(), refusal);

@@ -53,7 +53,7 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
         assert_eq!((&found["key"], &found["state"]), (&json!(key), &json!({ "items": 1 })));
         assert_eq!([0, 1].map(|idx| found["timers"][idx]["name"].as_str()), [Some("remind"), None]);
     }
-    cluster.wait_for_text("event tidings.timers.carts@0", "carts: handled");
+    cluster.wait_for_text("event show tidings.timers.carts@0", "carts: handled");
     let shown = cluster.wait_for_text(SHOW, "9 timers");
     assert!(shown.contains("state: 5 keys"), "{shown}");
     cluster.wait_for_metric("n3", r#"state_keys{group="carts"} 5"#);
@@ -75,7 +75,7 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
         assert_eq!(all.as_array().unwrap()[1..], rest.as_array().unwrap()[..]);
     }
     assert_refused(cluster, "state get carts nobody", "does not exist");
-    assert_refused(cluster, "state get carts . --after items@99", "event items@99");
+    assert_refused(cluster, "state get carts . --after items@99", "event show items@99");
     cluster.printed("group pause carts");
     add(cluster, &["."]);
     assert_refused(cluster, "state get carts . --after items@5", "has not settled items@5");
@@ -212,8 +212,8 @@ fn seeks_need_a_decision(cluster: &Cluster) {
 
 fn removal_needs_a_decision(cluster: &Cluster) {
     assert_refused(cluster, "group rm carts --delete-state", "T0307");
-    cluster.printed("kill n1 n2 n3");
-    let mut revive = cluster.command("revive n1 n2 n3");
+    cluster.printed("chaos kill n1 n2 n3");
+    let mut revive = cluster.command("chaos revive n1 n2 n3");
     revive.env(IS_RETIRED, "1").text();
     cluster.wait_for_text("group rm carts", "keeps state per key (keys: 10,");
     add(cluster, &["."]);

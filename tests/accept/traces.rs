@@ -1,4 +1,4 @@
-//! Following an event through real processes: its chain in `tidings event`, and its spans at a collector.
+//! Following an event through real processes: its chain in `tidings event show`, and its spans at a collector.
 
 use std::collections::BTreeMap;
 
@@ -56,11 +56,12 @@ fn one_sign_up_is_one_trace_and_one_chain_through_three_programs() {
         [&json!("SPAN_KIND_CONSUMER"), &signed_up["id"]]
     );
 
-    println!("{}", cluster.command("event mail@0").text());
+    println!("{}", cluster.command("event show mail@0").text());
     cluster.run("down");
     cluster.run("up -n 1");
-    let by_key = format!("event --key {}", user.trim_start_matches("/users/"));
-    for words in ["event mail@0", &format!("event {}", signed_up["id"].as_str().unwrap()), &by_key]
+    let by_key = format!("event show --key {}", user.trim_start_matches("/users/"));
+    for words in
+        ["event show mail@0", &format!("event show {}", signed_up["id"].as_str().unwrap()), &by_key]
     {
         let text = cluster.command(words).text();
         assert_contains(&text, "─ notifications: handled\n");

@@ -23,12 +23,11 @@ mod release {
     #[ignore = "acceptance"]
     fn an_upgrade_with_a_rollback_loses_nothing_and_never_pauses_for_two_seconds() {
         let folder = Folder::new();
-        let mut verify = tidings(
-            "verify --workload bank --seed 1 --nodes 3 --instances 2 --rate 200 --upgrade-to",
-        );
+        let mut verify =
+            tidings("verify bank --seed 1 --nodes 3 --instances 2 --rate 200 --upgrade-to");
         let ended = verify.arg(next_binary()).current_dir(folder.path()).exits_with(0);
         println!("{}{}", ended.stderr, ended.stdout);
-        let mut check = tidings("verify -o json --workload bank --history .tidings/verify/1.jsonl");
+        let mut check = tidings("verify -o json history .tidings/verify/1.jsonl --bank");
         let report = check.current_dir(folder.path()).json();
         for pause in ["publish_max_ms", "delivery_max_ms"] {
             assert!(report["outages"][pause].as_f64().unwrap() <= 2_000.0, "{report}");

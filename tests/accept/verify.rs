@@ -47,8 +47,9 @@ impl WelcomeProject {
         Self(folder)
     }
 
-    pub(crate) fn flag(&self) -> String {
-        format!("--project {}", self.0.join("project.toml").display())
+    /// The kind of run and the project file.
+    pub(crate) fn words(&self) -> String {
+        format!("project {}", self.0.join("project.toml").display())
     }
 
     pub(crate) fn deploy_flag(&self) -> String {
@@ -101,13 +102,13 @@ fn the_demo_settles_and_leaves_a_sound_log() {
 #[test]
 #[ignore = "acceptance"]
 fn guarantees_hold_when_leaders_are_killed() {
-    verify_relaxed("--nodes 3 --for 15s --rate 300 --kill-every 5s --kill leader").text();
+    verify_relaxed("cluster --nodes 3 --for 15s --rate 300 --fault kill:5s --target leader").text();
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn the_bank_survives_kills_and_a_restore() {
-    let flags = "--workload bank --accounts 500 --nodes 3 --for 10s --rate 80 --kill-every 4s";
+    let flags = "bank --accounts 500 --nodes 3 --for 10s --rate 80 --fault kill:4s";
     assert_bank_balances(&verify_relaxed(flags).args(["--seed", "1", "--restore"]).json(), 500);
 }
 
@@ -121,9 +122,9 @@ mod alone {
     #[ignore = "acceptance"]
     fn guarantees_hold_for_the_instances_of_a_project() {
         let project = WelcomeProject::new();
-        let faults = "--seed 35 --for 12s --kill-every 4s --partition-every 4s --scale-every 5s";
+        let faults = "--seed 35 --for 12s --fault kill:4s --fault partition:4s --fault scale:5s";
         let mut command =
-            verify_relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+            verify_relaxed(&format!("{} {} {faults}", project.words(), project.deploy_flag()));
         let report = command.end().json();
         println!("{report}");
         assert_ne!(report["verdict"], "fail");
@@ -146,7 +147,10 @@ mod slow {
     fn guarantees_hold_when_a_lone_node_is_killed() {
         let folder = Folder::new();
         let data = folder.join("data");
-        verify(&format!("--for 30s --kill-every 3s --rate 500 --seed 1 --data {}", data.display()));
+        verify(&format!(
+            "cluster --for 30s --fault kill:3s --rate 500 --seed 1 --data {}",
+            data.display()
+        ));
     }
 
     #[test]
@@ -159,19 +163,19 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_when_nodes_are_suspended() {
-        verify_relaxed("--nodes 3 --for 10s --rate 300 --kill-every 0s --pause-every 3s").text();
+        verify_relaxed("cluster --nodes 3 --for 10s --rate 300 --fault pause:3s").text();
     }
 
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_when_all_nodes_are_killed_at_once() {
-        verify_relaxed("--nodes 3 --for 12s --rate 300 --kill-every 0s --kill-all-every 5s").text();
+        verify_relaxed("cluster --nodes 3 --for 12s --rate 300 --fault kill-all:5s").text();
     }
 
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_for_the_program_of_a_user() {
-        let flags = "--nodes 3 --for 10s --kill-every 4s --publish";
+        let flags = "program --nodes 3 --for 10s --fault kill:4s --publish";
         let file = in_repository("services/welcome/verify.toml");
         verify_relaxed(flags).arg(file).arg("--").arg(example("welcome")).text();
     }
@@ -179,29 +183,29 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_while_one_node_grows_to_three() {
-        verify_relaxed("--nodes 1 --grow-to 3 --for 15s --rate 300 --kill-every 0s").text();
+        verify_relaxed("cluster --nodes 1 --grow-to 3 --for 15s --rate 300").text();
     }
 
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_while_nodes_are_replaced() {
-        verify_relaxed("--nodes 3 --for 25s --rate 300 --kill-every 0s --replace-every 10s").text();
+        verify_relaxed("cluster --nodes 3 --for 25s --rate 300 --fault replace:10s").text();
     }
 
     #[test]
     #[ignore = "slow"]
     fn guarantees_hold_during_rolling_restarts() {
-        verify_relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s")
-            .text();
+        verify_relaxed("cluster --nodes 3 --for 20s --rate 300 --fault restart:5s").text();
     }
 
     /// A busy machine can delay the faults until the load has ended, which makes the run inconclusive.
     #[test]
     #[ignore = "slow"]
     fn good_events_outlast_a_broken_instance_and_an_outage() {
-        let faults = "--kill-every 0s --break-every 6s --outage-every 7s --seed 1";
-        let report =
-            verify_relaxed(&format!("--instances 2 --for 13s --rate 60 {faults}")).end().json();
+        let faults = "--fault break:6s --fault outage:7s --seed 1";
+        let report = verify_relaxed(&format!("cluster --instances 2 --for 13s --rate 60 {faults}"))
+            .end()
+            .json();
         assert_ne!(report["verdict"], "fail", "{report}");
         assert!(
             n_faults(&report, &["broken"]) > 0 && n_faults(&report, &["outage"]) > 0,

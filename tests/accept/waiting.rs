@@ -29,22 +29,22 @@ fn operators_see_what_waits_and_end_a_rollback() {
 
     let counted = cluster.printed(&format!("{FORGET} --dry-run"));
     assert!(counted.contains("3 events in 1 key"), "{counted}");
-    cluster.wait_for_text("event parcels@0", "dispatch: pending");
+    cluster.wait_for_text("event show parcels@0", "dispatch: pending");
     assert!(cluster.printed(FORGET).contains("will be acknowledged unhandled"));
-    cluster.wait_for_text("event parcels@0", "dispatch: ignored");
-    cluster.wait_for_text("event parcels@2", "dispatch: handled");
+    cluster.wait_for_text("event show parcels@0", "dispatch: ignored");
+    cluster.wait_for_text("event show parcels@2", "dispatch: handled");
     cluster.wait_for_text(FORGET, "does not remember the type");
 
     undecodable_events_are_a_problem(&cluster);
 }
 
 fn deploy_and_roll_back(cluster: &Cluster) {
-    cluster.printed("kill n1");
-    cluster.command("revive n1").env(IS_NEW, "1").text();
+    cluster.printed("chaos kill n1");
+    cluster.command("chaos revive n1").env(IS_NEW, "1").text();
     cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcels parcel.rerouted.v1 n1 -");
     cluster.wait_for_text(FORGET, "dispatch still handles parcel.rerouted.v1 in parcels on n1");
-    cluster.printed("kill n1");
-    cluster.printed("revive n1");
+    cluster.printed("chaos kill n1");
+    cluster.printed("chaos revive n1");
     cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcels parcel.rerouted.v1 - -");
     cluster
         .publish_all("parcels", [REROUTED, REROUTED, BOOKED].map(|kind| event(kind, ODD_KEY)))
@@ -54,8 +54,10 @@ fn deploy_and_roll_back(cluster: &Cluster) {
         let status = cluster.at(&[node]).wait_for_text("status", problem);
         assert!(status.contains(&format!("tidings {FORGET}")), "{status}");
     }
-    cluster.wait_for_text("event parcels@0", "waits for a node that handles parcel.rerouted.v1");
-    cluster.wait_for_text("event parcels@2", "waits for an earlier event of the same key, which");
+    cluster
+        .wait_for_text("event show parcels@0", "waits for a node that handles parcel.rerouted.v1");
+    cluster
+        .wait_for_text("event show parcels@2", "waits for an earlier event of the same key, which");
 }
 
 fn keys_and_tenants_are_named(cluster: &Cluster) {

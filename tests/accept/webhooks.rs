@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::harness::*;
 
 fn new_secret() -> String {
-    tidings("webhook secret").text().trim().to_owned()
+    tidings("bridge webhook-secret").text().trim().to_owned()
 }
 
 /// The settings of a webhook for the topic `t`, whose secrets are in the node's file `secrets`.

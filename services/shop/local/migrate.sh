@@ -3,6 +3,6 @@
 set -eu
 export PGOPTIONS=--client-min-messages=warning
 
-outbox_and_inbox=$("$TIDINGS_BIN" --quiet outbox sql)
+outbox_and_inbox=$("$TIDINGS_BIN" --quiet bridge outbox-sql)
 psql --no-psqlrc --quiet --set ON_ERROR_STOP=1 --single-transaction \
     --command "$outbox_and_inbox" --file schema.sql "$DATABASE_URL"

@@ -20,10 +20,10 @@ mod alone {
         let kind = Kind::chosen_with_log();
         let mut broker = Broker::own(kind, if kind == Kind::Nats { NATS_SETTINGS } else { "" });
         let load = sized(
-            "--for 25s --rate 150 --kill-every 7s --kill-all-every 14s --ids 2000",
-            "--for 5m --rate 500 --kill-every 15s --kill-all-every 50s --ids 200000",
+            "--for 25s --rate 150 --fault kill:7s --fault kill-all:14s --ids 2000",
+            "--for 5m --rate 500 --fault kill:15s --fault kill-all:50s --ids 200000",
         );
-        let flags = format!("--cells 2 --nodes 3 --accounts 1000 --broker {} {load}", broker.url);
+        let flags = format!("cells {} --nodes 3 --accounts 1000 {load}", broker.url);
         let (interval, n_planned) = sized((secs(10), 2), (secs(40), 7));
         let mut report = serde_json::Value::Null;
         let [n_kills] = meanwhile(

@@ -215,7 +215,7 @@ mod alone {
         let mut feeder = Process::start(feeder, cluster.folder.join("feeder.log"));
         route.wait_for_progress(&cluster, n_read);
         for node in NODES {
-            cluster.run(&format!("kill {node}"));
+            cluster.run(&format!("chaos kill {node}"));
             let began = Instant::now();
             // The events that were under way at the crash arrive within this time.
             sleep(millis(300));
@@ -223,7 +223,7 @@ mod alone {
             wait_until(PATIENCE, || n_read(&cluster) > before);
             println!("{:?} after the crash of {node}, another node reads", began.elapsed());
             assert!(began.elapsed() < takeover_max);
-            cluster.run(&format!("revive {node}"));
+            cluster.run(&format!("chaos revive {node}"));
         }
         for pid in NODES.map(|node| cluster.pid(node)) {
             signal(pid, Signal::STOP);
@@ -266,7 +266,7 @@ mod alone {
         for node in NODES.repeat(2) {
             signal(cluster.pid(node), Signal::TERM);
             becomes(secs(60), 2, || cluster.n_running());
-            cluster.run(&format!("revive {node}"));
+            cluster.run(&format!("chaos revive {node}"));
         }
         route.assert_copied(&cluster, 6 * DUPLICATES_PER_FAULT);
     }

@@ -31,14 +31,14 @@ fn cells_start_and_stop_together_and_keep_their_number() {
     assert_contains(&cells.command(&up).exits_with(0).stderr, "tidings status --cell 1");
     assert_eq!(running(&cells, ""), [1, 2]);
     assert_contains(&cells.command("up --cells 3").exits_with(2).stderr, "has 2 cells");
-    for words in ["status", "kill n1"] {
+    for words in ["status", "chaos kill n1"] {
         assert_contains(&cells.command(words).exits_with(2).stderr, "--cell 1");
         assert_contains(&cells.command(&format!("{words} --cell 3")).error(), "no cell 3");
     }
 
-    cells.run("kill n1 --cell 2");
+    cells.run("chaos kill n1 --cell 2");
     assert_eq!(running(&cells, ""), [1]);
-    cells.wait_for_text("ps", "tidings revive n1 --cell 2");
+    cells.wait_for_text("ps", "tidings chaos revive n1 --cell 2");
     assert_eq!(cells.list("down").len(), 2);
     assert_eq!(cells.n_running(), 0);
 

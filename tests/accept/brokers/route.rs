@@ -54,7 +54,11 @@ impl Node {
     pub(super) fn restore_backup(&mut self) {
         self.kill();
         self.data = self.folder.join("restored");
-        tidings("restore").arg(self.folder.join("backups")).arg("--data").arg(&self.data).text();
+        tidings("backup restore")
+            .arg(self.folder.join("backups"))
+            .arg("--data")
+            .arg(&self.data)
+            .text();
     }
 
     /// Publishes events of the type `a.v1` that have these further fields, and the data 1 by default.

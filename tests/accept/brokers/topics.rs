@@ -17,7 +17,7 @@ fn broker() -> Broker {
 #[track_caller]
 fn verify_at(broker: &Broker, faults: &str) -> Value {
     let load = sized("--for 20s --rate 300", "--for 3m --rate 2000");
-    verify(&format!("--broker {} {load} {faults}", broker.url))
+    verify(&format!("broker {} {load} {faults}", broker.url))
 }
 
 /// The processes have the default timeouts, and lose their partitions if they wait too long for a core.
@@ -28,19 +28,19 @@ mod alone {
     #[ignore = "broker"]
     fn guarantees_hold_when_processes_are_killed() {
         let broker = broker();
-        verify_at(&broker, sized("--kill-every 6s", "--kill-every 10s"));
+        verify_at(&broker, sized("--fault kill:6s", "--fault kill:10s"));
     }
 
     #[test]
     #[ignore = "broker"]
     fn guarantees_hold_when_processes_are_suspended() {
         let broker = broker();
-        let pauses = sized("--pause-every 14s", "--pause-every 15s");
+        let pauses = sized("--fault pause:14s", "--fault pause:15s");
         verify_at(&broker, pauses);
         // No other process takes over the partitions that the only process has lost. With NATS, that
         // is the same case as above.
         if broker.kind == Kind::Kafka {
-            verify_at(&broker, &format!("--processes 1 --kill-every 0s {pauses}"));
+            verify_at(&broker, &format!("--processes 1 {pauses}"));
         }
     }
 
@@ -51,7 +51,7 @@ mod alone {
         let broker = Broker::any(Kind::Nats);
         let stream = new_place();
         broker.fill(&stream, 0);
-        verify_at(&broker, &format!("--topic {stream} --kill-every {}", sized("6s", "10s")));
+        verify_at(&broker, &format!("--topic {stream} --fault kill:{}", sized("6s", "10s")));
     }
 
     #[test]
@@ -90,9 +90,11 @@ mod alone {
         let broker = broker();
         // At the rate of the other tests, a debug build uses up two cores. The backlog of the hot key then
         // grows beyond the time that a hand-over may take.
-        let load =
-            sized("--for 20s --rate 100 --join-every 6s", "--for 3m --rate 2000 --join-every 10s");
-        let report = verify(&format!("--broker {} {load}", broker.url));
+        let load = sized(
+            "--for 20s --rate 100 --fault rejoin:6s",
+            "--for 3m --rate 2000 --fault rejoin:10s",
+        );
+        let report = verify(&format!("broker {} {load}", broker.url));
         assert_eq!(report["duplicates"], 0);
     }
 }

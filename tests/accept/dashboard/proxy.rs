@@ -107,7 +107,7 @@ fn a_shop_is_drawn_truthfully_behind_nginx() {
     let mut browser = Browser::start();
 
     // The slash in this id must arrive as it was sent.
-    let chain = proxy.wait_for_text("event order/1", "webhook-sender: handled");
+    let chain = proxy.wait_for_text("event show order/1", "webhook-sender: handled");
     assert_contains(&chain, "published by storefront");
 
     browser.open(&proxy.url, WIDE);

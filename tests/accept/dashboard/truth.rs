@@ -129,7 +129,7 @@ fn an_ignored_event_is_never_called_handled() {
         assert_eq!(field(browser, "h1 + span", "textContent"), "ignored by all 3 groups");
         assert_eq!(field(browser, "h1 + span", "className"), "soft");
         browser.picture("event-ignored");
-        assert!(demo.command("event").arg(&id).text().contains("notifications: ignored"));
+        assert!(demo.command("event show").arg(&id).text().contains("notifications: ignored"));
 
         // Rates cover ten seconds, which a busy machine may need for a page.
         for page in ["/", "/services/notifications"] {
@@ -244,7 +244,7 @@ fn a_restore_and_the_missing_events_of_a_group_are_shown() {
     old.command("backup").arg(&backups).text();
     old.kill();
     let mut new = Node::new();
-    tidings("restore").arg(&backups).arg("--data").arg(&new.data).text();
+    tidings("backup restore").arg(&backups).arg("--data").arg(&new.data).text();
     new.start(tidings("serve"));
 
     let mut browser = Browser::start();

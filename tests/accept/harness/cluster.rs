@@ -154,7 +154,7 @@ impl Drop for Cluster {
         // After a failure, the last lines of the logs must not be the lines of a shutdown.
         for process in self.try_list("ps").unwrap_or_default() {
             let name = process.get("instance").unwrap_or(&process["node"]);
-            let _ = self.try_run(&format!("kill {}", text(name)));
+            let _ = self.try_run(&format!("chaos kill {}", text(name)));
         }
     }
 }

@@ -149,8 +149,8 @@ fn a_database_that_is_unprepared_or_down_makes_no_dead_letter() {
     let url = postgres.url_of("ledger", "postgres");
     let mut it = Ledger::started(postgres.session(), vec![("DATABASE_URL", url)]);
     it.publish("entries", &entry("early"));
-    it.assert_waits_with("tidings outbox sql");
-    it.sql.run(&tidings("outbox sql --service-role ledger").text());
+    it.assert_waits_with("tidings bridge outbox-sql");
+    it.sql.run(&tidings("bridge outbox-sql --service-role ledger").text());
     it.assert_waits_with("[outbox.NAME]");
     it.sql.run("alter table tidings.inbox drop constraint inbox_pkey");
     it.assert_waits_with("42P10");

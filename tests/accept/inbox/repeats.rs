@@ -107,7 +107,7 @@ fn emitted_events_have_their_headers_and_their_delay(it: &Ledger) {
     let own: Vec<_> =
         booked.iter().filter(|it| it["headers"] == expected).map(|it| &it["data"]).collect();
     assert_eq!(own, [&json!({"name": "caused"})], "{booked:?}");
-    assert_eq!(it.node.list("scheduled ls").len(), 1);
+    assert_eq!(it.node.list("event scheduled").len(), 1);
 }
 
 fn only_a_transaction_that_commits_publishes(it: &Ledger) {
@@ -183,7 +183,7 @@ fn a_restore_reuses_offsets_and_emits_the_same_ids(it: &mut Ledger) {
 
     it.node.kill();
     it.node.data = it.node.folder.join("restored");
-    tidings("restore").arg(&backups).arg("--data").arg(&it.node.data).text();
+    tidings("backup restore").arg(&backups).arg("--data").arg(&it.node.data).text();
     it.start();
     it.publish("entries", &entry("new"));
     assert_eq!(it.node.events("entries").pop().unwrap()["offset"], old["offset"]);

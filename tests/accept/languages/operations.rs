@@ -139,7 +139,7 @@ fn kill_during_series(it: &Deployment, node: &str, first: u64) {
     let hold = it.hold(&held);
     it.publish_series(first..first + 100);
     it.wait_for_step(&held, "start 1");
-    it.cluster.run(&format!("kill {node}"));
+    it.cluster.run(&format!("chaos kill {node}"));
     drop(hold);
     it.publish_series(first + 100..first + 200);
     it.check_series(first + 200);
@@ -188,7 +188,7 @@ pub(super) fn kills_of_all_nodes_behind_a_proxy_lose_nothing(language: Language)
     let _processes = it.start(["blue", "green"]);
     for (round, node) in (0..).zip(NODES) {
         kill_during_series(&it, node, round * 200);
-        it.cluster.run(&format!("revive {node}"));
+        it.cluster.run(&format!("chaos revive {node}"));
     }
 }
 

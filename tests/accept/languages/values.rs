@@ -183,6 +183,6 @@ pub(super) fn a_copy_keeps_the_bytes_of_its_payload_and_of_its_key(it: &Deployme
     assert_eq!(same.iter().map(has_encoding).collect::<Vec<_>>(), [true; 3]);
     assert_eq!(other.iter().map(has_encoding).collect::<Vec<_>>(), [false; 3]);
     assert_eq!([&same[0]["data_base64"], &same[1]["data_base64"]], [payloads[0].0, payloads[1].0]);
-    let printed = it.cluster.printed("event copies@4");
+    let printed = it.cluster.printed("event show copies@4");
     assert_contains(&printed, r#"{"data":[1.50, "]}\"\u00e9"]}"#);
 }

@@ -35,7 +35,7 @@ fn each_broken_database_is_a_problem_with_its_cause_and_holds_up_no_other() {
     let broken = [
         ("down", stopped.url_of(&login, "postgres"), "refused"),
         ("hanging", hanging, "within"),
-        ("bare", postgres.url_of(&login, "bare"), "tidings outbox sql"),
+        ("bare", postgres.url_of(&login, "bare"), "tidings bridge outbox-sql"),
         ("taken", postgres.url_of(&login, "taken"), "outbox.catalog"),
     ];
     let tables: String = broken.iter().map(|(name, url, _)| table(name, url)).collect();
@@ -46,7 +46,7 @@ fn each_broken_database_is_a_problem_with_its_cause_and_holds_up_no_other() {
     for (name, _, cause) in broken {
         wait_for_problem(&shop.node, name, cause);
     }
-    shop.node.wait_for_text("status", "tidings outbox sql");
+    shop.node.wait_for_text("status", "tidings bridge outbox-sql");
     assert_password_is_hidden(&shop.node);
 
     stopped.start();
@@ -118,7 +118,7 @@ fn the_relay_verifies_the_server_and_reads_a_new_password_from_its_file() {
 #[ignore = "needs PostgreSQL"]
 fn the_printed_grants_are_enough_and_let_a_service_only_insert_events() {
     let postgres = Postgres::started();
-    let sql = tidings("outbox sql --service-role Web-Shop --relay-role relay").text();
+    let sql = tidings("bridge outbox-sql --service-role Web-Shop --relay-role relay").text();
     postgres.session().run(&format!(
         r#"drop schema tidings cascade;
         create user migrator; create user "Web-Shop"; create user relay;

@@ -62,7 +62,7 @@ fn a_row_with_deliver_at_waits_in_the_cluster_and_holds_up_no_other() {
         &[after("1 day", "'9'"), insert(1), after("-1 day", "'2'"), after("0.3 s", "'3'")].concat(),
     );
     shop.assert_published(1..=3);
-    assert_eq!(numbers(&shop.node.list("scheduled ls")), [9]);
+    assert_eq!(numbers(&shop.node.list("event scheduled")), [9]);
 }
 
 /// Ids should be unique, but a reused id must not lose an event with other data, whether it is scheduled or not.

@@ -96,7 +96,9 @@ impl Shop {
     pub(super) fn restore(&mut self) {
         self.node.kill();
         self.node.data = self.node.folder.join("restored");
-        tidings("restore backups --data restored").current_dir(self.node.folder.path()).text();
+        tidings("backup restore backups --data restored")
+            .current_dir(self.node.folder.path())
+            .text();
         self.restart_node();
     }
 }

@@ -93,9 +93,9 @@ fn inject_faults(cluster: &Cluster, postgres: &mut Postgres) {
         for fault in ["kill", "pause", "kill"] {
             let leader = cluster.leader();
             let others = cluster.at(&Vec::from_iter(NODES.into_iter().filter(|it| *it != leader)));
-            cluster.run(&format!("{fault} {leader}"));
+            cluster.run(&format!("chaos {fault} {leader}"));
             wait_for_progress(&others);
-            cluster.run(&format!("revive {leader}"));
+            cluster.run(&format!("chaos revive {leader}"));
             wait_for_progress(&all);
         }
         postgres.crash();
@@ -104,7 +104,7 @@ fn inject_faults(cluster: &Cluster, postgres: &mut Postgres) {
         if round == 0 {
             cluster.run("down");
             fs::remove_dir_all(cluster.folder.join(".tidings")).unwrap();
-            cluster.run("restore backups --data .tidings");
+            cluster.run("backup restore backups --data .tidings");
             cluster.up("-n 3").text();
         }
     }

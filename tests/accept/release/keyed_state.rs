@@ -16,11 +16,11 @@ use crate::verify::{assert_bank_balances, n_faults};
 fn the_bank_survives_all_faults_and_a_restore() {
     // A debug build is too slow for the default timeouts with eight processes.
     let (variables, n_accounts, load) = by_profile(
-        (Some(RELAXED), 1_000, "--for 40s --rate 50 --replace-every 25s"),
-        (None, 10_000, "--for 5m --rate 1000 --replace-every 100s"),
+        (Some(RELAXED), 1_000, "--for 40s --rate 50 --fault replace:25s"),
+        (None, 10_000, "--for 5m --rate 1000 --fault replace:100s"),
     );
-    let faults = "--kill-every 10s --pause-every 25s --partition-every 12s --scale-every 30s";
-    let bank = "--workload bank --nodes 3 --instances 3 --retention 45s --restore";
+    let faults = "--fault kill:10s --fault pause:25s --fault partition:12s --fault scale:30s";
+    let bank = "bank --nodes 3 --instances 3 --retention 45s --restore";
     let words = format!("verify -o json {bank} --accounts {n_accounts} {load} {faults}");
     let report = tidings(&words).envs(variables).json();
     println!("{report}");
@@ -93,7 +93,7 @@ fn kill_and_revive_leader(cluster: &Cluster) -> (Duration, Duration) {
     let failover = killed.elapsed();
     becomes(secs(10), 2, || cluster.n_running());
     let started = Instant::now();
-    cluster.run(&format!("revive {leader}"));
+    cluster.run(&format!("chaos revive {leader}"));
     wait_until(secs(60), || cluster.is_ready(&leader));
     (failover, started.elapsed())
 }

@@ -26,7 +26,9 @@ pub(super) fn check_all(program: impl Fn(&str) -> Command) {
             .text();
         let answers = serde_json::from_str(&text_of(fixture.join("answers.json"))).unwrap();
         // A cell starts only with its broker. A recovery reads its checkpoint, its log and its events all the same.
-        for words in ["restore backups --data restored", "node recover cell --data recovered"] {
+        for words in
+            ["backup restore backups --data restored", "node recover cell --data recovered"]
+        {
             program(words).current_dir(folder.path()).text();
         }
         for data in ["data", "restored"] {

@@ -46,7 +46,7 @@ impl Mixed {
         if self.processes.remove(node).is_none()
             && !self.cluster.stopped().contains(&node.to_owned())
         {
-            self.cluster.run(&format!("kill {node}"));
+            self.cluster.run(&format!("chaos kill {node}"));
         }
     }
 
@@ -104,7 +104,7 @@ fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
     n1.run("publish erased 1 --type a.v1 --key k");
     n1.run("erase --key k --topic erased --wait --yes");
     of_next(&mixed.cluster.command("backup backups")).text();
-    mixed.cluster.run("restore backups --data restored");
+    mixed.cluster.run("backup restore backups --data restored");
     mixed.restart("n3", mixed.cluster.serve("n3"));
     mixed.wait_for_version(OWN);
     assert_eq!(mixed.cluster.at(&["n3"]).events("t").len(), 1);
@@ -125,12 +125,12 @@ fn after_the_last_node_the_older_release_refuses_data_and_backups_unchanged_and_
     assert_contains(&mixed.cluster.command("backup backups").error(), &refusal);
     of_next(&mixed.cluster.command("backup backups")).text();
     let backups = checksums(&mixed.cluster.folder.join("backups"));
-    for words in ["restore backups --data restored", "backup backups --keep 1"] {
+    for words in ["backup restore backups --data restored", "backup backups --keep 1"] {
         assert_contains(&mixed.cluster.command(words).error(), &refusal);
     }
     assert_eq!(checksums(&mixed.cluster.folder.join("backups")), backups);
     assert_contains(&mixed.cluster.command("backup ls backups").error(), "keep that backup");
-    of_next(&mixed.cluster.command("restore backups --data newer")).text();
+    of_next(&mixed.cluster.command("backup restore backups --data newer")).text();
     let restored = checksums(&mixed.cluster.folder.join("newer"));
     assert_contains(&mixed.cluster.command("serve --port 0 --data newer").error(), &refusal);
     assert_eq!(checksums(&mixed.cluster.folder.join("newer")), restored);

@@ -41,16 +41,16 @@ mod slow {
         (folder, line)
     }
 
-    /// The report of a run that has passed. Its history stays in `target/tmp`.
-    fn verify_under_faults(program: &str, flags: &str) -> Value {
+    /// The report of a run that has passed. `words` come before the project file. The history stays in `target/tmp`.
+    fn verify_under_faults(program: &str, words: &str) -> Value {
         let (folder, line) = project(program, "");
         let faults = sized(
-            "--kill-every 20s --partition-every 24s --pause-every 30s",
-            "--kill-every 10s --partition-every 12s --pause-every 15s",
+            "--fault kill:20s --fault partition:24s --fault pause:30s",
+            "--fault kill:10s --fault partition:12s --fault pause:15s",
         );
-        let command = tidings(&format!("verify -o json {faults} {flags}"));
+        let command = tidings(&format!("verify -o json {words}"));
         let mut command = if cfg!(debug_assertions) { relaxed(command) } else { command };
-        command.arg("--project").arg(folder.join("project.toml"));
+        command.arg(folder.join("project.toml")).args(faults.split(' '));
         let report = command.arg(format!("--canary=accounts={line} canary")).json();
         println!("{program}: {report:#}");
         assert_eq!(n_faults(&report, &["canary"]), 2);
@@ -63,16 +63,14 @@ mod slow {
 
     fn assert_total_is_unchanged(program: &str) {
         let load = sized("--for 45s --rate 30", "--for 3m --rate 500");
-        let report = verify_under_faults(
-            program,
-            &format!("--workload bank --accounts {N_ACCOUNTS} {load}"),
-        );
+        let report =
+            verify_under_faults(program, &format!("bank --accounts {N_ACCOUNTS} {load} --project"));
         assert_eq!(report["audits"][0]["total_cents"], N_ACCOUNTS * 10_000);
         assert!(number(&report["handled_by_new_version"]) > 0);
     }
 
     fn assert_journals_pass(program: &str) {
-        let report = verify_under_faults(program, sized("--for 45s", "--for 90s"));
+        let report = verify_under_faults(program, sized("project --for 45s", "project --for 90s"));
         let of = |figure: &str| number(&report[figure]);
         assert!(of("ignored") > 0 && of("ignored") < of("acknowledged") / 10);
         assert!(of("acknowledged") <= of("delivered") + of("ignored") && of("failed_attempts") > 0);
@@ -107,7 +105,8 @@ mod slow {
     #[ignore = "slow"]
     fn a_bank_that_publishes_its_credits_fails() {
         let (folder, _) = project(TYPESCRIPT, "wrong");
-        let flags = "--workload bank --project project.toml --nodes 1 --accounts 1000 --for 10s --rate 100 -o json";
+        let flags =
+            "bank --project project.toml --nodes 1 --accounts 1000 --for 10s --rate 100 -o json";
         let report = verify_in(&folder, flags).exits_with(1).json();
         println!("{report:#}");
         assert_contains(&report["violations"].to_string(), "the total is unchanged");

@@ -11,7 +11,7 @@ use crate::verify::verify_in;
 
 const GOOD: &str = r#"{"parcel":"{key}","n":{n}}"#;
 const UNDECODABLE: &str = r#"{"parcel":"{key}","n":"heavy"}"#;
-const BRIEFLY: &str = "--for 1s --kill-every 0s";
+const BRIEFLY: &str = "--for 1s --no-faults";
 
 fn publish(kind: &str, rate: u64, data: &str) -> String {
     format!("[[publish]]\ntopic = 'parcels'\ntype = '{kind}'\nrate = {rate}\ndata = '{data}'\n")
@@ -28,10 +28,11 @@ fn verify(program: &str, file: &str, flags: &str) -> Value {
         assert_eq!(ended.code, Some((report["verdict"] != "pass").into()), "{report:#}");
         report
     };
-    let judge = verify_in(&folder, &format!("-o json {flags} --seed 7 --publish verify.toml --"));
+    let judge =
+        verify_in(&folder, &format!("program -o json {flags} --seed 7 --publish verify.toml --"));
     let report = run(through(judge, &test_node(program, folder.path())));
     let history = report["history"].as_str().unwrap();
-    let again = run(verify_in(&folder, &format!("-o json --history {history}")));
+    let again = run(verify_in(&folder, &format!("history {history} -o json")));
     assert_eq!(again["verdict"], report["verdict"]);
     report
 }
@@ -51,7 +52,7 @@ fn assert_fails(report: &Value, words: &[&str]) {
 #[ignore = "acceptance"]
 fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
     let file = publish("parcel.booked.v1", 20, GOOD);
-    let report = verify("billing", &file, "--for 8s --kill-every 3s --pause-every 3s");
+    let report = verify("billing", &file, "--for 8s --fault kill:3s --fault pause:3s");
     assert_eq!(report["verdict"], "pass", "{report:#}");
     let of = |figure: &str| report[figure].as_u64().unwrap();
     assert!(of("duplicates") > 0 && of("failed_attempts") > 0, "{report:#}");
@@ -67,7 +68,7 @@ fn a_misspelled_type_fails_and_is_not_counted_as_delivered() {
     assert_fails(&report, &["no handler ran", "parcel.boked.v1", "parcel.booked.v1"]);
 }
 
-/// The result of `tidings verify --project`.
+/// The result of `tidings verify project`.
 struct ProjectRun {
     code: i32,
     /// All output.
@@ -102,9 +103,9 @@ fn verify_project(flags: &str) -> ProjectRun {
     folder.write("verify.toml", check + &publish("parcel.booked.v1", 20, GOOD));
     folder.write_script("ignoring", &format!(r#"IGNORES_BOOKINGS=1 exec '{program}' "$@""#));
     folder.write_script("exiting", "exit 1");
-    let flags = format!("--project project.toml --seed 7 --for 3s -o table {flags}");
+    let flags = format!("project project.toml --seed 7 --for 3s -o table {flags}");
     let ended = verify_in(&folder, &flags).end();
-    let again = verify_in(&folder, "--history .tidings/verify/7.jsonl -o json").end();
+    let again = verify_in(&folder, "history .tidings/verify/7.jsonl -o json").end();
     let report = serde_json::from_str(&again.stdout).unwrap_or_default();
     ProjectRun { code: ended.code.unwrap(), text: ended.stdout + &ended.stderr, report }
 }
@@ -117,7 +118,7 @@ fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run
     for part in [
         "\nPASS without nightly, the handlers of catalog ",
         "passed    the final check",
-        "faults of --kill-every",
+        "the fault kill:15s",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
@@ -139,7 +140,7 @@ fn a_program_that_exits_at_its_start_fails_with_its_last_words() {
         "nodes = 1\n[services.shop]\ncommand = ['./broken']\nconsume = { shop = ['a'] }",
     );
     for (flags, name) in
-        [("--publish verify.toml -- ./broken", "n1"), ("--project project.toml", "shop.1")]
+        [("program --publish verify.toml -- ./broken", "n1"), ("project project.toml", "shop.1")]
     {
         let report = verify_in(&folder, &format!("-o json {flags}")).exits_with(1).json();
         assert_fails(
@@ -228,7 +229,7 @@ mod slow {
             publish("parcel.weighed.v1", 50, GOOD) + "keys = 3\n",
             publish("parcel.booked.v1", 50, GOOD) + "keys = 3\nkey = 'other-{key}'\n",
         ];
-        let report = verify("batches", &file.concat(), "--for 4s --kill-every 2s");
+        let report = verify("batches", &file.concat(), "--for 4s --fault kill:2s");
         assert_eq!(report["verdict"], "pass", "{report:#}");
         assert_eq!(report["replaying_groups"][0], "cache");
         assert!(report["failed_attempts"].as_u64().unwrap() > 0, "{report:#}");

@@ -52,8 +52,10 @@ fn a_load_suffices_and_emitted_events_are_judged() {
     let folder = Folder::new();
     folder.write("load.sh", LOAD);
     folder.write("verify.toml", "load = 'sh load.sh'");
-    let judge =
-        verify_in(&folder, "-o json --seed 7 --for 6s --kill-every 3s --publish verify.toml --");
+    let judge = verify_in(
+        &folder,
+        "program -o json --seed 7 --for 6s --fault kill:3s --publish verify.toml --",
+    );
     let report = through(judge, &test_node("chain", folder.path())).end().json();
     // A busy machine can delay the load until after a fault, which makes the run inconclusive.
     assert_ne!(report["verdict"], "fail", "{report:#}");
@@ -80,7 +82,7 @@ fn a_load_suffices_and_emitted_events_are_judged() {
         forge(&mut forged);
         forged.iter().for_each(|line| jsonl::write(line, &mut text).unwrap());
         folder.write("forged.jsonl", text);
-        verify_in(&folder, "-o json --history forged.jsonl").exits_with(1).json()
+        verify_in(&folder, "history forged.jsonl -o json").exits_with(1).json()
     };
 
     let lost = judge_forged(&|lines| {

@@ -17,12 +17,12 @@ use crate::verify::verify_in;
 fn runs_pass_and_forged_histories_do_not() {
     let folder = Folder::new();
     let faults = [
-        "--seed 8123 --kill-every 1s",
-        "--seed 8124 --kill-every 3s --pause-every 1500ms",
-        "--seed 8123 --kill-every 0s",
+        "--seed 8123 --fault kill:1s",
+        "--seed 8124 --fault kill:3s --fault pause:1500ms",
+        "--seed 8123 --no-faults",
     ];
     let run = |faults, _: &dyn Fn() -> bool| {
-        verify_in(&folder, &format!("--for 5s --rate 200 -o json {faults}")).json()
+        verify_in(&folder, &format!("cluster --for 5s --rate 200 -o json {faults}")).json()
     };
     let mut n_faults = Vec::new();
     for ledger in meanwhile(faults, run, || {}) {
@@ -43,7 +43,7 @@ fn runs_pass_and_forged_histories_do_not() {
 
     let judge = |history: &str, code| {
         folder.write("again.jsonl", history);
-        verify_in(&folder, "--history again.jsonl -o json").exits_with(code).json()
+        verify_in(&folder, "history again.jsonl -o json").exits_with(code).json()
     };
     let text = text_of(folder.join(".tidings/verify/8123.jsonl"));
     judge(&text, 0);
@@ -71,7 +71,7 @@ fn runs_pass_and_forged_histories_do_not() {
 #[ignore = "acceptance"]
 fn three_nodes_pass_with_slow_failing_and_waiting_handlers() {
     let folder = Folder::new();
-    let flags = "--nodes 3 --seed 7 --for 6s --rate 300 --kill-every 2s --handler-time 400ms \
+    let flags = "cluster --nodes 3 --seed 7 --for 6s --rate 300 --fault kill:2s --handler-time 400ms \
         --workers 32 -o json";
     verify_in(&folder, flags).text();
 
@@ -122,7 +122,7 @@ fn no_node_outlives_its_judge() {
         [(Signal::TERM, false, Some(4)), (Signal::KILL, false, None), (Signal::KILL, true, None)]
     {
         let folder = Folder::new();
-        let command = verify_in(&folder, "--for 60s --rate 50 --data data -o json");
+        let command = verify_in(&folder, "cluster --for 60s --rate 50 --data data -o json");
         let mut judge = Process::start(command, folder.join("judge.log"));
         judge.wait_until(secs(60), || folder.join("data/IDENTITY").exists());
         let entries = fs::read_dir("/proc").unwrap().flatten();

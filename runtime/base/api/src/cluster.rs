@@ -99,7 +99,7 @@ pub struct NodeInfo {
     pub safe_to_stop: bool,
     /// The reason why the node is safe to stop, or why it is not.
     pub safe_to_stop_reason: String,
-    /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
+    /// Whether it runs under `tidings up`, so that `tidings chaos revive` can start it.
     pub can_revive: bool,
     /// The problems of the node while it runs. The problems of the cluster include these.
     pub problems: Vec<ProblemInfo>,

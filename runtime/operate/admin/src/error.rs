@@ -187,7 +187,7 @@ pub enum StateError {
     BadJson { reason: String },
     /// The event that the read has waited for is still open.
     #[error(
-        "group {group} has not settled {event} within {waited_max:?}; `tidings event {event}` says why"
+        "group {group} has not settled {event} within {waited_max:?}; `tidings event show {event}` says why"
     )]
     NotSettled { group: String, event: String, waited_max: Duration },
     /// The group, the event or the key does not exist, or a read or command failed.

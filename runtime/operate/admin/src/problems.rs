@@ -138,7 +138,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
         let how = if node.can_revive {
-            format!(": `tidings kill {0}`, then `tidings revive {0}`", node.name)
+            format!(": `tidings chaos kill {0}`, then `tidings chaos revive {0}`", node.name)
         } else {
             String::new()
         };
@@ -221,7 +221,7 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
         return "tidings node ls".to_owned();
     }
     let names = nodes.iter().map(|node| format!(" {}", node.name));
-    format!("tidings revive{}", names.collect::<String>())
+    format!("tidings chaos revive{}", names.collect::<String>())
 }
 
 /// The problems of a service, including its events that are retried or wait for an operator.

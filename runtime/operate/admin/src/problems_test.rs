@@ -201,7 +201,7 @@ fn one_cause_is_one_problem() {
     let groups = [group("users.n1"), waits];
     let down = nodes(["up", "up", "unreachable"]);
     assert_eq!(titles(&down, &groups), [(3, "n3 is down".to_owned())]);
-    assert_eq!(problems(&down, &[], &groups, &[])[0].command, "tidings revive n3");
+    assert_eq!(problems(&down, &[], &groups, &[])[0].command, "tidings chaos revive n3");
 }
 
 /// A broker that is away stops no service, but someone should know.

@@ -218,7 +218,7 @@ async fn a_problem_is_a_metric_and_two_log_lines() {
     let [leader, follower, _] = cluster.roles().await;
     let disk = cluster.crash(follower).await;
     let problem = cluster.problem(leader, "node_down", follower).await;
-    assert_eq!(problem.command, "tidings node ls", "`tidings revive` needs `tidings up`");
+    assert_eq!(problem.command, "tidings node ls", "`tidings chaos revive` needs `tidings up`");
     sleep(Duration::from_secs(15)).await;
     assert_eq!(n_logged(&format!("problem: n{follower} is down")), 2);
     cluster.start_node(follower, disk).await;

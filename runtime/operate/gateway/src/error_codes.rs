@@ -72,7 +72,7 @@ codes! {
         "send the request to the cell that the error names; nothing was changed";
     IDS_FORGOTTEN = "T0139" 504 Unknown "retry comes too late to be recognized"
         "this retry has stored nothing, but an earlier attempt may have; look for the events with \
-         `tidings event ID` before you publish them again";
+         `tidings event show ID` before you publish them again";
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
@@ -150,7 +150,7 @@ codes! {
     TOO_EARLY = "T0310" 409 SameRequest "not possible yet"
         "send the same request again when the detail no longer applies; nothing was done";
     INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
-        "the event may exist: ask for its position with `tidings event TOPIC@OFFSET`, or search \
+        "the event may exist: ask for its position with `tidings event show TOPIC@OFFSET`, or search \
          one topic with GET /v1/topics/TOPIC/events?text=ID";
     LEASE_ENDED = "T0312" 410 Never "lease has ended"
         "ask for a new lease; the events without an outcome are delivered again";

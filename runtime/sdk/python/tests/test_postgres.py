@@ -80,7 +80,8 @@ class Purchase(Base):
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
     with serving("postgres") as server:
-        command = [os.getenv("TIDINGS_BIN", "tidings"), "outbox", "sql", "--service-role=service"]
+        binary = os.getenv("TIDINGS_BIN", "tidings")
+        command = [binary, "bridge", "outbox-sql", "--service-role=service"]
         server.run("create role service login;" + check_output(command, text=True) + TABLES)
         yield server
 
@@ -350,7 +351,7 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
         server.start()
     for cause, change in [
         ("[outbox.NAME]", "alter table tidings.inbox rename to missing"),
-        ("tidings outbox sql", "alter table tidings.missing rename to inbox"),
+        ("tidings bridge outbox-sql", "alter table tidings.missing rename to inbox"),
     ]:
         await node.advance(seconds=5, timeout=120)
         await wait_for_cause(cause, list(sources))

@@ -119,7 +119,7 @@ impl<S> Plan<S> {
     ///
     /// `find` returns the database of a service value: `plan.database(|catalog| &catalog.db)`.
     ///
-    /// The database needs the tables of `tidings outbox sql`, and a relay if a handler emits. While it lacks them or is
+    /// The database needs the tables of `tidings bridge outbox-sql`, and a relay if a handler emits. While it lacks them or is
     /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
     /// deadlock, the handler runs again at once, up to four times. `docs/recipes/inbox.md` in the repository has an example.
     ///

@@ -21,5 +21,5 @@ pub use pool::{Isolation, Postgres};
 pub use {deadpool_postgres, tokio_postgres};
 
 /// The SQL that creates the tables of the outbox and the inbox. Running it again changes nothing.
-/// `tidings outbox sql` prints it, for your migration tool.
+/// `tidings bridge outbox-sql` prints it, for your migration tool.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");

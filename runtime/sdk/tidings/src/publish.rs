@@ -208,7 +208,7 @@ impl Publisher {
     ///
     /// Restarts neither lose nor repeat it. `time` is compared with the time on which the nodes agree;
     /// for a delay, add it to [`ServiceContext::now`](crate::context::ServiceContext::now), which
-    /// is that time. `tidings scheduled ls` lists such events, and [`cancel`](Self::cancel)
+    /// is that time. `tidings event scheduled` lists such events, and [`cancel`](Self::cancel)
     /// deletes them.
     ///
     /// An event [with an id](Event::with_id) is a duplicate only of another scheduled event, for as long

@@ -230,7 +230,7 @@ impl WorkerContext {
         self.log(
             delivery,
             &result,
-            Some("content cannot be decoded; see `tidings event` for the reason"),
+            Some("content cannot be decoded; see `tidings event show` for the reason"),
         );
         result
     }

@@ -135,7 +135,7 @@ function keyOf({ key, data: schema, type }: EventType, data: Json): string | und
   throw new DataError(`the key of ${type} must be a string or an integer`);
 }
 
-/** A UUIDv7, whose time lets `tidings event ID` find an event of any age. */
+/** A UUIDv7, whose time lets `tidings event show ID` find an event of any age. */
 export function newEventId(): string {
   const time = Date.now().toString(16).padStart(12, "0");
   return `${time.slice(0, 8)}-${time.slice(8)}-7${randomUUID().slice(15)}`;

@@ -42,7 +42,7 @@ export interface Postgres<Db = PgPoolClient> {
  * });
  * ```
  *
- * The database needs the tables of `tidings outbox sql`. While it is down, events wait, and use no attempts.
+ * The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait, and use no attempts.
  * Your program ends the pool.
  *
  * @throws {PlanError} if the argument is no `Pool` of `pg`.

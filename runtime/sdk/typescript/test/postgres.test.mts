@@ -50,7 +50,7 @@ const tidings = (...args: string[]) => execute(process.env.TIDINGS_BIN || "tidin
 const server = await serve("postgres");
 after(server.stop);
 await server.run("create role service login");
-await server.run((await tidings("outbox", "sql", "--service-role", "service")).stdout);
+await server.run((await tidings("bridge", "outbox-sql", "--service-role", "service")).stdout);
 await server.run(
   "create table effects (note text); create table uniques (n int unique initially deferred)",
 );
@@ -293,7 +293,7 @@ test("outages make no dead letters, name their causes, and end no process", asyn
   await expectCause(/ECONNREFUSED/).finally(server.start);
   await expectCause(/\[outbox.NAME\]/);
   await server.run("alter table tidings.inbox rename to missing");
-  await expectCause(/tidings outbox sql/);
+  await expectCause(/tidings bridge outbox-sql/);
   await server.run("alter table tidings.missing rename to inbox");
   await server.run("insert into tidings.relay (name) values ('tidings-serve-test')");
   await node.advance("10s");

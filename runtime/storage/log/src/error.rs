@@ -17,7 +17,7 @@ use crate::archive_name::ArchiveName;
 /// The advice for a directory that cannot be used. A node that goes back to an older copy forgets which entries it has
 /// acknowledged and for which node it has voted.
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
-                       needs a backup: `tidings restore`";
+                       needs a backup: `tidings backup restore`";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]

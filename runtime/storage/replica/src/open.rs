@@ -54,7 +54,7 @@ pub enum OpenError {
     Read(#[from] ReadError),
     /// A file is missing that a start does not read.
     #[error(
-        "{0}; bring the file back, or replace this node. A lone node needs a backup: `tidings restore`"
+        "{0}; bring the file back, or replace this node. A lone node needs a backup: `tidings backup restore`"
     )]
     Incomplete(ReadError),
     /// The store cannot be opened.

@@ -277,9 +277,9 @@ pub struct RunInfo {
     /// The programs of the project that are not started, each with the reason.
     #[serde(default)]
     pub programs_left_out: BTreeMap<String, String>,
-    /// The flags that ask for faults, and have got none.
+    /// The faults that were asked for and do not occur, such as `kill:15s`.
     #[serde(default)]
-    pub flags_without_effect: Vec<String>,
+    pub faults_without_effect: Vec<String>,
     /// Most events that are redelivered after a crash of one worker.
     pub worker_in_flight_max: u64,
     /// Acknowledged publishes below which the run is inconclusive.

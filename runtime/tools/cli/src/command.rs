@@ -1,6 +1,6 @@
 //! The commands, one module each.
 
-// Modules that several commands share come first.
+// Each module uses only the modules above it.
 
 mod event_text;
 mod event_tree;
@@ -13,13 +13,18 @@ mod retracted;
 
 mod new_directory;
 
-mod audit;
+mod restore;
 
 mod backup;
 
+#[cfg(feature = "postgres")]
+mod outbox;
+
+mod webhook;
+
 mod bridge;
 
-mod certs;
+mod chaos;
 
 mod completions;
 
@@ -29,15 +34,23 @@ mod consume;
 
 mod confirmation;
 
+mod audit;
+
 mod credential;
+
+mod reply;
+
+mod scheduled;
+
+mod event;
+
+mod publish;
 
 mod dead;
 
 mod down;
 
 mod erase;
-
-mod event;
 
 mod group_forget;
 
@@ -50,16 +63,13 @@ mod group;
 
 mod instance;
 
-mod kill;
-
 mod logs;
 
 mod new;
 
-#[cfg(feature = "postgres")]
-mod outbox;
-
 mod ps;
+
+mod certs;
 
 mod recover;
 
@@ -67,17 +77,9 @@ mod node_check;
 
 mod node;
 
-mod reply;
-
-mod publish;
-
-mod restore;
-
 mod scale;
 
 mod schedule;
-
-mod scheduled;
 
 mod schema_check;
 
@@ -96,7 +98,6 @@ mod tail;
 mod topic;
 
 mod up;
-mod webhook;
 
 use std::future::Future;
 
@@ -160,12 +161,9 @@ pub(crate) enum Command {
     Ps(ps::Args),
     /// Print the log lines of a node, an instance or a service
     Logs(logs::Args),
-    /// Kill nodes or instances, as a crash would
-    Kill(cluster_flags::ProcessNames),
-    /// Suspend nodes or instances: nothing answers until they are revived
-    Pause(cluster_flags::ProcessNames),
-    /// Start killed nodes or instances again, or continue suspended ones
-    Revive(cluster_flags::ProcessNames),
+    /// Failures of nodes and instances of `up`: kill, pause, revive
+    #[command(subcommand)]
+    Chaos(chaos::Command),
     Scale(scale::ScaleArgs),
     Restart(scale::RestartArgs),
     /// A program in a session of its own; started by `up`
@@ -176,48 +174,33 @@ pub(crate) enum Command {
     Attached(detached::Args),
     /// Publish events to a topic
     Publish(publish::Args),
-    /// Wait for the reply to a request that is stored already
-    Reply(reply::Args),
     /// Print events of one or more topics, by default only new ones
     Tail(tail::Args),
     Consume(consume::Args),
-    /// Show how each group handled an event, and the chain of an event or a key
-    Event(event::Args),
+    /// Single events: show how they were handled, wait for a reply, list and cancel scheduled ones
+    #[command(subcommand)]
+    Event(event::Command),
     /// Topics: list, show, create, set retention
     #[command(subcommand, visible_alias = "t")]
     Topic(topic::Command),
-    /// Schemas of event types: list, show, register, remove, check a change
+    /// Schemas of event types: list, show, register, check a change, print AsyncAPI
     #[command(subcommand)]
     Schema(schema::Command),
-    /// Print the AsyncAPI 3 document of all topics, types and groups
-    Asyncapi,
     /// Consumer groups: list, show, pause, seek
     #[command(subcommand, visible_alias = "g")]
     Group(group::Command),
-    /// Services with their workers and tasks: show the tree, restart
+    /// Services: show their workers and tasks, list their instances, restart
     #[command(subcommand, visible_alias = "s")]
     Service(service::Command),
-    /// Nodes of the cluster: list, add, replace, drain, remove, check, recover
+    /// Nodes: list, add, replace, drain, remove, check, recover, certificates
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
-    /// Service instances, which run services and store no events: list
-    #[command(subcommand, visible_alias = "i")]
-    Instance(instance::Command),
-    /// Credentials and roles: create, list, allow, deny, rotate, revoke
+    /// Credentials and roles: create, list, allow, deny, rotate, revoke, audit
     #[command(subcommand)]
     Credential(credential::Command),
-    /// Show who has changed what
-    Audit(audit::Args),
-    /// The outbox and the inbox in PostgreSQL: print their SQL
-    #[cfg(feature = "postgres")]
-    #[command(subcommand)]
-    Outbox(outbox::Command),
-    /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume
+    /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume, set up
     #[command(subcommand)]
     Bridge(bridge::Command),
-    /// Outgoing webhooks: make a secret; `bridge` lists them
-    #[command(subcommand)]
-    Webhook(webhook::Command),
     /// Dead letters: events a group could not handle
     #[command(subcommand, visible_alias = "dlq")]
     Dead(dead::Command),
@@ -227,12 +210,8 @@ pub(crate) enum Command {
     /// Cron schedules: list, show, set, run now, remove
     #[command(subcommand)]
     Schedule(schedule::Command),
-    /// Single events that are published later: list, cancel
-    #[command(subcommand)]
-    Scheduled(scheduled::Command),
     Erase(erase::Args),
     Backup(backup::Args),
-    Restore(restore::Args),
     /// Show the health of the cluster, and what to do about its problems
     Status(status::Args),
     #[cfg(feature = "devtools")]
@@ -245,12 +224,6 @@ pub(crate) enum Command {
     #[command(subcommand)]
     #[cfg(feature = "devtools")]
     Bench(bench::Command),
-    /// Node certificates: create, show
-    #[command(subcommand)]
-    Certs(certs::Command),
-    /// The former name of `node check`
-    #[command(subcommand, hide = true)]
-    Log(node_check::FormerName),
     /// Configuration: show settings, print the reference
     #[command(subcommand)]
     Config(config::Command),
@@ -268,38 +241,27 @@ impl Command {
             Self::Down(args) => wait_for(down::run(context, args)),
             Self::Ps(args) => wait_for(ps::run(context, args)),
             Self::Logs(args) => wait_for(logs::run(context, args)),
-            Self::Kill(names) => wait_for(kill::kill(context, names)),
-            Self::Pause(names) => wait_for(kill::pause(context, names)),
-            Self::Revive(names) => wait_for(kill::revive(context, names)),
+            Self::Chaos(command) => wait_for(chaos::run(context, command)),
             Self::Scale(args) => wait_for(scale::scale(context, args)),
             Self::Restart(args) => wait_for(scale::restart(context, args)),
             Self::Detached(args) => detached::run(args),
             Self::Attached(args) => detached::run_attached(args),
             Self::Publish(args) => wait_for(publish::run(context, args)),
-            Self::Reply(args) => wait_for(reply::run(context, args)),
-            Self::Audit(args) => wait_for(audit::run(context, args)),
             Self::Tail(args) => wait_for(tail::run(context, args)),
             Self::Consume(args) => wait_for(consume::run(context, args)),
-            Self::Event(args) => wait_for(event::run(context, args)),
+            Self::Event(command) => wait_for(event::run(context, command)),
             Self::Topic(command) => wait_for(topic::run(context, command)),
             Self::Schema(command) => wait_for(schema::run(context, command)),
-            Self::Asyncapi => wait_for(schema::asyncapi(context)),
             Self::Group(command) => wait_for(group::run(context, command)),
             Self::Service(command) => wait_for(service::run(context, command)),
             Self::Node(command) => wait_for(node::run(context, command)),
-            Self::Instance(command) => wait_for(instance::run(context, command)),
             Self::Credential(command) => wait_for(credential::run(context, command)),
-            #[cfg(feature = "postgres")]
-            Self::Outbox(command) => outbox::run(context, command),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
-            Self::Webhook(command) => webhook::run(context, command),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::State(command) => wait_for(state::run(context, command)),
             Self::Schedule(command) => wait_for(schedule::run(context, command)),
-            Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
             Self::Erase(args) => wait_for(erase::run(context, args)),
             Self::Backup(args) => backup::run(context, args),
-            Self::Restore(args) => restore::run(context, args),
             Self::Status(args) => wait_for(status::run(context, args)),
             #[cfg(feature = "devtools")]
             Self::Verify(args) => verify::run(context, args),
@@ -307,8 +269,6 @@ impl Command {
             Self::VerifyNode(args) => verify::node::run(args),
             #[cfg(feature = "devtools")]
             Self::Bench(command) => bench::run(context, command),
-            Self::Certs(command) => certs::run(context, command),
-            Self::Log(node_check::FormerName::Check(args)) => node_check::run(context, args),
             Self::Config(command) => config::run(context, command),
             Self::Completions(args) => completions::run(context, &args, definition()),
         }
@@ -362,9 +322,12 @@ mod tests {
         }
     }
 
+    /// People can remember only so many commands. A new one belongs under its noun.
     #[test]
-    fn node_check_keeps_its_former_name() {
-        assert!(matches!(parse("tidings node check dir"), Command::Node(node::Command::Check(_))));
-        assert!(matches!(parse("tidings log check dir"), Command::Log(_)));
+    fn top_level_commands_are_few() {
+        let root = definition();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let names: Vec<_> = visible.map(clap::Command::get_name).collect();
+        assert!(names.len() <= 31, "{names:?}");
     }
 }

@@ -3,18 +3,14 @@
 use clap::Command;
 
 /// The heading and the commands of each section. Their descriptions come from their definitions.
-const SECTIONS: [(&str, &[&str]); 8] = [
+const SECTIONS: [(&str, &[&str]); 7] = [
     ("Get started", &["demo", "new", "serve", "status"]),
-    (
-        "Publish and read events",
-        &["publish", "reply", "tail", "consume", "event", "schedule", "scheduled"],
-    ),
-    ("Manage topics", &["topic", "erase", "schema", "asyncapi"]),
-    ("Connect other systems", &["bridge", "webhook", "outbox"]),
-    ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),
-    ("Operate a cluster", &["node", "audit", "certs", "config", "backup", "restore"]),
+    ("Publish and read events", &["publish", "tail", "consume", "event", "schedule"]),
+    ("Manage topics", &["topic", "schema", "bridge", "erase"]),
+    ("Manage services", &["service", "group", "dead", "state"]),
+    ("Operate a cluster", &["node", "credential", "config", "backup"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),
-    ("Test failures and speed", &["kill", "pause", "revive", "verify", "bench"]),
+    ("Test failures and speed", &["chaos", "verify", "bench"]),
 ];
 
 /// The title of the last section, which has every command that no other section names.

@@ -7,6 +7,9 @@ mod help;
 
 mod command;
 
+#[cfg(all(test, feature = "devtools", feature = "postgres"))]
+mod command_lines_test;
+
 use std::io::{self, Write};
 use std::process::ExitCode;
 

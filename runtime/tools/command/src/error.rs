@@ -184,7 +184,7 @@ impl From<LaunchError> for CliError {
             }
             LaunchError::InstanceNotReady { dir, instance, .. } => {
                 let logs = command_for(&dir, &format!("tidings logs {instance}"));
-                let kill = command_for(&dir, &format!("tidings kill {instance}"));
+                let kill = command_for(&dir, &format!("tidings chaos kill {instance}"));
                 ("T0607", format!("it keeps running: see `{logs}`; `{kill}` ends it"))
             }
             LaunchError::SurgeFailed { log, .. } => {

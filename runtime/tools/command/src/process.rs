@@ -114,7 +114,7 @@ pub fn not_started(error: Error) -> CliError {
         Error::Start(StartError::Link(LinkError::Certs(_))) => (
             ConfigError::EXIT,
             "T0111",
-            "`tidings certs dev` makes certificates, `tidings certs show` checks them",
+            "`tidings node certs create` makes certificates, `tidings node certs show` checks them",
         ),
         Error::Start(StartError::Link(LinkError::Listen { .. })) => {
             (1, "T0112", "stop the process that uses the port, or change cluster.nodes everywhere")

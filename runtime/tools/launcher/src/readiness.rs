@@ -47,7 +47,7 @@ pub struct ProcessReport {
 pub enum ProcessState {
     Ready,
     NotReady,
-    /// The process is suspended by SIGSTOP, which `tidings pause` sends.
+    /// The process is suspended by SIGSTOP, which `tidings chaos pause` sends.
     #[serde(rename = "paused")]
     Suspended,
     Stopped,

@@ -1,4 +1,4 @@
-// The accounts of `tidings verify --workload bank`, with the rules of runtime/tools/devtools/src/harness/bank/account.rs.
+// The accounts of `tidings verify bank`, with the rules of runtime/tools/devtools/src/harness/bank/account.rs.
 //
 // The argument `canary` adds a handler. With `wrong`, credits are published instead of emitted.
 

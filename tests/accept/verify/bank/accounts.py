@@ -1,4 +1,4 @@
-"""The accounts of `tidings verify --workload bank`. The argument `canary` adds a handler.
+"""The accounts of `tidings verify bank`. The argument `canary` adds a handler.
 
 The rules are in runtime/tools/devtools/src/harness/bank/account.rs.
 """

@@ -18,7 +18,7 @@ pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
         ),
         service: Some(group.service.clone()),
         group: Some(name.clone()),
-        command: format!("tidings event {}", shell_quote(id)),
+        command: format!("tidings event show {}", shell_quote(id)),
         ..problem(2, "event_cycle", format!("{name} is in a cycle of events"))
     }
 }

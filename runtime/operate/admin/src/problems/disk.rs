@@ -63,7 +63,7 @@ impl Holding {
     fn command(&self) -> String {
         let command = match self.holder {
             Holder::Events(_) => "topic show",
-            Holder::Scheduled(_) => "scheduled ls --topic",
+            Holder::Scheduled(_) => "event scheduled --topic",
             Holder::State(_) => "group show",
             Holder::DeadLetters(_) => "dead ls",
         };
@@ -79,7 +79,7 @@ impl Holding {
             ),
             Holder::Scheduled(_) => format!(
                 "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for single events, see \
-                 `tidings scheduled cancel --help`"
+                 `tidings event cancel --help`"
             ),
             Holder::State(_) => format!(
                 "`tidings group rm {name} --delete-state --dry-run`. It then deletes the group with all its state, once its \

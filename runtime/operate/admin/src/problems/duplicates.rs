@@ -54,7 +54,7 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
             "The cluster remembers the chosen ids of {WAITING_IDS_MAX} scheduled events, and {topic} has exceeded \
              its share. All its events still come at their time, but their oldest ids no longer count as duplicates."
         ),
-        command: format!("tidings scheduled ls --topic {topic}"),
+        command: format!("tidings event scheduled --topic {topic}"),
         ..problem(1, "duplicate_window", title)
     }
 }
@@ -69,7 +69,7 @@ pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str)
         ),
         service: Some(group.service.clone()),
         group: Some(group.name.clone()),
-        command: format!("tidings event {}", shell_quote(&newest.cause)),
+        command: format!("tidings event show {}", shell_quote(&newest.cause)),
         ..problem(1, "emitted_duplicate", format!("{} has emitted a duplicate", group.name))
     }
 }

@@ -87,8 +87,9 @@ impl GroupProblems<'_> {
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
             (_, Some("operator")) => {
-                let detail =
-                    format!("Paused by an operator, whom `tidings audit` names. {pending}");
+                let detail = format!(
+                    "Paused by an operator, whom `tidings credential audit` names. {pending}"
+                );
                 (self.problem(2, "paused", paused, detail), "group resume")
             }
             (_, Some(_)) => (
@@ -289,7 +290,7 @@ impl GroupProblems<'_> {
             Some(key) if printable(key) == key && !key.starts_with('-') => {
                 format!("tidings state get {name} {}", shell_quote(key))
             }
-            _ => format!("tidings event {event}"),
+            _ => format!("tidings event show {event}"),
         };
         let title = format!("{service} cannot read the state of some keys");
         let problem = self.problem(3, "unreadable_state", title, detail);

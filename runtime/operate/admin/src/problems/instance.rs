@@ -9,7 +9,7 @@ use tidings_types::name::service_of;
 use crate::problems::service::Trouble;
 use crate::problems::text::{count, problem};
 
-const COMMAND: &str = "tidings instance ls";
+const COMMAND: &str = "tidings service instances";
 /// Instances that a problem names.
 const NAMES_MAX: usize = 5;
 

@@ -135,7 +135,7 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
             ),
         ),
     };
-    let command = "tidings scheduled ls".to_owned();
+    let command = "tidings event scheduled".to_owned();
     Some(ProblemInfo { detail, command, ..problem(severity, "clocks_differ", title) })
 }
 
@@ -259,12 +259,12 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
         let until = time_text(expires_ms);
         Some(ProblemInfo {
             detail: format!("{} is valid until {until}. {advice}", path.display()),
-            command: "tidings certs show".to_owned(),
+            command: "tidings node certs show".to_owned(),
             ..problem(severity, &kind, format!("The {what} of {name} {expires}"))
         })
     };
     let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
-                 `tidings certs dev --renew` or your own authority; the node reads new files by \
+                 `tidings node certs create --renew` or your own authority; the node reads new files by \
                  itself.";
     let change =
         "Change to a new authority, as described under Certificates in docs/operations/cluster.md.";
@@ -281,7 +281,7 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
     let invalid = error.map(|error| ProblemInfo {
         detail: "The node keeps working, but cannot start again with these files.".to_owned(),
         error: Some(error),
-        command: "tidings certs show".to_owned(),
+        command: "tidings node certs show".to_owned(),
         ..problem(3, "certificate_invalid", format!("The certificate files of {name} are wrong"))
     });
     let own = own.map(|own| ProblemInfo { error: status.error.clone(), ..own });

@@ -20,7 +20,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> Prob
         ),
         service: Some(group.service.clone()),
         group: Some(name.clone()),
-        command: format!("tidings event {event}"),
+        command: format!("tidings event show {event}"),
         ..problem(
             severity,
             "retention_held_back",

@@ -21,7 +21,7 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
              that schedule an event get an error, and such handlers are retried. Other topics are not affected.",
             show_rounded_size(TOPIC_SCHEDULED_BYTES_MAX)
         ),
-        command: format!("tidings scheduled ls --topic {topic}"),
+        command: format!("tidings event scheduled --topic {topic}"),
         ..problem(3, "schedule_full", format!("No more events can be scheduled for {topic}"))
     }
 }

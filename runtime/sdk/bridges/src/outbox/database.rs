@@ -70,11 +70,11 @@ pub(super) enum DatabaseError {
 fn remedy(error: &tokio_postgres::Error) -> &'static str {
     let is = |state| error.code() == Some(&state);
     if is(SqlState::UNDEFINED_TABLE) || is(SqlState::INVALID_SCHEMA_NAME) {
-        "; `tidings outbox sql` prints the SQL that creates the tables"
+        "; `tidings bridge outbox-sql` prints the SQL that creates the tables"
     } else if error.as_db_error().and_then(|it| it.routine()) == Some("check_enable_rls") {
         "; the relay must see all rows, so give its role BYPASSRLS, or disable row level security for this table"
     } else if is(SqlState::INSUFFICIENT_PRIVILEGE) {
-        "; `tidings outbox sql --relay-role ROLE` prints the grants"
+        "; `tidings bridge outbox-sql --relay-role ROLE` prints the grants"
     } else {
         ""
     }
@@ -208,7 +208,7 @@ impl<'a> Database<'a> {
         let trigger = "select count(*) from pg_trigger
             where tgrelid = 'tidings.outbox'::regclass and tgname = 'renumber' and tgenabled <> 'D'";
         let warning = "The trigger renumber of tidings.outbox is missing or disabled, so events can be out of order. \
-            `tidings outbox sql` prints it. Afterwards, pause and resume the outbox.";
+            `tidings bridge outbox-sql` prints it. Afterwards, pause and resume the outbox.";
         let is_missing = self.number(trigger).await? == 0;
         self.outbox.status.set_warning("trigger", is_missing.then(|| warning.to_owned()));
         let unlogged = "select count(*) from pg_class where relpersistence <> 'p'

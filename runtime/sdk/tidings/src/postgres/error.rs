@@ -45,7 +45,8 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
 
 /// Describes the error of a statement on the tables of tidings, with its remedy.
 pub(super) fn describe_own(error: &tokio_postgres::Error) -> String {
-    let remedy = "; apply the output of `tidings outbox sql --service-role ROLE` to this database";
+    let remedy =
+        "; apply the output of `tidings bridge outbox-sql --service-role ROLE` to this database";
     describe(error) + if is_unprepared(error) { remedy } else { "" }
 }
 

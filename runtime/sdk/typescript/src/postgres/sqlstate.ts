@@ -22,6 +22,6 @@ export function has(error: unknown, ...kinds: RegExp[]): boolean {
 
 /** The cause of an error in a statement of the library. */
 export function explain(error: unknown): string {
-  const help = "; `tidings outbox sql` prints the tables and the grants";
+  const help = "; `tidings bridge outbox-sql` prints the tables and the grants";
   return describe(error) + (has(error, NOT_SET_UP) ? help : "");
 }

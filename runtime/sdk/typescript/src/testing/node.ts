@@ -22,7 +22,7 @@ export interface TestNodeOptions {
    */
   repeatEveryEvent?: boolean;
   /**
-   * The URL of a database for tests, with the tables of `tidings outbox sql`. The node relays its outbox, after it
+   * The URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The node relays its outbox, after it
    * has emptied those tables of the rows of earlier tests.
    */
   outbox?: string | undefined;

@@ -1,4 +1,4 @@
-//! `tidings audit`: lists the newest changes by operators.
+//! `tidings credential audit`: lists the newest changes by operators.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `tidings backup`: copies a running cluster into a directory, and lists and checks the backups there.
+//! `tidings backup`: copies a running cluster into a directory, and lists, checks and restores the backups there.
 
 use std::num::NonZeroUsize;
 use std::ops::{Range, RangeInclusive};
@@ -32,12 +32,13 @@ use tidings_types::offset::{LogIndex, Offset};
 use tokio::runtime::Runtime;
 
 use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
+use crate::command::restore;
 
 /// The time for which a request is repeated, so that a backup outlasts an election or the restart of a node.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Copy the state and the events of a running cluster into a directory; list and check backups
+/// Copy a running cluster into a directory; list, check and restore backups
 ///
 /// A backup has every event that was acknowledged before it began, with the positions of groups, dead letters,
 /// scheduled events, keyed state and credentials. It copies only the events that the directory does not have yet.
@@ -71,14 +72,19 @@ fn parse_rate(text: &str) -> Result<u64, String> {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List the backups in a directory
-    Ls { dir: PathBuf },
+    Ls {
+        dir: PathBuf,
+    },
     /// Read every byte of the backups in a directory; exit with 1 if one is damaged or none is complete
-    Check { dir: PathBuf },
+    Check {
+        dir: PathBuf,
+    },
+    Restore(restore::Args),
     /// Save the erasures and revocations so far, so that a restore of an older backup does not undo them
     ///
     /// An export is small, and can be made while a backup runs. It has digests instead of keys and secrets.
     Export {
-        /// Directory with the backups of this cluster, or any directory for `tidings restore --exports`
+        /// Directory with the backups of this cluster, or any directory for `tidings backup restore --exports`
         dir: PathBuf,
     },
 }
@@ -87,6 +93,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let dir = match args.command {
         Some(Command::Ls { dir }) => return list(context, &dir, false),
         Some(Command::Check { dir }) => return list(context, &dir, true),
+        Some(Command::Restore(args)) => return restore::run(context, args),
         Some(Command::Export { dir }) => return export(context, &dir),
         None => args.dir.expect("it is required without a subcommand"),
     };
@@ -221,7 +228,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
         output.hint(&format!("the newest export of erasures and revocations is of {time}"));
     }
     output.next_here(&[&format!(
-        "tidings restore {} --data NEW",
+        "tidings backup restore {} --data NEW",
         shell_quote(&dir.display().to_string())
     )]);
     Ok(())

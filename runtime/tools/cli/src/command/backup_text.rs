@@ -1,4 +1,4 @@
-//! The words, errors and progress bars that `backup`, `restore` and `node recover` share.
+//! The words, errors and progress bars that `backup`, `backup restore` and `node recover` share.
 
 use std::path::Path;
 use std::sync::Arc;

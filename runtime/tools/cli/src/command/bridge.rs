@@ -1,4 +1,4 @@
-//! `tidings bridge`: list, show, pause and resume bridges to other brokers, outboxes and webhooks.
+//! `tidings bridge`: list, show, pause, resume and set up bridges to other brokers, outboxes and webhooks.
 
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
@@ -8,6 +8,10 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_node::shared::bridge_status::bridge_group;
+
+#[cfg(feature = "postgres")]
+use crate::command::outbox;
+use crate::command::webhook;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -19,6 +23,11 @@ pub(crate) enum Command {
     Pause(Name),
     /// Resume copying at the first event that is not copied yet
     Resume(Name),
+    /// Print the SQL that creates the outbox and the inbox in PostgreSQL, for psql or your migration tool
+    #[cfg(feature = "postgres")]
+    OutboxSql(outbox::Roles),
+    /// Print a new secret for the signatures of a webhook
+    WebhookSecret,
 }
 
 #[derive(Debug, Args)]
@@ -30,11 +39,10 @@ pub(crate) struct Name {
 const HEADER: [&str; 8] = ["BRIDGE", "STATE", "FROM", "TO", "RATE", "LAG", "REPEATED", "REFUSED"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let client = context.client()?;
     let output = &context.output;
     match command {
         Command::Ls => {
-            let bridges = client.call(ListBridges::request()).await?;
+            let bridges = context.client()?.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
                 output.hint("no bridges: docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md say how to configure them");
@@ -42,15 +50,20 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 output.next(&["tidings bridge show NAME"]);
             }
         }
-        Command::Show(Name { bridge }) => print(&client, output, &bridge).await?,
+        Command::Show(Name { bridge }) => print(&context.client()?, output, &bridge).await?,
         Command::Pause(Name { bridge }) => {
+            let client = context.client()?;
             client.call(PauseGroup::request(&bridge_group(&bridge), &Empty {})).await?;
             print(&client, output, &bridge).await?;
         }
         Command::Resume(Name { bridge }) => {
+            let client = context.client()?;
             client.call(ResumeGroup::request(&bridge_group(&bridge), &Empty {})).await?;
             print(&client, output, &bridge).await?;
         }
+        #[cfg(feature = "postgres")]
+        Command::OutboxSql(roles) => outbox::print_sql(context, &roles)?,
+        Command::WebhookSecret => webhook::print_secret(context)?,
     }
     Ok(())
 }

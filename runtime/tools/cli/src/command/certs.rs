@@ -1,4 +1,4 @@
-//! `tidings certs`: makes and shows the certificates by which the nodes of a cluster know each other.
+//! `tidings node certs`: makes and shows the certificates by which the nodes of a cluster know each other.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ use tidings_types::id::{ClusterId, NodeId};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
-const ABOUT_DEV: &str = "\
+const ABOUT_CREATE: &str = "\
 Make certificates for the nodes of cluster.nodes
 
 Each node gets a directory with ca.crt, tls.crt and tls.key. The directory above has the certificate \
@@ -26,9 +26,9 @@ unless you pass --renew.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    #[command(long_about = ABOUT_DEV)]
+    #[command(long_about = ABOUT_CREATE)]
     /// Make certificates for the nodes of cluster.nodes
-    Dev {
+    Create {
         /// Directory for the certificates of all nodes; by default the directories of cluster.certs
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
@@ -61,7 +61,7 @@ struct Certificate {
 pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let output = &context.output;
     match command {
-        Command::Dev { dir, renew, cluster } => {
+        Command::Create { dir, renew, cluster } => {
             let nodes = configured_dirs(context, dir.as_deref())?;
             let authority = authority_dir(&nodes)?;
             check_authority(&authority, &nodes, renew, cluster)?;

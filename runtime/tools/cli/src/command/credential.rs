@@ -23,6 +23,8 @@ use tidings_types::credential::{Permissions, Role, TopicPattern};
 use tidings_types::name::{BadName, CredentialName, GroupName, service_of};
 use tidings_types::seam::millis;
 
+use crate::command::audit;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a credential, and print its secret once
@@ -91,6 +93,8 @@ pub(crate) enum Command {
         #[arg(value_parser = parse_name)]
         name: CredentialName,
     },
+    /// Show who has changed what
+    Audit(audit::Args),
 }
 
 const CREATE_EXAMPLE: &str = "Examples:
@@ -169,7 +173,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[if credentials.is_empty() {
                 "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC"
             } else {
-                "tidings instance ls"
+                "tidings service instances"
             }]);
         }
         Command::Whoami => output.one(&client.call(ShowCaller::request()).await?, caller_text)?,
@@ -204,7 +208,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.hint(
                 "write the new secret to TIDINGS_CREDENTIAL_FILE, or restart the instances with it",
             );
-            output.next(&["tidings instance ls"]);
+            output.next(&["tidings service instances"]);
         }
         Command::Revoke { name } => {
             output.one(&client.call(RevokeCredential::request(name.as_str())).await?, |it| {
@@ -213,8 +217,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     count_noun(it.instances, "instance")
                 )
             })?;
-            output.next(&["tidings instance ls"]);
+            output.next(&["tidings service instances"]);
         }
+        Command::Audit(args) => audit::run(context, args).await?,
     }
     Ok(())
 }
@@ -233,7 +238,7 @@ fn explain_use(output: &Output, name: &CredentialName, permissions: &Permissions
             .hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
         output
             .hint("in Python and TypeScript, TIDINGS_CLIENT__SERVER=URL replaces TIDINGS_CONNECT");
-        output.next(&["tidings instance ls"]);
+        output.next(&["tidings service instances"]);
     }
 }
 
@@ -262,7 +267,7 @@ async fn change(
     let changed = client.call(SetPermissions::request(name.as_str(), &permissions.into())).await?;
     context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
     context.output.hint("the permissions apply to running instances too");
-    context.output.next(&["tidings instance ls"]);
+    context.output.next(&["tidings service instances"]);
     Ok(())
 }
 

@@ -26,10 +26,6 @@ pub(crate) enum Command {
     /// List dead letters
     Ls {
         /// Only dead letters of this group
-        #[arg(value_name = "GROUP")]
-        name: Option<String>,
-        /// The same as GROUP
-        #[arg(long, conflicts_with = "name", hide = true)]
         group: Option<String>,
         #[command(flatten)]
         filter: DeadLetterFilterArgs,
@@ -95,9 +91,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let server = context.client()?;
     let output = &context.output;
     match command {
-        Command::Ls { name, group, filter, limit } => {
-            let query =
-                DeadLetterQuery { group: name.or(group), limit: Some(limit), ..filter.query() };
+        Command::Ls { group, filter, limit } => {
+            let query = DeadLetterQuery { group, limit: Some(limit), ..filter.query() };
             list(output, &server.call(ListDeadLetters::request(&query)).await?)?;
         }
         Command::Show { group, event } => {

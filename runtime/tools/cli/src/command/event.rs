@@ -1,5 +1,6 @@
-//! `tidings event`: the delivery history of one event, and the chain of an event or a key.
+//! `tidings event`: the commands for single events, above all the delivery history and the chain of an event.
 
+use clap::Subcommand;
 use serde::Serialize;
 use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
@@ -14,7 +15,17 @@ use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
 
 use crate::command::event_text::{self, status_line};
-use crate::command::event_tree;
+use crate::command::{event_tree, reply, scheduled};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show how each group handled an event, and the chain of an event or a key
+    Show(Args),
+    /// Wait for the reply to a request that is stored already
+    Reply(reply::Args),
+    #[command(flatten)]
+    Scheduled(scheduled::Command),
+}
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -36,7 +47,15 @@ struct Found {
     chain: ChainInfo,
 }
 
-pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Show(args) => look_up(context, args).await,
+        Command::Reply(args) => reply::run(context, args).await,
+        Command::Scheduled(command) => scheduled::run(context, command).await,
+    }
+}
+
+async fn look_up(context: &Context, args: Args) -> Result<(), CliError> {
     let server = context.client()?;
     let output = &context.output;
     if let Some(key) = args.key {
@@ -70,7 +89,7 @@ fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
     let mut others = chain.events.iter().filter(|event| Some(event.id.as_str()) != shown_id);
     let open = others.clone().find(|event| event.groups.iter().any(|it| it.state != "settled"));
     match open.or_else(|| others.next_back()) {
-        Some(event) => output.next(&[&format!("tidings event {}", shell_quote(&event.id))]),
+        Some(event) => output.next(&[&format!("tidings event show {}", shell_quote(&event.id))]),
         None => output.next(&["tidings group ls"]),
     }
 }

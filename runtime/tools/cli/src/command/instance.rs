@@ -1,17 +1,10 @@
-//! `tidings instance`: lists the service instances of a cluster.
+//! `tidings service instances`: lists the service instances of a cluster.
 
-use clap::Subcommand;
 use tidings::api::routes::ListInstances;
 use tidings::api::{InstanceInfo, InstanceState};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::table;
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// List instances with their versions, groups and last errors
-    Ls,
-}
 
 const HEADER: [&str; 9] = [
     "INSTANCE",
@@ -27,7 +20,7 @@ const HEADER: [&str; 9] = [
 /// The number of characters to which `tidings status` cuts errors.
 const ERROR_CHARS_MAX: usize = 60;
 
-pub(crate) async fn run(context: &Context, Command::Ls: Command) -> Result<(), CliError> {
+pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let instances = context.client()?.call(ListInstances::request()).await?;
     let output = &context.output;
     output.list(&instances, &HEADER, |instance| cells(instance, usize::MAX))?;

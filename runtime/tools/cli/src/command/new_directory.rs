@@ -1,4 +1,4 @@
-//! The data directory that `restore` and `node recover` fill.
+//! The data directory that `backup restore` and `node recover` fill.
 
 use std::ffi::OsString;
 use std::fs;

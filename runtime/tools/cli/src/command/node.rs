@@ -18,7 +18,7 @@ use tidings_launcher::node_lock::is_suspended;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::ClusterFlags;
-use crate::command::{node_check, recover};
+use crate::command::{certs, node_check, recover};
 
 /// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -73,6 +73,9 @@ pub(crate) enum Command {
         #[arg(value_name = "NODE")]
         node: NodeId,
     },
+    /// Certificates of nodes: create, show
+    #[command(subcommand)]
+    Certs(certs::Command),
 }
 
 #[derive(Serialize)]
@@ -94,6 +97,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
         Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
         Command::Check(args) => node_check::run(context, args),
+        Command::Certs(command) => certs::run(context, command),
         Command::Recover(args) => recover::run(context, args),
         Command::Drain { node } => {
             let server = context.client()?;
@@ -159,7 +163,7 @@ async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
         "it joins when it starts: it receives the log, and votes together with a second new node \
          or when it replaces another one",
     );
-    let revive = cluster.command(&format!("tidings revive {id}"));
+    let revive = cluster.command(&format!("tidings chaos revive {id}"));
     context.output.next_here(&[&revive, &format!("tidings node replace NODE --with {id}")]);
     Ok(())
 }

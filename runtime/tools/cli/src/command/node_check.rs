@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::Subcommand;
 use serde::Serialize;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -19,12 +18,6 @@ pub(crate) struct Args {
     /// Data directory of the node; by default the configured one
     #[arg(value_name = "DIR")]
     dir: Option<PathBuf>,
-}
-
-/// `tidings log check`, which scripts may still use.
-#[derive(Debug, Subcommand)]
-pub(crate) enum FormerName {
-    Check(Args),
 }
 
 #[derive(Serialize)]

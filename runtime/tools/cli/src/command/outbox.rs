@@ -1,15 +1,9 @@
-//! `tidings outbox`: the SQL that prepares a PostgreSQL database.
+//! `tidings bridge outbox-sql`: the SQL that prepares a PostgreSQL database.
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use tidings::postgres::SCHEMA;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Print the SQL that creates the outbox and the inbox, for psql or your migration tool
-    Sql(Roles),
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct Roles {
@@ -34,7 +28,7 @@ const RELAY_RIGHTS: [&str; 4] = [
     "select, insert, update on tidings.relay",
 ];
 
-pub(crate) fn run(context: &Context, Command::Sql(roles): Command) -> Result<(), CliError> {
+pub(crate) fn print_sql(context: &Context, roles: &Roles) -> Result<(), CliError> {
     let services = roles.service_role.iter().map(|role| grants(&SERVICE_RIGHTS, role));
     let relay = roles.relay_role.iter().map(|role| grants(&RELAY_RIGHTS, role));
     let parts: Vec<_> = [SCHEMA.to_owned()].into_iter().chain(services).chain(relay).collect();

@@ -92,12 +92,12 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
         (Some(offset), _) => {
             let position = EventPosition::new(*partition, *offset);
             let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
-            let next = format!("tidings event {}", shell_quote(id));
+            let next = format!("tidings event show {}", shell_quote(id));
             (format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms"), next)
         }
         (None, Some(time)) => {
             let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
-            let next = "tidings scheduled ls".to_owned();
+            let next = "tidings event scheduled".to_owned();
             (format!("{stored}, to be published to {topic} at {time}  id {id}"), next)
         }
         (None, None) => {

@@ -1,4 +1,4 @@
-//! `tidings reply`: waits for the reply to a stored request. `tidings publish --reply-from` prints its result in the same way.
+//! `tidings event reply`: waits for the reply to a stored request. `tidings publish --reply-from` prints its result in the same way.
 
 use tidings::api::{EventRef, PublishedInfo, RequestOutcome};
 use tidings_client::StoredRequest;
@@ -34,7 +34,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
                  to {group} with this id"
             ),
             help: format!(
-                "`tidings event {}` shows whether the event is stored, and how it was handled",
+                "`tidings event show {}` shows whether the event is stored, and how it was handled",
                 shell_quote(id)
             ),
         });
@@ -53,12 +53,13 @@ pub(super) fn show(
     }
     let id = shell_quote(published.id.as_deref().unwrap_or_default());
     let error = published.error.as_deref().unwrap_or_default();
-    let inspect = format!("`tidings event {id}` shows how it was handled");
+    let inspect = format!("`tidings event show {id}` shows how it was handled");
     let (exit, why, help) = match published.outcome {
         Some(RequestOutcome::Pending) => {
             let event =
                 EventRef::new(&published.topic, 0, published.result.offset.unwrap_or_default());
-            let help = format!("`tidings reply {event} --id {id} --from {group}` waits again");
+            let help =
+                format!("`tidings event reply {event} --id {id} --from {group}` waits again");
             match error {
                 "" => (4, format!("{group} has not answered yet"), help),
                 _ => (4, format!("the wait for its reply has failed: {error}"), help),

@@ -1,4 +1,4 @@
-//! `tidings restore`: makes the data directory of a new cluster from a backup.
+//! `tidings backup restore`: makes the data directory of a new cluster from a backup.
 
 use std::path::PathBuf;
 

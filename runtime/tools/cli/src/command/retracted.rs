@@ -1,4 +1,4 @@
-//! The later erasures and revocations of `restore` and `node recover`: where they are found, and what they have removed.
+//! The later erasures and revocations of `backup restore` and `node recover`: where they are found, and what they have removed.
 
 use std::path::{Path, PathBuf};
 

@@ -66,7 +66,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             if let Some(first) = schedules.first() {
                 output.next(&[&format!("tidings schedule show {}", first.name)]);
             } else {
-                output.hint("no cron schedules; `tidings scheduled ls` lists single events that are published later");
+                output.hint("no cron schedules; `tidings event scheduled` lists single events that are published later");
                 output.next(&["tidings schedule set --help"]);
             }
         }
@@ -131,7 +131,7 @@ fn details(schedule: &ScheduleInfo) -> String {
 
 fn next_command(schedule: &ScheduleInfo) -> String {
     match &schedule.last_tick {
-        Some(TickInfo { topic, offset, .. }) => format!("tidings event {topic}@{offset}"),
+        Some(TickInfo { topic, offset, .. }) => format!("tidings event show {topic}@{offset}"),
         None => format!("tidings schedule run {}", schedule.name),
     }
 }

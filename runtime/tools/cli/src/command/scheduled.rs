@@ -1,4 +1,4 @@
-//! `tidings scheduled`: list and cancel events that are published later.
+//! `tidings event scheduled` and `cancel`: list and cancel events that are published later.
 
 use clap::Subcommand;
 use tidings::api::routes::{CancelScheduled, ListScheduled};
@@ -10,7 +10,7 @@ use tidings_command::output::count_noun;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List events that are published later, the next one first
-    Ls {
+    Scheduled {
         /// Only events of this topic
         #[arg(long)]
         topic: Option<String>,
@@ -18,7 +18,7 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 100)]
         limit: usize,
     },
-    /// Cancel an event, so that it is never published
+    /// Cancel a scheduled event, so that it is never published
     Cancel {
         /// Id of the event
         id: String,
@@ -37,7 +37,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let server = context.client()?;
     let output = &context.output;
     match command {
-        Command::Ls { topic, limit } => {
+        Command::Scheduled { topic, limit } => {
             let query = ScheduledQuery { topic, limit: Some(limit) };
             let ScheduledList { events, more } =
                 server.call(ListScheduled::request(&query)).await?;
@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     output.hint("no scheduled events");
                     output.next(&["tidings publish TOPIC DATA --type TYPE --deliver-at 10m"]);
                 }
-                Some(_) => output.next(&["tidings scheduled cancel --help"]),
+                Some(_) => output.next(&["tidings event cancel --help"]),
             }
         }
         Command::Cancel { id, topic, source } => {
@@ -59,7 +59,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&done, |done| {
                 format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
             })?;
-            output.next(&["tidings scheduled ls"]);
+            output.next(&["tidings event scheduled"]);
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `tidings schema` and `tidings asyncapi`: the event types of topics, and their schemas.
+//! `tidings schema`: the event types of topics, and their schemas.
 
 use std::path::{Path, PathBuf};
 
@@ -50,6 +50,8 @@ pub(crate) enum Command {
         keep_newest: bool,
     },
     Check(schema_check::Args),
+    /// Print the AsyncAPI 3 document of all topics, types and groups
+    Asyncapi,
 }
 
 #[derive(Debug, clap::Args)]
@@ -114,6 +116,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings schema ls {}", of.topic)]);
         }
         Command::Check(args) => schema_check::run(context, &server, args).await?,
+        Command::Asyncapi => {
+            let document = server.call(DescribeEvents::request()).await?;
+            output.one(&document, |document| format!("{document:#}"))?;
+        }
     }
     Ok(())
 }
@@ -168,11 +174,6 @@ async fn put(
         output.next(&["tidings schema check"]);
     }
     Ok(())
-}
-
-pub(crate) async fn asyncapi(context: &Context) -> Result<(), CliError> {
-    let document = context.client()?.call(DescribeEvents::request()).await?;
-    context.output.one(&document, |document| format!("{document:#}"))
 }
 
 fn cells(Row { topic, info }: &Row<'_>) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! `tidings service`: shows the supervision trees of a node, and restarts services.
+//! `tidings service`: shows the supervision trees of a node, lists instances, and restarts services.
 
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 use tidings_types::offset::EventPosition;
 
+use crate::command::instance;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show services with their tasks and workers, current events and last crashes
@@ -18,6 +20,8 @@ pub(crate) enum Command {
         /// Only the service of this group; from another node or an instance if this node does not run it
         group: Option<String>,
     },
+    /// List the instances, which run services and store no events, with their versions, groups and last errors
+    Instances,
     /// Restart a service on all nodes and instances. Its events in flight are redelivered
     ///
     /// For a group of consumers over HTTP, this ends all leases.
@@ -32,6 +36,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let output = &context.output;
     let group = match command {
         Command::Tree { group } => group,
+        Command::Instances => return instance::list(context).await,
         Command::Restart { group } => return restart(context, &group).await,
     };
     let services: Vec<ServiceInfo> = match group {
@@ -43,7 +48,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Some(_) => output.next(&["tidings status"]),
         None if services.is_empty() => {
             output.hint("no services run on this node");
-            output.next(&["tidings instance ls"]);
+            output.next(&["tidings service instances"]);
         }
         None => output.next(&["tidings group ls"]),
     }

@@ -285,7 +285,7 @@ async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError>
         let commands: Vec<_> = commands.iter().map(|command| cluster.command(command)).collect();
         output.hint(&format!("{title}: {}", commands.join("     ")));
     };
-    tell("nodes", &["tidings ps", "tidings logs n1", "tidings kill n1", "tidings down"]);
+    tell("nodes", &["tidings ps", "tidings logs n1", "tidings chaos kill n1", "tidings down"]);
     if let Some(instance) = cluster.instances()?.iter().find(|it| !it.is_dependency()) {
         let name = &instance.name.service;
         let commands =
@@ -316,7 +316,7 @@ async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), 
         format!("tidings status --server {}", first.servers())
     };
     let [ps, down] = ["tidings ps", "tidings down"].map(|it| command_for(&flags.dir, it));
-    output.next_here(&[&status, &first.command("tidings kill n1"), &ps, &down]);
+    output.next_here(&[&status, &first.command("tidings chaos kill n1"), &ps, &down]);
     Ok(())
 }
 

@@ -108,7 +108,7 @@ fn welcome(output: &Output, cluster: &Cluster, place: &Place, ready: Duration, r
     ));
     explain_path(output);
     output.next(&["tidings demo break notifications", "tidings tail users"]);
-    output.next_here(&[&cluster.command("tidings ps"), &cluster.command("tidings kill n1")]);
+    output.next_here(&[&cluster.command("tidings ps"), &cluster.command("tidings chaos kill n1")]);
 }
 
 /// Kills one node after the other, each for a moment. Returns only with an error.

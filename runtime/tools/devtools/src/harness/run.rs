@@ -58,8 +58,8 @@ pub struct RunPlan {
     pub allowed: Option<BTreeMap<String, Allowance>>,
     /// The programs of the project that are not started, each with the reason.
     pub programs_left_out: BTreeMap<String, String>,
-    /// The flags that ask for faults, and have got none.
-    pub flags_without_effect: Vec<String>,
+    /// The faults that were asked for and do not occur, such as `kill:15s`.
+    pub faults_without_effect: Vec<String>,
     pub history: PathBuf,
     /// A user's command that runs beside the workload.
     pub load: Option<UserCommand>,
@@ -135,7 +135,7 @@ pub(super) fn expected(plan: &RunPlan) -> RunInfo {
         clients: system.services.iter().flat_map(ServiceSetup::clients).collect(),
         dependent_group: None,
         programs_left_out: plan.programs_left_out.clone(),
-        flags_without_effect: plan.flags_without_effect.clone(),
+        faults_without_effect: plan.faults_without_effect.clone(),
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use clap::ValueEnum;
 use tidings_types::seam::{Rng, SplitMix};
 
 /// The end of the load in which no fault starts. No fault starts this shortly before the end of the load, because it
@@ -119,7 +120,7 @@ pub enum Victim {
 }
 
 /// Which processes are killed, suspended and cut off.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Role {
     Leader,
     Follower,
@@ -231,47 +232,6 @@ pub fn upgrade(wall: Duration, n_nodes: u16, n_instances: u16) -> Vec<ScheduledF
     let numbered = steps.into_iter().zip(1..);
     numbered
         .map(|((fault, victim), step)| ScheduledFault { at: interval * step, fault, victim })
-        .collect()
-}
-
-/// The flags whose faults are not in a schedule, because the load is too short for their interval.
-pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<String> {
-    let flag = |fault| match fault {
-        Fault::Kill { .. } | Fault::KillAfterAck { .. } | Fault::KillInStart { .. } => {
-            "--kill-every"
-        }
-        Fault::KillAll | Fault::KillAllInstances { .. } => "--kill-all-every",
-        Fault::Suspend { .. } | Fault::KillSuspended { .. } => "--pause-every",
-        Fault::Restart { down: Duration::ZERO } => "--restart-rolling",
-        Fault::Restart { .. } => "--join-every",
-        Fault::KillDependency { .. } => "--kill-dependency-every",
-        Fault::Join => "--grow-to",
-        Fault::Replace => "--replace-every",
-        Fault::Partition { .. } => "--partition-every",
-        Fault::Scale { .. } => "--scale-every",
-        Fault::Deploy => "--deploy",
-        Fault::Upgrade | Fault::RollBack => "--upgrade-to",
-        Fault::StartCanaries | Fault::WithdrawCanaries => "--canary",
-        Fault::Break { .. } => "--break-every",
-        Fault::Outage { .. } => "--outage-every",
-        Fault::Flood { .. } => "--ids",
-    };
-    let asked = [
-        (faults.kill_interval, "--kill-every"),
-        (faults.kill_all_interval, "--kill-all-every"),
-        (faults.kill_dependency_interval, "--kill-dependency-every"),
-        (faults.suspension_interval, "--pause-every"),
-        (faults.restart_interval, flag(Fault::Restart { down: faults.restart_down })),
-        (faults.replace_interval, "--replace-every"),
-        (faults.partition_interval, "--partition-every"),
-        (faults.scale_interval, "--scale-every"),
-        (faults.break_interval, "--break-every"),
-        (faults.outage_interval, "--outage-every"),
-    ];
-    let asked = asked.into_iter().filter(|(interval, _)| !interval.is_zero()).map(|(_, name)| name);
-    asked
-        .filter(|name| planned.iter().all(|it| flag(it.fault) != *name))
-        .map(str::to_owned)
         .collect()
 }
 
@@ -447,12 +407,6 @@ mod tests {
         let planned = plan(1, 90 * SECOND, Faults { n_deployed: 3, ..NONE });
         let steps: Vec<_> = planned.iter().map(|it| (it.fault, it.at.as_secs())).collect();
         assert_eq!(steps, [30, 40, 50].map(|at| (Fault::Deploy, at)));
-    }
-
-    #[test]
-    fn an_interval_that_is_too_long_for_the_load_is_named() {
-        let faults = Faults { break_interval: 9 * SECOND, outage_interval: 99 * SECOND, ..MANY };
-        assert_eq!(flags_without_effect(faults, &plan(1, 30 * SECOND, faults)), ["--outage-every"]);
     }
 
     #[test]

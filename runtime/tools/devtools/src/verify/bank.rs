@@ -1,4 +1,4 @@
-//! The verdict and the report of `tidings verify --workload bank`.
+//! The verdict and the report of `tidings verify bank`.
 
 use std::collections::BTreeMap;
 use std::fs;

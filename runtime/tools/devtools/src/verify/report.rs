@@ -248,9 +248,8 @@ pub(super) fn left_out(run: &RunInfo) -> impl Iterator<Item = String> {
         .programs_left_out
         .iter()
         .map(|(name, why)| format!("the program {name}, which was not started: {why}"));
-    let flags = run.flags_without_effect.iter();
-    programs
-        .chain(flags.map(|flag| format!("the faults of {flag}, for which the run is too short")))
+    let faults = run.faults_without_effect.iter();
+    programs.chain(faults.map(|fault| format!("the fault {fault}, for which the run is too short")))
 }
 
 /// The end of every report: its reasons, and the line with its verdict and the programs that it does not cover.
@@ -400,7 +399,7 @@ mod tests {
     fn report_has_this_layout() {
         let report =
             VerifyReport::new(&lines(), &verdict(), Path::new(".tidings/verify/8123.jsonl"));
-        let report = report.with_command("tidings verify --seed 8123".to_owned());
+        let report = report.with_command("tidings verify cluster --seed 8123".to_owned());
         let expected = "\
 acknowledged         29,987
 unknown                  13   no definite response: 9 were stored, 4 were not (both allowed)
@@ -413,7 +412,7 @@ out of order              0   per key
 duplicates              118   repeated although no attempt failed; at most 640 were in flight at kills
 faults                    2   2 overlapped an acknowledged publish
                               kill 2
-PASS   history .tidings/verify/8123.jsonl   repeat with: tidings verify --seed 8123";
+PASS   history .tidings/verify/8123.jsonl   repeat with: tidings verify cluster --seed 8123";
         assert_eq!(report.text(), expected);
     }
 

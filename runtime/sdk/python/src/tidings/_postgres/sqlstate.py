@@ -23,5 +23,5 @@ def explain(error: BaseException) -> str:
     """The cause of an error in a statement of the library, without that statement."""
     cause = describe(getattr(error, "orig", None) or error).splitlines()[0]
     if has(error, NOT_SET_UP):
-        return f"{cause}; `tidings outbox sql` prints the tables and the grants"
+        return f"{cause}; `tidings bridge outbox-sql` prints the tables and the grants"
     return cause

@@ -59,7 +59,8 @@ impl Restore {
         n_accounts: u32,
     ) -> Result<Books, NoAnswer> {
         let Self { backups, command, port, data } = self;
-        tidings(["restore".into(), backups.into(), "--data".into(), data.into()]).await?;
+        tidings(["backup".into(), "restore".into(), backups.into(), "--data".into(), data.into()])
+            .await?;
         let mut node = command.start()?;
         node.wait_until_ready(*port, READY_TIMEOUT).await?;
         let n_shared = acknowledged.iter().map(|(offset, _)| offset + 1).max().unwrap_or_default();

@@ -29,7 +29,7 @@ impl TestOutbox {
     pub(super) async fn open(url: &str) -> Result<Self, CliError> {
         let refused = |reason: String| CliError::Usage {
             what: format!("--outbox: {reason}"),
-            help: "name a database that only tests use, with the tables of `tidings outbox sql`",
+            help: "name a database that only tests use, with the tables of `tidings bridge outbox-sql`",
         };
         let connector = Connector::new(url).map_err(|error| refused(error.to_string()))?;
         let outbox =

@@ -1,7 +1,8 @@
-//! `tidings kill`, `pause` and `revive`: cause the failure of a node or an instance, and end that failure.
+//! `tidings chaos`: causes the failure of a node or an instance, and ends that failure.
 
 use std::time::Duration;
 
+use clap::Subcommand;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use tidings_command::context::Context;
@@ -22,6 +23,16 @@ use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const SUSPEND_POLLS_MAX: usize = 100;
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Kill nodes or instances, as a crash would
+    Kill(ProcessNames),
+    /// Suspend nodes or instances: nothing answers until they are revived
+    Pause(ProcessNames),
+    /// Start killed nodes or instances again, or continue suspended ones
+    Revive(ProcessNames),
+}
+
 /// The action that was applied to a process.
 #[derive(Serialize)]
 struct Done {
@@ -40,8 +51,16 @@ impl Done {
     }
 }
 
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Kill(names) => kill(context, names).await,
+        Command::Pause(names) => pause(context, names).await,
+        Command::Revive(names) => revive(context, names).await,
+    }
+}
+
 /// Ends processes at once, as a crash would.
-pub(crate) async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
     let (cluster, daemons) = names.open(context)?;
     let mut rows = Vec::new();
     for daemon in &daemons {
@@ -51,7 +70,7 @@ pub(crate) async fn kill(context: &Context, names: ProcessNames) -> Result<(), C
 }
 
 /// Stops processes for a while: their connections stay open, but nothing answers.
-pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
     let (cluster, daemons) = names.open(context)?;
     let mut rows = Vec::new();
     for daemon in &daemons {
@@ -69,7 +88,7 @@ pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), 
 }
 
 /// Continues suspended processes, starts stopped processes again, and waits until they are ready.
-pub(crate) async fn revive(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+async fn revive(context: &Context, names: ProcessNames) -> Result<(), CliError> {
     let (cluster, daemons) = names.open(context)?;
     let is_named = |daemon: Daemon| daemons.iter().any(|named| named.name == daemon.name);
     let mut nodes = cluster.nodes();
@@ -147,8 +166,8 @@ fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliEr
     }
     let is_down = |daemon: &Daemon| daemon.process().is_none_or(is_suspended);
     let next = match cluster.daemons()?.into_iter().find(is_down) {
-        Some(daemon) => format!("tidings revive {}", daemon.name),
-        None => "tidings kill n1".to_owned(),
+        Some(daemon) => format!("tidings chaos revive {}", daemon.name),
+        None => "tidings chaos kill n1".to_owned(),
     };
     let next = ["tidings ps", &next].map(|command| cluster.command(command));
     output.next_here(&next.each_ref().map(String::as_str));

@@ -1,0 +1,528 @@
+//! The kinds of run and their flags, each of which describes a [`Scenario`].
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, Parser};
+use tidings_command::context::parse_n_nodes;
+use tidings_config::quantity::{parse_duration, parse_size, show_duration};
+use tidings_launcher::project::DEFAULT_FILE;
+use tidings_types::cell::CELLS_MAX;
+use tidings_types::limits::GROUP_WORKERS_MAX;
+
+use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
+use crate::harness::schedule::Role;
+use crate::verify::faults::FaultKind::{
+    Break, Kill, KillAll, KillDependency, Outage, Partition, Pause, Rejoin, Replace, Restart, Scale,
+};
+use crate::verify::faults::{FaultKind, PeriodicFault, offer};
+use crate::verify::project::{NewVersion, parse_new_version};
+use crate::verify::scenario::{
+    BankLoad, BrokerTopic, Host, Layout, Load, ProjectHost, Scenario, TestLoad,
+};
+
+/// The kind of run of a plain `tidings verify`.
+pub(super) const DEFAULT_KIND: &str = "cluster";
+/// The publish file of a project, beside its project file.
+const PUBLISH_FILE: &str = "verify.toml";
+const RATE: u64 = 500;
+/// The longest time that a handler may take. Handlers must end well within the time that a node waits for them when it
+/// stops.
+const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
+
+const CLUSTER_FAULTS: &[FaultKind] =
+    &[Kill, KillAll, Pause, Partition, Restart, Replace, Scale, Break, Outage];
+const PROGRAM_FAULTS: &[FaultKind] = &[Kill, KillAll, Pause, Partition, Restart, Replace];
+const PROJECT_FAULTS: &[FaultKind] =
+    &[Kill, KillAll, KillDependency, Pause, Partition, Restart, Replace, Scale];
+const CELLS_FAULTS: &[FaultKind] = &[Kill, KillAll, Pause, Restart];
+const BROKER_FAULTS: &[FaultKind] = &[Kill, Pause, Restart, Rejoin];
+
+/// The kinds of run.
+#[derive(Debug, Parser)]
+pub(super) enum Run {
+    /// Test tidings itself, with three services that are slow or fail on purpose
+    ///
+    /// One service is slow, and one fails, panics, waits and dead-letters events on purpose; one key is hot, some are
+    /// slow, and some always fail. The third service needs a database, which the faults `break` and `outage` take away.
+    /// None of its events may become a dead letter, and it must recover by itself.
+    ///
+    /// The usual faults are kill:15s and outage:30s, and break:20s if several processes run the services.
+    Cluster(ClusterRun),
+    /// Test your own program, which runs as each node
+    ///
+    /// The run fails if no handler ran for a type or in a group, or if a group has dead letters. A section
+    /// `[group.NAME]` of the publish file can allow `dead_letters = 10` and `idle = true`.
+    ///
+    /// The usual fault is kill:15s.
+    Program(ProgramRun),
+    /// Test the programs of a project file, in any language, also while they are scaled and deployed
+    ///
+    /// The programs run as instances, and the nodes run no services. The verdict names all that it does not cover, and
+    /// --check adds a check of your own.
+    ///
+    /// The usual fault is kill:15s.
+    Project(ProjectRun),
+    /// Test keyed state and timers, with transfers between accounts
+    ///
+    /// A debit emits its credit, and a hold expires by a timer unless it is captured. Afterwards the total must be
+    /// unchanged, and each account on each node must equal the fold of its events.
+    ///
+    /// The usual fault is kill:15s.
+    Bank(BankRun),
+    /// Test cells at your broker, with transfers between their accounts
+    ///
+    /// You may kill and restart the broker meanwhile. The usual faults are kill:15s and kill-all:40s.
+    Cells(CellsRun),
+    /// Test processes whose topics are stored at your broker
+    ///
+    /// A process that is killed loses its data. The usual fault is kill:15s.
+    Broker(BrokerRun),
+}
+
+/// The flags of `verify cluster`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(CLUSTER_FAULTS)))]
+pub(super) struct ClusterRun {
+    #[command(flatten)]
+    run: RunFlags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    /// Run the test services in this many instances, and not in the nodes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
+    instances: Option<u16>,
+    #[command(flatten)]
+    load: TestLoadFlags,
+}
+
+/// The flags of `verify program`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(PROGRAM_FAULTS)))]
+pub(super) struct ProgramRun {
+    /// Events to publish to your services: a file with topic, type, rate, keys and data, or with a load command
+    #[arg(long, value_name = "FILE")]
+    publish: PathBuf,
+    #[command(flatten)]
+    run: RunFlags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(flatten)]
+    check: CheckFlag,
+    /// Program with your own services, built on Node::from_env(), and its arguments
+    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    program: Vec<String>,
+}
+
+/// The flags of `verify project`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(PROJECT_FAULTS)))]
+pub(super) struct ProjectRun {
+    /// The project file
+    #[arg(default_value = DEFAULT_FILE)]
+    file: PathBuf,
+    /// Events to publish to your services; by default verify.toml beside the project file
+    #[arg(long, value_name = "FILE")]
+    publish: Option<PathBuf>,
+    #[command(flatten)]
+    run: RunFlags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(flatten)]
+    programs: ProjectFlags,
+    #[command(flatten)]
+    check: CheckFlag,
+}
+
+/// The flags of `verify bank`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(PROJECT_FAULTS)))]
+#[command(group(
+    ArgGroup::new("of_project")
+        .args(["allow_external", "deploy", "canary", "check"])
+        .multiple(true)
+        .requires("project")
+        .conflicts_with("instances")
+))]
+pub(super) struct BankRun {
+    #[command(flatten)]
+    run: RunFlags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(flatten)]
+    load: BankLoadFlags,
+    /// Delete the events of the bank at this age, which must be longer than any outage
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    retention: Option<Duration>,
+    /// Back the bank up under load, restore it into a new cluster, and check that cluster too
+    #[arg(long, conflicts_with = "upgrade_to")]
+    restore: bool,
+    /// Run the service of the bank in this many instances, and not in the nodes
+    #[arg(long, value_name = "N", conflicts_with = "project", value_parser = clap::value_parser!(u16).range(1..=20))]
+    instances: Option<u16>,
+    /// Project file with a program that keeps the accounts instead
+    #[arg(long, value_name = "FILE")]
+    project: Option<PathBuf>,
+    #[command(flatten)]
+    programs: ProjectFlags,
+    #[command(flatten)]
+    check: CheckFlag,
+}
+
+/// The flags of `verify cells`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(CELLS_FAULTS)))]
+pub(super) struct CellsRun {
+    #[command(flatten)]
+    broker: BrokerFlags,
+    #[command(flatten)]
+    run: RunFlags,
+    /// Number of cells
+    #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=i64::from(CELLS_MAX)))]
+    cells: u16,
+    /// Number of nodes in each cell: 1, 3, 5, 7 or 9
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_n_nodes)]
+    nodes: u16,
+    /// Which nodes are killed and suspended
+    #[arg(long, value_enum, default_value_t = Role::Leader, value_name = "WHICH")]
+    target: Role,
+    #[command(flatten)]
+    load: BankLoadFlags,
+    /// Twice suspend a sending node while this many other ids pass through the receiving cell; 200000 fill its window
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    ids: Option<u32>,
+}
+
+/// The flags of `verify broker`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(BROKER_FAULTS)))]
+#[command(group(
+    ArgGroup::new("of_program")
+        .args(["publish", "check", "program"])
+        .multiple(true)
+        .requires_all(["publish", "program"])
+        .conflicts_with_all(["topic", "rate", "keys", "size", "handler_time", "workers"])
+))]
+pub(super) struct BrokerRun {
+    #[command(flatten)]
+    broker: BrokerFlags,
+    #[command(flatten)]
+    run: RunFlags,
+    /// Number of processes that share the events of the broker
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
+    processes: u16,
+    #[command(flatten)]
+    load: TestLoadFlags,
+    /// Events to publish to your PROGRAM: a file with topic, type, rate, keys and data
+    #[arg(long, value_name = "FILE")]
+    publish: Option<PathBuf>,
+    #[command(flatten)]
+    check: CheckFlag,
+    /// Program with your own services, which runs instead of the test services
+    #[arg(last = true, value_name = "PROGRAM")]
+    program: Vec<String>,
+}
+
+/// The flags of every run.
+#[derive(Debug, Args)]
+struct RunFlags {
+    // Each kind of run gives this flag its help and its parser.
+    #[arg(long = "fault", value_name = "KIND:INTERVAL")]
+    faults: Vec<PeriodicFault>,
+    /// Leave out the usual faults, as a run with a deploy, a canary, an upgrade or growth does
+    #[arg(long, conflicts_with = "faults")]
+    no_faults: bool,
+    /// Duration of the load
+    #[arg(long = "for", default_value = "60s", value_parser = parse_duration, value_name = "DURATION")]
+    wall: Duration,
+    /// Seed of the fault schedule; random if omitted
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// Data directory, new or empty, which is kept; by default a temporary one
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+}
+
+/// The flags of a run on one cluster.
+#[derive(Debug, Args)]
+struct ClusterFlags {
+    /// Number of nodes: 1, 3, 5, 7 or 9; by default 1, or the number in a project file
+    #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
+    nodes: Option<u16>,
+    /// Which processes are killed, suspended, cut off and restarted
+    #[arg(long, value_enum, default_value_t, value_name = "WHICH")]
+    target: Role,
+    /// Add nodes under load until the cluster has this many
+    #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
+    grow_to: Option<u16>,
+    /// Try an upgrade of the nodes to this newer binary: roll back before the last node, and then upgrade all nodes
+    #[arg(long, conflicts_with = "grow_to", value_parser = parse_file, value_name = "BINARY")]
+    upgrade_to: Option<PathBuf>,
+}
+
+/// The flags of a run at a broker.
+#[derive(Debug, Args)]
+struct BrokerFlags {
+    /// URL of the broker, such as nats://127.0.0.1:4222
+    url: String,
+    /// Name of the topic at the broker, which must be empty; by default a new one
+    #[arg(long, value_name = "NAME")]
+    topic: Option<String>,
+}
+
+/// The flags for the programs of a project.
+#[derive(Debug, Args)]
+struct ProjectFlags {
+    /// Replace the program of a service, one instance at a time, in the second third of the run; can be repeated
+    ///
+    /// A path replaces the program, and keeps its arguments. Several words, as in 'catalog=python3 v2.py', replace the
+    /// whole command, and run in the directory of the project file.
+    #[arg(long, value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
+    deploy: Vec<NewVersion>,
+    /// Run this version of a service in one more instance for the second third of the run, and withdraw it; can be repeated
+    #[arg(long, value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
+    canary: Vec<NewVersion>,
+    /// Let the outboxes and webhooks of the project use servers that are not among its dependencies
+    #[arg(long)]
+    allow_external: bool,
+}
+
+/// The flag for the effects of a user's program.
+#[derive(Debug, Args)]
+struct CheckFlag {
+    /// Shell command that checks the effects once all events are settled; the run fails unless it exits with 0
+    ///
+    /// All processes still run, and TIDINGS_CLIENT__SERVER names the nodes. The default is `check` in the publish file.
+    #[arg(long = "check", id = "check", value_name = "COMMAND")]
+    line: Option<String>,
+}
+
+/// The flags for the load of the three test services.
+#[derive(Debug, Args)]
+struct TestLoadFlags {
+    /// Events per second
+    #[arg(long, default_value_t = RATE, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    rate: u64,
+    /// Number of ordinary keys
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    keys: u64,
+    /// Payload size per event, from 96 bytes to 256 KiB
+    #[arg(long, default_value = "256", value_parser = parse_event_size)]
+    size: u64,
+    /// Time that the slow service takes for each event of a slow key, up to 5s
+    #[arg(long, default_value = "200ms", value_parser = parse_handler_time, value_name = "DURATION")]
+    handler_time: Duration,
+    /// Workers of the slow service in each process
+    #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
+    workers: u64,
+}
+
+/// The flags for the load of the bank.
+#[derive(Debug, Args)]
+struct BankLoadFlags {
+    /// Events per second
+    #[arg(long, default_value_t = RATE, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    rate: u64,
+    /// Number of accounts; four of them are hot
+    #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000_000))]
+    accounts: u32,
+}
+
+impl Default for Run {
+    fn default() -> Self {
+        Self::parse_from(["verify", DEFAULT_KIND])
+    }
+}
+
+impl From<Run> for Scenario {
+    fn from(run: Run) -> Self {
+        match run {
+            Run::Cluster(ClusterRun { run, cluster, instances, load }) => {
+                let host = instances.map_or(Host::Nodes, Host::Instances);
+                run.on_cluster(load.into_load(), host, cluster)
+            }
+            Run::Program(ProgramRun { publish, run, cluster, check, program }) => {
+                let scenario = run.on_cluster(Load::File(publish), Host::Program(program), cluster);
+                Self { check: check.line, ..scenario }
+            }
+            Run::Project(ProjectRun { file, publish, run, cluster, programs, check }) => {
+                let load = Load::File(publish.unwrap_or_else(|| file.with_file_name(PUBLISH_FILE)));
+                Self {
+                    check: check.line,
+                    ..run.on_cluster(load, programs.into_host(file), cluster)
+                }
+            }
+            Run::Bank(BankRun {
+                run,
+                cluster,
+                load,
+                retention,
+                restore,
+                instances,
+                project,
+                programs,
+                check,
+            }) => {
+                let load =
+                    Load::Bank(BankLoad { retention, has_restore: restore, ..load.into_bank() });
+                let host = match project {
+                    Some(file) => programs.into_host(file),
+                    None => instances.map_or(Host::Nodes, Host::Instances),
+                };
+                Self { check: check.line, ..run.on_cluster(load, host, cluster) }
+            }
+            Run::Cells(CellsRun { broker, run, cells, nodes, target, load, ids }) => {
+                let broker = broker.into_topic();
+                let layout = Layout::Cells { broker, n_cells: cells, n_nodes: nodes, n_ids: ids };
+                Self {
+                    target,
+                    ..run.into_scenario(Load::Bank(load.into_bank()), Host::Nodes, layout)
+                }
+            }
+            Run::Broker(BrokerRun { broker, run, processes, load, publish, check, program }) => {
+                let layout = Layout::Broker { broker: broker.into_topic(), n_processes: processes };
+                let scenario = match publish {
+                    Some(file) => {
+                        run.into_scenario(Load::File(file), Host::Program(program), layout)
+                    }
+                    None => run.into_scenario(load.into_load(), Host::Nodes, layout),
+                };
+                Self { check: check.line, ..scenario }
+            }
+        }
+    }
+}
+
+impl RunFlags {
+    fn into_scenario(self, load: Load, host: Host, layout: Layout) -> Scenario {
+        let Self { faults, no_faults, wall, seed, data } = self;
+        let chosen_faults = (no_faults || !faults.is_empty()).then_some(faults);
+        Scenario {
+            seed,
+            wall,
+            data,
+            load,
+            host,
+            layout,
+            chosen_faults,
+            target: Role::Any,
+            check: None,
+        }
+    }
+
+    fn on_cluster(self, load: Load, host: Host, cluster: ClusterFlags) -> Scenario {
+        let ClusterFlags { nodes, target, grow_to, upgrade_to } = cluster;
+        let layout = Layout::Cluster { n_nodes: nodes, grow_to, upgrade_to };
+        Scenario { target, ..self.into_scenario(load, host, layout) }
+    }
+}
+
+impl BrokerFlags {
+    fn into_topic(self) -> BrokerTopic {
+        BrokerTopic { url: self.url, topic: self.topic }
+    }
+}
+
+impl ProjectFlags {
+    fn into_host(self, file: PathBuf) -> Host {
+        let Self { deploy: deploys, canary: canaries, allow_external: allows_external } = self;
+        Host::Project(ProjectHost { file, allows_external, deploys, canaries })
+    }
+}
+
+impl TestLoadFlags {
+    fn into_load(self) -> Load {
+        let Self { rate, keys: n_keys, size: event_bytes, handler_time, workers: n_workers } = self;
+        Load::Test(TestLoad { rate, n_keys, event_bytes, handler_time, n_workers })
+    }
+}
+
+impl BankLoadFlags {
+    fn into_bank(self) -> BankLoad {
+        BankLoad { rate: self.rate, n_accounts: self.accounts, retention: None, has_restore: false }
+    }
+}
+
+fn parse_file(text: &str) -> std::io::Result<PathBuf> {
+    fs::canonicalize(text)
+}
+
+fn parse_event_size(text: &str) -> Result<u64, String> {
+    let size = parse_size(text)?;
+    if (SIZE_MIN..=SIZE_MAX).contains(&size) {
+        return Ok(size);
+    }
+    Err(format!("{size} is not between {SIZE_MIN} and {SIZE_MAX}"))
+}
+
+fn parse_handler_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    if time > HANDLER_TIME_MAX {
+        return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
+    }
+    Ok(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The faults of a command line, or why it is refused.
+    fn faults(line: &str) -> Result<String, String> {
+        let run = Run::try_parse_from(format!("verify {line}").split(' '));
+        let scenario = Scenario::from(run.map_err(|error| error.to_string())?);
+        let faults = scenario.faults(None).map_err(|error| error.to_string())?;
+        Ok(faults.iter().map(PeriodicFault::to_string).collect::<Vec<_>>().join(" "))
+    }
+
+    /// A run that measures one kind of fault or change must get no other kind.
+    #[test]
+    fn a_run_has_its_usual_faults_unless_it_names_faults_or_a_change() {
+        for (line, expected) in [
+            ("cluster", "kill:15s outage:30s"),
+            ("cluster --instances 3", "kill:15s break:20s outage:30s"),
+            ("program --publish verify.toml -- shop", "kill:15s"),
+            ("project", "kill:15s"),
+            ("bank", "kill:15s"),
+            ("cells nats://broker", "kill:15s kill-all:40s"),
+            ("broker nats://broker", "kill:15s"),
+            ("broker nats://broker --publish verify.toml -- shop", "kill:15s"),
+            ("cluster --fault pause:5s --fault outage:9s", "pause:5s outage:9s"),
+            ("cluster --no-faults", ""),
+            ("cluster --grow-to 3", ""),
+            ("project --deploy a=b", ""),
+            ("bank --project p.toml --canary a=b --fault kill:3s", "kill:3s"),
+        ] {
+            assert_eq!(faults(line).as_deref(), Ok(expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_take_effect_is_refused() {
+        for (line, reason) in [
+            ("cluster --fault kill:1s --fault kill:2s", "named twice"),
+            ("cluster --fault kill:1s --no-faults", "cannot be used with"),
+            ("cluster --fault scale:1s", "no instances to scale"),
+            ("cluster --fault partition:1s", "no links to cut"),
+            ("cluster --fault break:1s", "needs a healthy process"),
+            ("cluster --target follower", "no follower"),
+            ("cluster --deploy a=b", "unexpected argument"),
+            ("cluster --size 95", "is not between"),
+            ("bank --deploy a=b", "--project"),
+            ("broker nats://broker --rate 5 -- shop", "cannot be used with"),
+            ("project --rate 5", "unexpected argument"),
+            ("cells nats://broker --fault partition:1s", "it has kill, kill-all, pause, restart"),
+            ("broker nats://broker --fault rejoin:1s --fault restart:1s", "in turn"),
+        ] {
+            let error = faults(line).unwrap_err();
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_default_run_has_the_test_services_on_one_node() {
+        let scenario = Scenario::from(Run::default());
+        assert!(matches!(scenario.load, Load::Test(_)));
+        assert_eq!(scenario.n_nodes(None), 1);
+    }
+}

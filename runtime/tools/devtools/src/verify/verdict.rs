@@ -1,0 +1,69 @@
+//! Judges a recorded run, prints its report, and turns its verdict into an exit code.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
+
+use tidings_checker::history::{Line, jsonl};
+use tidings_checker::verdict::check;
+use tidings_command::error::CliError;
+use tidings_command::output::Output;
+
+use crate::verify::bank::{self, BankReport};
+use crate::verify::report::{VerifyReport, VerifyResult};
+use crate::verify::setup::file_failed;
+
+/// A run that has ended.
+pub(super) struct Recording<'a> {
+    pub(super) history: &'a Path,
+    /// The reasons for an inconclusive run that are not in its files.
+    pub(super) doubts: Vec<String>,
+    /// The command that repeats the run, which is unknown if a history is checked again.
+    pub(super) repeat_command: Option<String>,
+}
+
+impl Recording<'_> {
+    /// Checks the deliveries of the history against the invariants.
+    pub(super) fn judge_deliveries(self, output: &Output) -> Result<(), CliError> {
+        let lines = read_history(self.history)?;
+        let mut report = VerifyReport::new(&lines, &check(&lines), self.history);
+        self.doubts.into_iter().for_each(|doubt| report.add_inconclusive(doubt));
+        if let Some(command) = self.repeat_command {
+            report = report.with_command(command);
+        }
+        output.one(&report, VerifyReport::text)?;
+        let details = "the history has the details; `tidings verify history FILE` checks it again";
+        conclude(report.verdict, report.why(), report.help().unwrap_or(details))
+    }
+
+    /// Audits the books of the bank, which lie beside the history.
+    pub(super) fn judge_books(self, output: &Output) -> Result<(), CliError> {
+        let Self { history, doubts, repeat_command } = self;
+        let mut report =
+            BankReport::new(history, &read_history(history)?, &bank::load(history)?, doubts);
+        report.repeat_command = repeat_command;
+        output.one(&report, BankReport::text)?;
+        let details = "the books beside the history have the details; \
+                       `tidings verify history FILE --bank` checks them again";
+        conclude(report.verdict, report.why(), details)
+    }
+}
+
+fn read_history(history: &Path) -> Result<Vec<Line>, CliError> {
+    let file = File::open(history).map_err(|error| file_failed(history, &error))?;
+    let loaded = jsonl::load(BufReader::with_capacity(1 << 20, file));
+    Ok(loaded.map_err(|error| file_failed(history, &error))?.lines)
+}
+
+/// The error, and so the exit code, of a verdict.
+fn conclude(verdict: VerifyResult, what: String, failure_help: &str) -> Result<(), CliError> {
+    let (exit, help) = match verdict {
+        VerifyResult::Pass => return Ok(()),
+        VerifyResult::Fail => (1, failure_help),
+        VerifyResult::Inconclusive => (
+            4,
+            "the run was inconclusive; if too little has happened, repeat it with a longer --for",
+        ),
+    };
+    Err(CliError::Node { exit, code: "T0611", what, help: help.to_owned() })
+}
