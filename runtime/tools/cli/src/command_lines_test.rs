@@ -13,6 +13,8 @@ const SEARCHED: &str = "runtime services cluster-config benches docs packaging R
 /// What tools generate, and this file with its wrong examples.
 const SKIPPED: [&str; 6] =
     ["target", "node_modules", "dist", "venv", "commands.md", "command_lines_test.rs"];
+/// The words after `tidings` in texts that only look like command lines, such as the name in a certificate.
+const NO_COMMANDS: [&str; 4] = ["cluster", "derive", "probes", "sets"];
 const EXTENSIONS: [&str; 10] = ["rs", "md", "py", "ts", "mts", "js", "sh", "toml", "yaml", "yml"];
 
 #[test]
@@ -25,7 +27,9 @@ fn command_lines_name_commands_and_flags_that_exist() {
         let text = fs::read_to_string(&file).unwrap();
         for line in text.lines().flat_map(command_lines) {
             n_lines += 1;
-            if let Some(word) = unknown_word(&tidings, line) {
+            let is_command =
+                |word: &&str| !(NO_COMMANDS.contains(word) && line.trim().starts_with(*word));
+            if let Some(word) = unknown_word(&tidings, line).filter(is_command) {
                 wrong.push(format!("{}: `{word}` in `tidings {line}`", file.display()));
             }
         }

@@ -186,7 +186,7 @@ def encode_reply(request: type, reply: object) -> bytes:
 
 
 def new_id() -> str:
-    """A UUIDv7, whose time lets `tidings event show` find old events. Python has one only from 3.14."""
+    """A UUIDv7, whose time lets `tidings event show` find old events. Python has one from 3.14."""
     high = (time.time_ns() // 1_000_000) << 16 | 0x7000 | secrets.randbits(12)
     return str(UUID(int=high << 64 | 0b10 << 62 | secrets.randbits(62)))
 

@@ -48,8 +48,8 @@ class Postgres:
     psycopg, it is a connection. An asynchronous source needs `async def` handlers, and a blocking
     source needs `def` handlers. Your program opens and closes the source.
 
-    The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait, and use
-    no attempts. Raises `PlanError` for any other source.
+    The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait,
+    and use no attempts. Raises `PlanError` for any other source.
     """
 
     def __init__(self, source: Source) -> None:

@@ -98,8 +98,8 @@ class TestNode(AsyncClient):
         With `repeat_every_event`, each handler is called twice and its first outcome is
         discarded, as after a crash. That reveals handlers that are not idempotent.
 
-        `outbox` is the URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The
-        node relays its outbox, after it has emptied those tables of the rows of earlier tests.
+        `outbox` is the URL of a database for tests, with the tables of `tidings bridge outbox-sql`.
+        The node relays its outbox, after it has emptied those tables of the rows of earlier tests.
         """
         async with AsyncExitStack() as stack:
             node = cls(await stack.enter_async_context(_serve(outbox)), repeat_every_event)

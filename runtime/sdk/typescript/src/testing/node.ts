@@ -22,8 +22,8 @@ export interface TestNodeOptions {
    */
   repeatEveryEvent?: boolean;
   /**
-   * The URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The node relays its outbox, after it
-   * has emptied those tables of the rows of earlier tests.
+   * The URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The node relays its outbox,
+   * after it has emptied those tables of the rows of earlier tests.
    */
   outbox?: string | undefined;
   /** The `tidings` command. Default: `TIDINGS_BIN`, or else the one on the `PATH`. */
