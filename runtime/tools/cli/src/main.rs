@@ -7,7 +7,8 @@ mod help;
 
 mod command;
 
-#[cfg(all(test, feature = "devtools", feature = "postgres"))]
+#[cfg(all(feature = "devtools", feature = "postgres"))]
+#[cfg(test)]
 mod command_lines_test;
 
 use std::io::{self, Write};
