@@ -55,7 +55,7 @@ pub use {deadpool_postgres, tokio_postgres};
 /// The service uses its database if at least one handler or reaction of its plan takes a [`DbCx`](crate::cx::DbCx).
 /// Those that take a plain `Cx` then run in a transaction too, so that all emitted events leave in order.
 ///
-/// The database needs the tables of `tidings outbox sql`, and a relay if a handler emits. While it lacks them or is
+/// The database needs the tables of `tidings bridge outbox-sql`, and a relay if a handler emits. While it lacks them or is
 /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
 /// deadlock, the handler runs again at once, up to four times.
 ///
@@ -71,5 +71,5 @@ pub trait Transactional: Sized + Send + 'static {
 }
 
 /// The SQL that creates the tables of the outbox and the inbox. Running it again changes nothing.
-/// `tidings outbox sql` prints it, for your migration tool.
+/// `tidings bridge outbox-sql` prints it, for your migration tool.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");
