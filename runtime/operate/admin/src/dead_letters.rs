@@ -160,7 +160,9 @@ impl Admin {
             store.give_up(&dead_letter, &self.node.publisher()).await?;
         }
         let wall_ms = self.node.wall_ms();
-        self.node.run(Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true }).await?;
+        let emitted = Vec::new();
+        let add = Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true, emitted };
+        self.node.run(add).await?;
         self.dead_letter(group, topic, position).await
     }
 
