@@ -9,7 +9,7 @@ use tidings_node::error::CommandError;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureScope;
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::offset::Term;
 use tokio::time::sleep;
 
@@ -42,7 +42,7 @@ impl Eraser {
     pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
         let (term, state) = leader_state(&admin).await?;
         let bridges = admin.reports.node().bridges;
-        let scope = scope_of(&request, &state, admin.node.topic_store(), &bridges)?;
+        let scope = scope_of(&request, &state, &bridges)?;
         Ok(Self {
             admin,
             request: Arc::new(request),
@@ -74,8 +74,12 @@ impl Eraser {
         self.n_searched.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn run(&self, command: Command) -> Result<CommandReply, FindError> {
-        self.insist(|| self.admin.node.run(command.clone())).await
+    pub(super) async fn run(
+        &self,
+        request: impl Into<LeaderRequest>,
+    ) -> Result<CommandReply, FindError> {
+        let request: LeaderRequest = request.into();
+        self.insist(|| self.admin.node.run(request.clone())).await
     }
 
     /// Repeats a change for which the leader has no room at the moment.
