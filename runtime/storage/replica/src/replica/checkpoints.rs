@@ -1,0 +1,64 @@
+//! How the replica shortens its log: it writes checkpoints, moves events to the archive, and purges entries.
+
+use tidings_log::DiskSpace;
+use tidings_types::offset::{EntryId, LogIndex};
+
+use super::Replica;
+use crate::apply::topic_starts;
+use crate::interface::{DiskTask, Output, StepTime};
+
+impl Replica {
+    /// Starts the checkpoint for an applied Checkpoint entry, if one can start now.
+    pub(super) fn checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let keep = self.kept_checkpoints(now);
+        if self.checkpoints.start(self.state().applied(), keep.clone(), now.mono) {
+            self.write_checkpoint(keep, out);
+        }
+    }
+
+    /// The older checkpoints that a purge or a new replica may need.
+    pub(super) fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
+        let purged = self.consensus.log().purged().index;
+        let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
+        self.state().checkpoints().chain([purged]).chain(steps).collect()
+    }
+
+    pub(super) fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
+        let EntryId { index, term } = self.applier.applied();
+        let last_write = self.applier.last_write();
+        let task = DiskTask::WriteCheckpoint {
+            index,
+            term,
+            consensus: self.consensus.encode(index, last_write),
+            state: Box::new(self.applier.state().clone()),
+            local: self.consensus.log_mut().local_part(),
+            keep,
+        };
+        self.flushes.start_checkpoint(last_write, task, self.consensus.store(), out);
+    }
+
+    /// Tells the archive which events it need not keep.
+    pub(super) fn trim_archive(&mut self) {
+        self.archive.forget_trims();
+        self.reader.archive().trim(topic_starts(self.state()));
+    }
+
+    /// Takes the next step towards the purge that is wanted.
+    pub(super) fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let purged = self.consensus.log().purged().index;
+        let next = self.checkpoints.next_purge(purged, self.wanted_purge(now));
+        // A follower that is getting a snapshot needs the entries after it next.
+        let is_needed =
+            |index| self.snapshots.is_sending() || self.consensus.is_needed_by_follower(index);
+        let is_free = |index| !is_needed(index) || self.reader.space() != DiskSpace::Available;
+        if let Some(index) = next.filter(|&index| self.archive.covers(index) && is_free(index)) {
+            let job = self.consensus.log_mut().purge(index);
+            self.checkpoints.purge_started(job.id);
+            self.consensus.write(job, out);
+        }
+        let has_obsolete_files = self.reader.archive().has_obsolete_files();
+        out.extend(self.archive.start(next, has_obsolete_files, now.mono).map(Output::Run));
+        let horizons = || self.applier.state().compaction_horizons();
+        out.extend(self.archive.compact(horizons, now.mono).map(Output::Run));
+    }
+}
