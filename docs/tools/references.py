@@ -78,7 +78,15 @@ def routes():
         yield prose(schema.get("description", ""))
         required, fields = schema.get("required", []), schema.get("properties", {})
         rows = [field(key, value, key in required) for key, value in fields.items()]
-        yield table(["field", "type", "meaning"], rows) or f"Value: {type_of(schema)}."
+        yield table(["field", "type", "meaning"], rows) or value_of(schema)
+
+
+def value_of(schema):
+    """The sentence about a type without fields. The examples of a string are the values that this version knows."""
+    if "examples" not in schema:
+        return f"Value: {type_of(schema)}."
+    known = ", ".join(f"`{json.dumps(value)}`" for value in schema["examples"])
+    return f"Value: {known}, or another string from a newer node."
 
 
 def route(method, path, operation):

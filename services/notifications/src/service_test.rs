@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::Value;
 use tempfile::TempDir;
 use tidings::prelude::{Cx, Failure, Handled, Plan, Service};
-use tidings::testkit::TestNode;
+use tidings::testkit::{DeadLetterReason, TestNode};
 
 use crate::event::{MailSent, UserSignedUp};
 use crate::mailer::{Mail, Mailer};
@@ -70,9 +70,8 @@ async fn invalid_address_is_dead_lettered_at_once() {
     let dead_letters = node.dead_letters().await;
     assert_eq!(dead_letters.len(), 2);
     assert!(
-        dead_letters
-            .iter()
-            .all(|dead_letter| dead_letter.reason == "fatal" && dead_letter.attempts == 1)
+        dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadLetterReason::Fatal
+            && dead_letter.attempts == 1)
     );
     assert!(
         dead_letters

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::credentials::CredentialRole;
+
 /// A change or a backup by an operator. It is recorded twice: before it is tried, and again with its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRecord {
@@ -14,7 +16,7 @@ pub struct AuditRecord {
     pub time: String,
     /// The name of the credential. `None` for the token of the nodes, or if the node needs no token.
     pub by: Option<String>,
-    pub role: String,
+    pub role: CredentialRole,
     /// The node that got the request.
     pub node: String,
     /// The name of the route in words, such as `pause group`.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tidings_types::filter::EventFilter;
 
+use crate::open_enum::open_enum;
 use crate::text::printable;
 
 /// The events of a group that the leader has read and that are not settled.
@@ -41,41 +42,37 @@ pub struct BacklogInfo {
     pub unhealthy_members: Vec<UnhealthyMemberInfo>,
 }
 
-/// Why the next event of a key does not start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum WaitReason {
-    /// An earlier event of the key is running, or its outcome is not committed yet.
-    EarlierEvent,
-    /// All workers that can handle the event are busy, or delivery to the group is paused.
-    FreeWorker,
-    /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
-    FullBatch,
-    /// The group has reached the limit that its author set.
-    GroupLimit,
-    /// The tenant of the key has reached the limit that the author set.
-    TenantLimit,
-    /// The event has failed, and its back-off has not ended.
-    Retry,
-    /// The event has used up its attempts, and its key is paused until an operator retries it.
-    Operator,
-    /// The retry is due, but the circuit breaker of the event type is open.
-    CircuitBreaker,
-    /// A version of the service has declared the event type, and no running member accepts it.
-    NoHandler,
-    /// The event becomes a dead letter, and the quota of dead letters is used up.
-    DeadLetterQuota,
-    /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
-    StateLimit,
-    /// The event is a possible poison event: a process crashed while it handled the event. It waits
-    /// for its turn among such events.
-    PoisonEvent,
-    /// The event is read from the log again, or waits for free memory to be read.
-    Read,
-    /// A newer version has sent a reason that this version does not know.
-    #[serde(other)]
-    Unknown,
+open_enum! {
+    /// Why the next event of a key does not start.
+    pub enum WaitReason {
+        /// An earlier event of the key is running, or its outcome is not committed yet.
+        EarlierEvent = "earlier_event",
+        /// All workers that can handle the event are busy, or delivery to the group is paused.
+        FreeWorker = "free_worker",
+        /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
+        FullBatch = "full_batch",
+        /// The group has reached the limit that its author set.
+        GroupLimit = "group_limit",
+        /// The tenant of the key has reached the limit that the author set.
+        TenantLimit = "tenant_limit",
+        /// The event has failed, and its back-off has not ended.
+        Retry = "retry",
+        /// The event has used up its attempts, and its key is paused until an operator retries it.
+        Operator = "operator",
+        /// The retry is due, but the circuit breaker of the event type is open.
+        CircuitBreaker = "circuit_breaker",
+        /// A version of the service has declared the event type, and no running member accepts it.
+        NoHandler = "no_handler",
+        /// The event becomes a dead letter, and the quota of dead letters is used up.
+        DeadLetterQuota = "dead_letter_quota",
+        /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
+        StateLimit = "state_limit",
+        /// The event is a possible poison event: a process crashed while it handled the event. It waits
+        /// for its turn among such events.
+        PoisonEvent = "poison_event",
+        /// The event is read from the log again, or waits for free memory to be read.
+        Read = "read",
+    }
 }
 
 /// The reason why events wait.
@@ -155,28 +152,6 @@ pub struct UnhealthyMemberInfo {
     pub removals: u32,
 }
 
-impl WaitReason {
-    /// The name in JSON and in metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::EarlierEvent => "earlier_event",
-            Self::FreeWorker => "free_worker",
-            Self::FullBatch => "full_batch",
-            Self::GroupLimit => "group_limit",
-            Self::TenantLimit => "tenant_limit",
-            Self::Retry => "retry",
-            Self::Operator => "operator",
-            Self::CircuitBreaker => "circuit_breaker",
-            Self::NoHandler => "no_handler",
-            Self::DeadLetterQuota => "dead_letter_quota",
-            Self::StateLimit => "state_limit",
-            Self::PoisonEvent => "poison_event",
-            Self::Read => "read",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
 impl WaitInfo {
     /// A reason with its words. `kind` is the event type of the reasons that have one.
     pub fn new(reason: WaitReason, kind: Option<&str>) -> Self {
@@ -197,7 +172,7 @@ impl WaitInfo {
                 "a turn to run alone with all nodes up, after a process crashed"
             }
             WaitReason::Read => "a read from the log",
-            WaitReason::Unknown => "something that only a newer version knows",
+            WaitReason::Other(_) => "something that only a newer version knows",
         };
         Self { reason, kind: kind.map(str::to_owned), topic: None, text: text.to_owned() }
     }

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::groups::GroupState;
+use crate::open_enum::open_enum;
+
 /// A bridge, which copies events between topics and another system: a broker, the outbox of a database, or the
 /// receiver of a webhook. Counters start at zero when a node starts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -9,9 +12,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct BridgeInfo {
     pub name: String,
-    /// The direction of the copy: `in` is from the other system to tidings, and `out` is from tidings to the other
-    /// system.
-    pub direction: String,
+    pub direction: BridgeDirection,
     /// Addresses of the other system, without credentials. An outbox has the scheme `postgres`, and a webhook `http`
     /// or `https`.
     pub url: String,
@@ -19,10 +20,8 @@ pub struct BridgeInfo {
     pub remote: String,
     /// Topic in tidings. An outbox or a webhook lists its topics and patterns, with commas.
     pub topic: String,
-    /// The state: `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `restarting`,
-    /// `stopped` or `not_running`.
-    pub state: String,
-    /// When that began, RFC 3339.
+    pub state: BridgeState,
+    /// When that state began, RFC 3339.
     pub state_since: Option<String>,
     /// The node that copied last.
     pub node: Option<String>,
@@ -53,4 +52,39 @@ pub struct BridgeInfo {
     pub warnings: Vec<String>,
     /// The warning about a loss, if the bridge has noticed that loss within the last hour.
     pub recent_loss: Option<String>,
+}
+
+open_enum! {
+    /// The direction in which a bridge copies.
+    pub enum BridgeDirection {
+        /// From the other system to tidings.
+        In = "in",
+        /// From tidings to the other system.
+        Out = "out",
+    }
+}
+
+open_enum! {
+    /// The state of a bridge. While its group does not run, this is the state of that group.
+    pub enum BridgeState {
+        Running = "running",
+        /// It has had nothing to copy yet.
+        Idle = "idle",
+        /// It cannot copy, and `last_error` says why.
+        Failing = "failing",
+        Paused = "paused",
+        Starting = "starting",
+        Blocked = "blocked",
+        Restarting = "restarting",
+        Draining = "draining",
+        Stopped = "stopped",
+        NotRunning = "not_running",
+    }
+}
+
+/// Each state of a group is a state of a bridge.
+impl From<&GroupState> for BridgeState {
+    fn from(state: &GroupState) -> Self {
+        state.as_str().into()
+    }
 }

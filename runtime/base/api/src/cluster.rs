@@ -8,6 +8,7 @@ use crate::bridges::BridgeInfo;
 use crate::fields::null_as_default;
 use crate::groups::GroupInfo;
 use crate::instances::InstanceInfo;
+use crate::open_enum::open_enum;
 use crate::topics::TopicInfo;
 
 /// Everything that changes while a cluster works, as one node sees it.
@@ -51,20 +52,17 @@ pub struct CellInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeInfo {
     pub name: String,
-    /// The state: `up`, `unreachable` or `not_responding`.
-    pub state: String,
+    pub state: NodeState,
     /// When that state began, RFC 3339. `None` if it was never reached.
     pub state_since: Option<String>,
-    /// The Raft role: `leader`, `follower`, `candidate` or `halted`.
-    pub role: String,
+    pub role: NodeRole,
     /// Where it listens for other nodes: `host:port`. Empty for a lone node.
     pub address: String,
     /// Where it listens for service instances: `host:port`. `None` if it admits none.
     pub instances_address: Option<String>,
-    /// The kind of membership: `voter`, `learner` (it receives the log and does not vote) or `joining`.
-    pub member: String,
-    /// The progress of a drain, if the node hands over its work: `draining` or `drained`.
-    pub drain: Option<String>,
+    pub member: Membership,
+    /// The progress of a drain, if the node hands over its work.
+    pub drain: Option<DrainState>,
     /// Raft term.
     pub term: u64,
     /// Elections that it has won since it started.
@@ -93,8 +91,7 @@ pub struct NodeInfo {
     /// Size of the log on disk.
     pub log_bytes: u64,
     pub disk_free_bytes: Option<u64>,
-    /// The effect of the free disk space: `ok`, `publish_paused` or `delivery_paused`.
-    pub disk_space: String,
+    pub disk_space: DiskSpaceState,
     /// Whether publishing and delivery continue if it stops now.
     pub safe_to_stop: bool,
     /// The reason why the node is safe to stop, or why it is not.
@@ -105,6 +102,56 @@ pub struct NodeInfo {
     pub problems: Vec<ProblemInfo>,
 }
 
+open_enum! {
+    /// Whether a node answers the node that was asked.
+    pub enum NodeState {
+        Up = "up",
+        /// There is no link to it.
+        Unreachable = "unreachable",
+        /// It has a link, but does not answer.
+        NotResponding = "not_responding",
+    }
+}
+
+open_enum! {
+    /// The role of a node in Raft. It is empty if the node has never answered.
+    pub enum NodeRole {
+        Leader = "leader",
+        Follower = "follower",
+        Candidate = "candidate",
+        /// It has found damage, and neither votes nor replies.
+        Halted = "halted",
+    }
+}
+
+open_enum! {
+    /// The way in which a node belongs to its cluster.
+    pub enum Membership {
+        Voter = "voter",
+        /// It receives the log and does not vote.
+        Learner = "learner",
+        /// It is no member yet.
+        Joining = "joining",
+    }
+}
+
+open_enum! {
+    /// How far a node has handed over its work.
+    pub enum DrainState {
+        Draining = "draining",
+        Drained = "drained",
+    }
+}
+
+open_enum! {
+    /// The effect of the free disk space of a node. It is empty if the node has never answered.
+    pub enum DiskSpaceState {
+        Ok = "ok",
+        PublishPaused = "publish_paused",
+        DeliveryPaused = "delivery_paused",
+    }
+}
+
 /// Something that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = OperationalProblem))]
@@ -112,8 +159,7 @@ pub struct ProblemInfo {
     /// How severe the problem is. 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a
     /// service too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
-    /// The kind of problem, for programs, such as `node_down`. `docs/reference/http.md` lists all kinds.
-    pub kind: String,
+    pub kind: ProblemKind,
     /// The problem in a few words, such as `notifications is failing`.
     pub title: String,
     pub detail: String,
@@ -129,20 +175,124 @@ pub struct ProblemInfo {
     pub command: String,
 }
 
+open_enum! {
+    /// The kind of a problem, for programs. `docs/reference/http.md` explains each kind.
+    pub enum ProblemKind {
+        Unavailable = "unavailable",
+        NodeDown = "node_down",
+        Drained = "drained",
+        BridgeWarning = "bridge_warning",
+        RefusedMessages = "refused_messages",
+        NodeHalted = "node_halted",
+        HistoryForked = "history_forked",
+        TailCut = "tail_cut",
+        NotCatchingUp = "not_catching_up",
+        RoundTrip = "round_trip",
+        ClocksDiffer = "clocks_differ",
+        Damaged = "damaged",
+        Repaired = "repaired",
+        DiskFull = "disk_full",
+        CheckpointFailed = "checkpoint_failed",
+        ArchiveFailed = "archive_failed",
+        StoreFailed = "store_failed",
+        WipeFailed = "wipe_failed",
+        DiskShareUsedUp = "disk_share_used_up",
+        StateFull = "state_full",
+        ScheduleOverdue = "schedule_overdue",
+        ScheduleAhead = "schedule_ahead",
+        ScheduleFull = "schedule_full",
+        DividedState = "divided_state",
+        WipeOverdue = "wipe_overdue",
+        RetentionHeldBack = "retention_held_back",
+        EventsMissed = "events_missed",
+        ReadModelBehind = "read_model_behind",
+        ReplyWindow = "reply_window",
+        DuplicateWindow = "duplicate_window",
+        EventCycle = "event_cycle",
+        EmittedDuplicate = "emitted_duplicate",
+        UnhandledType = "unhandled_type",
+        ShareExceeded = "share_exceeded",
+        CredentialExpiring = "credential_expiring",
+        CredentialExpired = "credential_expired",
+        UnusableSchema = "unusable_schema",
+        SpansNotExported = "spans_not_exported",
+        OutOfFileDescriptors = "out_of_file_descriptors",
+        OutOfHttpConnections = "out_of_http_connections",
+        OutOfClusterConnections = "out_of_cluster_connections",
+        OutOfThreads = "out_of_threads",
+        OutOfBlockingThreads = "out_of_blocking_threads",
+        UpgradeUnfinished = "upgrade_unfinished",
+        NodeTooOld = "node_too_old",
+        CertificateExpires = "certificate_expires",
+        AuthorityExpires = "authority_expires",
+        CertificateExpired = "certificate_expired",
+        AuthorityExpired = "authority_expired",
+        CertificateInvalid = "certificate_invalid",
+        Failing = "failing",
+        Paused = "paused",
+        Behind = "behind",
+        MemberFailing = "member_failing",
+        MemberFlapping = "member_flapping",
+        TopicsUnread = "topics_unread",
+        HotKey = "hot_key",
+        BlockedKey = "blocked_key",
+        Limited = "limited",
+        NoHandler = "no_handler",
+        DeadLettersFull = "dead_letters_full",
+        BacklogLarge = "backlog_large",
+        BacklogFull = "backlog_full",
+        UnreadableState = "unreadable_state",
+        Undecodable = "undecodable",
+        HandlersBlocked = "handlers_blocked",
+        Blocked = "blocked",
+        Blocking = "blocking",
+        InstanceLost = "instance_lost",
+        Restarting = "restarting",
+        CannotStart = "cannot_start",
+        Stopped = "stopped",
+        InstancesNotAdmitted = "instances_not_admitted",
+        NotRunning = "not_running",
+        EventsLost = "events_lost",
+        Retrying = "retrying",
+        PausedKeys = "paused_keys",
+        DeadLetters = "dead_letters",
+    }
+}
+
 /// Something that happened and that an operator may want to know later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IncidentInfo {
     /// When it happened, RFC 3339.
     pub time: String,
-    /// The kind of incident: `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
-    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost`, `event_isolated`,
-    /// `events_lost`, `events_missed` or `backup_not_audited`.
-    pub kind: String,
+    pub kind: IncidentKind,
     /// The node that noticed it.
     pub node: String,
     pub group: Option<String>,
     pub message: String,
+}
+
+open_enum! {
+    /// The kind of an incident.
+    pub enum IncidentKind {
+        NodeStarted = "node_started",
+        TailCut = "tail_cut",
+        Crash = "crash",
+        ServiceStopped = "service_stopped",
+        ServiceRestarted = "service_restarted",
+        DeliveryPaused = "delivery_paused",
+        DeliveryResumed = "delivery_resumed",
+        LeaderElected = "leader_elected",
+        NodeUnreachable = "node_unreachable",
+        NodeReachable = "node_reachable",
+        InstanceLost = "instance_lost",
+        EventIsolated = "event_isolated",
+        EventsLost = "events_lost",
+        EventsMissed = "events_missed",
+        BackupNotAudited = "backup_not_audited",
+        /// An operator has changed something, as the audit topic records.
+        Change = "change",
+    }
 }
 
 /// The last hour, as this node has seen it. The newest value comes last.
@@ -195,8 +345,7 @@ pub struct StatusInfo {
     /// The problems of the whole cluster, most severe first.
     #[serde(default)]
     pub problems: Vec<ProblemInfo>,
-    /// The Raft role: `leader`, `follower`, `candidate` or `halted`.
-    pub role: String,
+    pub role: NodeRole,
     /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
     /// All nodes of the cluster, including this node.
@@ -216,8 +365,7 @@ pub struct StatusInfo {
     pub applied_index: u64,
     /// Size of the log on disk.
     pub log_bytes: u64,
-    /// The effect of the free disk space: `ok`, `publish_paused` or `delivery_paused`.
-    pub disk_space: String,
+    pub disk_space: DiskSpaceState,
     pub uptime_ms: u64,
     pub data_dir: String,
     /// Number of topics.
@@ -295,6 +443,18 @@ pub struct LostNodes {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChangeInfo {
     pub nodes: Vec<String>,
-    /// The action that was carried out: `draining`, `removed`, `checked` or `continued`.
-    pub done: String,
+    pub done: NodeAction,
+}
+
+open_enum! {
+    /// The action that a command has carried out on nodes.
+    pub enum NodeAction {
+        /// They have begun to hand over their work.
+        Draining = "draining",
+        Removed = "removed",
+        /// A dry run has found that they can be removed.
+        Checked = "checked",
+        /// They no longer wait for lost nodes.
+        Continued = "continued",
+    }
 }

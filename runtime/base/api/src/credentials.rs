@@ -9,6 +9,7 @@ use tidings_types::credential::{Permissions, Role, TopicPattern};
 use tidings_types::name::{CredentialName, GroupName};
 
 use crate::fields::null_as_default;
+use crate::open_enum::open_enum;
 
 /// A credential, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +30,7 @@ pub struct CredentialInfo {
     pub instances: u64,
 }
 
-/// [`Permissions`] in a response. The role is a text, because a newer node may know more roles.
+/// [`Permissions`] in a response. A newer node may know more roles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PermissionsInfo {
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
@@ -38,7 +39,32 @@ pub struct PermissionsInfo {
     pub own: BTreeSet<TopicPattern>,
     pub publish_rate: Option<NonZeroU32>,
     #[serde(default)]
-    pub role: String,
+    pub role: CredentialRole,
+}
+
+open_enum! {
+    /// The role of a credential in a response.
+    pub enum CredentialRole {
+        Service = "service",
+        Metrics = "metrics",
+        Viewer = "viewer",
+        Reader = "reader",
+        Team = "team",
+        Admin = "admin",
+    }
+}
+
+impl From<Role> for CredentialRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Service => Self::Service,
+            Role::Metrics => Self::Metrics,
+            Role::Viewer => Self::Viewer,
+            Role::Reader => Self::Reader,
+            Role::Team => Self::Team,
+            Role::Admin => Self::Admin,
+        }
+    }
 }
 
 /// The sender of a request.
@@ -164,7 +190,7 @@ impl From<Permissions> for NewPermissions {
 
 impl From<Permissions> for PermissionsInfo {
     fn from(Permissions { consume, publish, own, publish_rate, role }: Permissions) -> Self {
-        Self { consume, publish, own, publish_rate, role: role.to_string() }
+        Self { consume, publish, own, publish_rate, role: role.into() }
     }
 }
 
@@ -172,6 +198,6 @@ impl PermissionsInfo {
     /// The permissions, or `None` if this version does not know the role.
     pub fn parse(self) -> Option<Permissions> {
         let Self { consume, publish, own, publish_rate, role } = self;
-        Some(Permissions { consume, publish, own, publish_rate, role: role.parse().ok()? })
+        Some(Permissions { consume, publish, own, publish_rate, role: role.as_str().parse().ok()? })
     }
 }

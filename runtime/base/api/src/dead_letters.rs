@@ -4,9 +4,11 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tidings_types::layout::dead_letter::DeadReason;
 
 use crate::events::{AttemptInfo, EventInfo, EventRef};
 use crate::fields::{null_as_default, present};
+use crate::open_enum::open_enum;
 
 /// A dead letter: an event that a group stopped retrying.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -14,9 +16,7 @@ use crate::fields::{null_as_default, present};
 pub struct DeadLetterInfo {
     pub group: String,
     pub topic: String,
-    /// Why the event became a dead letter: `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`,
-    /// `waited_too_long` or `wrong_topic`.
-    pub reason: String,
+    pub reason: DeadLetterReason,
     /// Text of the last error.
     pub message: String,
     /// Number of failed attempts.
@@ -31,6 +31,33 @@ pub struct DeadLetterInfo {
     /// Attempts that this process remembers, oldest first; empty in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempt_history: Vec<AttemptInfo>,
+}
+
+open_enum! {
+    /// Why an event became a dead letter.
+    pub enum DeadLetterReason {
+        Fatal = "fatal",
+        AttemptsExhausted = "attempts_exhausted",
+        Undecodable = "undecodable",
+        Operator = "operator",
+        ProcessCrashed = "process_crashed",
+        WaitedTooLong = "waited_too_long",
+        WrongTopic = "wrong_topic",
+    }
+}
+
+impl From<DeadReason> for DeadLetterReason {
+    fn from(reason: DeadReason) -> Self {
+        match reason {
+            DeadReason::Fatal => Self::Fatal,
+            DeadReason::AttemptsExhausted => Self::AttemptsExhausted,
+            DeadReason::Undecodable => Self::Undecodable,
+            DeadReason::Operator => Self::Operator,
+            DeadReason::ProcessCrashed => Self::ProcessCrashed,
+            DeadReason::WaitedTooLong => Self::WaitedTooLong,
+            DeadReason::WrongTopic => Self::WrongTopic,
+        }
+    }
 }
 
 /// One page of dead letters.
@@ -85,7 +112,8 @@ pub struct DeadLetterQuery {
     pub topic: Option<String>,
     #[serde(rename = "type")]
     pub kind: Option<String>,
-    pub reason: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub reason: Option<DeadLetterReason>,
     /// Text that the message must contain.
     pub error: Option<String>,
     /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
@@ -107,7 +135,7 @@ pub struct DeadLetterConditions {
     pub topic: Option<String>,
     #[serde(rename = "type")]
     pub kind: Option<String>,
-    pub reason: Option<String>,
+    pub reason: Option<DeadLetterReason>,
     /// Text that the message must contain.
     pub error: Option<String>,
     /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.

@@ -1,8 +1,10 @@
 //! Erasures of keys. No response repeats a key, because the key can itself be personal data.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::data_kind::DataKind;
 
 use crate::fields::null_as_default;
+use crate::open_enum::open_enum;
 
 /// The keys to erase, and where. Without topics and groups, they are erased everywhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,12 +79,32 @@ pub struct BrokerCopyInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErasedCount {
-    /// The kind of data: `events`, `timer_events`, `refusal_reports`, `unhandled_events`, `schedules`,
-    /// `scheduled_events`, `dead_letters`, `requests`, `states` or `timers`.
-    pub kind: String,
+    pub kind: ErasedKind,
     pub topic: Option<String>,
     pub group: Option<String>,
     pub count: u64,
+}
+
+open_enum! {
+    /// A kind of data that an erasure counts.
+    pub enum ErasedKind {
+        Events = "events",
+        TimerEvents = "timer_events",
+        RefusalReports = "refusal_reports",
+        UnhandledEvents = "unhandled_events",
+        Schedules = "schedules",
+        ScheduledEvents = "scheduled_events",
+        DeadLetters = "dead_letters",
+        Requests = "requests",
+        States = "states",
+        Timers = "timers",
+    }
+}
+
+impl From<DataKind> for ErasedKind {
+    fn from(kind: DataKind) -> Self {
+        kind.as_str().into()
+    }
 }
 
 /// Selects pending erasures.

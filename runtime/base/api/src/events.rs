@@ -13,6 +13,7 @@ use tidings_types::offset::EventPosition;
 
 use crate::backlog::WaitInfo;
 use crate::fields::null_as_default;
+use crate::open_enum::open_enum;
 use crate::payload::{TOMBSTONE, json_text};
 use crate::text::time_text;
 
@@ -337,9 +338,7 @@ pub struct RelatedEventInfo {
 pub struct GroupDeliveryInfo {
     pub group: String,
     pub service: String,
-    /// The state of the event in the group: `pending`, `retrying`, `paused`, `settled`, `dead`, `redriven` or
-    /// `not_subscribed`.
-    pub state: String,
+    pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     #[serde(default)]
     pub settled_as: Option<SettledAs>,
@@ -367,6 +366,23 @@ pub struct GroupDeliveryInfo {
     pub duplicates: Vec<DuplicateInfo>,
 }
 
+open_enum! {
+    /// The state of an event in a group.
+    pub enum DeliveryState {
+        /// It is not settled, and no attempt has failed.
+        Pending = "pending",
+        Retrying = "retrying",
+        /// It waits until an operator retries it.
+        Paused = "paused",
+        Settled = "settled",
+        /// It is a dead letter.
+        Dead = "dead",
+        /// It was a dead letter, and is delivered again.
+        Redriven = "redriven",
+        NotSubscribed = "not_subscribed",
+    }
+}
+
 /// An emitted event that was dropped, because its group had emitted that id to the topic before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -375,23 +391,21 @@ pub struct DuplicateInfo {
     pub id: String,
 }
 
-/// How a group settled an event. The log only records that it did; the rest comes from the attempts
-/// that the leader remembers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum SettledAs {
-    /// A handler finished it.
-    Handled,
-    /// A handler ran and chose to skip it.
-    Skipped,
-    /// The group had no handler for its type.
-    Ignored,
-    /// No attempt is remembered, and the program that runs the group now has no handler for its type.
-    ProbablyIgnored,
-    /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
-    #[serde(other)]
-    Unknown,
+open_enum! {
+    /// How a group settled an event. The log only records that it did; the rest comes from the attempts
+    /// that the leader remembers.
+    pub enum SettledAs {
+        /// A handler finished it.
+        Handled = "handled",
+        /// A handler ran and chose to skip it.
+        Skipped = "skipped",
+        /// The group had no handler for its type.
+        Ignored = "ignored",
+        /// No attempt is remembered, and the program that runs the group now has no handler for its type.
+        ProbablyIgnored = "probably_ignored",
+        /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
+        Unknown = "unknown",
+    }
 }
 
 /// One attempt, as this process remembers it.
@@ -409,10 +423,23 @@ pub struct AttemptInfo {
     pub worker: u32,
     /// Run time of the handler, in microseconds.
     pub duration_us: u64,
-    /// The outcome of the attempt: `done`, `skipped`, `ignored`, `failed` or `dead`.
-    pub outcome: String,
+    pub outcome: AttemptOutcome,
     /// Text of the error.
     pub message: Option<String>,
+}
+
+open_enum! {
+    /// How an attempt has ended.
+    pub enum AttemptOutcome {
+        Done = "done",
+        /// The handler chose to skip the event.
+        Skipped = "skipped",
+        /// The group has no handler for its type.
+        Ignored = "ignored",
+        Failed = "failed",
+        /// It has failed, and the event is given up.
+        Dead = "dead",
+    }
 }
 
 /// Responses omit partition 0.

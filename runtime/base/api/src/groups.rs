@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
+use crate::open_enum::open_enum;
+use crate::services::ServiceState;
 use crate::state::KeyedStateInfo;
 
 /// A consumer group: the durable identity of a service.
@@ -17,14 +19,13 @@ pub struct GroupInfo {
     /// The owner of a broadcast service's group: a node (`n1`), an instance (`i7`), or the data directory of
     /// an instance (`d` and 16 digits).
     pub node: Option<String>,
-    /// The state: `starting`, `running`, `paused`, `blocked`, `restarting`, `draining`, `stopped` or `not_running`.
-    pub state: String,
+    pub state: GroupState,
     /// Whether it runs, and has the problem `failing`.
     pub is_failing: bool,
     /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
-    /// The cause of a pause: `operator` or `read_error`.
-    pub paused_by: Option<String>,
+    /// The cause of a pause.
+    pub paused_by: Option<PausedBy>,
     /// When the group was paused, stopped or began to fail, RFC 3339.
     pub state_since: Option<String>,
     /// First attempts that have failed since the last success.
@@ -77,6 +78,37 @@ pub struct GroupInfo {
     pub types: Vec<EventTypeInfo>,
     /// The totals of its keyed state; `None` unless the group is stateful.
     pub keyed_state: Option<KeyedStateInfo>,
+}
+
+open_enum! {
+    /// The state of a group. Unless it is paused, this is the state of its service where that works best.
+    pub enum GroupState {
+        Starting = "starting",
+        Running = "running",
+        Blocked = "blocked",
+        Restarting = "restarting",
+        Draining = "draining",
+        Stopped = "stopped",
+        Paused = "paused",
+        /// No node or instance that is up has its service.
+        NotRunning = "not_running",
+    }
+}
+
+/// Each state of a service is a state of a group.
+impl From<&ServiceState> for GroupState {
+    fn from(state: &ServiceState) -> Self {
+        state.as_str().into()
+    }
+}
+
+open_enum! {
+    /// The cause of the pause of a group.
+    pub enum PausedBy {
+        Operator = "operator",
+        /// The leader cannot read its events.
+        ReadError = "read_error",
+    }
 }
 
 /// How far the topic patterns of a group reach.
@@ -136,9 +168,7 @@ pub struct NodeWorkersInfo {
     /// The version of the program of an instance; `None` for a node.
     #[serde(default)]
     pub version: Option<String>,
-    /// State of the service there: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`. If the
-    /// node is not up, the state of the node; `lost` for a lost instance.
-    pub state: String,
+    pub state: WorkersState,
     pub workers: u32,
     /// The number of `workers` that are not stopped or about to restart.
     pub running: u32,
@@ -157,6 +187,31 @@ pub struct NodeWorkersInfo {
     /// events. Absent if it has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catching_up_ms: Option<u64>,
+}
+
+open_enum! {
+    /// The state of a service in one node or instance, or the state of that process if it is not up.
+    pub enum WorkersState {
+        Starting = "starting",
+        Running = "running",
+        Blocked = "blocked",
+        Restarting = "restarting",
+        Draining = "draining",
+        Stopped = "stopped",
+        /// There is no link to the node.
+        Unreachable = "unreachable",
+        /// The node does not answer.
+        NotResponding = "not_responding",
+        /// The instance has no link to the leader.
+        Lost = "lost",
+    }
+}
+
+/// Each state of a service is a state of its workers.
+impl From<&ServiceState> for WorkersState {
+    fn from(state: &ServiceState) -> Self {
+        state.as_str().into()
+    }
 }
 
 /// A handler that blocks its thread, so that no timeout can stop it.

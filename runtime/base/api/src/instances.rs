@@ -1,8 +1,9 @@
 //! Service instances: processes that run services and have no replica.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
+
+use crate::open_enum::open_enum;
+use crate::services::ServiceState;
 
 /// An open instance.
 ///
@@ -41,22 +42,17 @@ pub struct InstanceInfo {
     pub last_error_at: Option<String>,
 }
 
-/// The phase of an instance's life.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum InstanceState {
-    /// Its `/readyz` fails, or it has not reported to this leader yet.
-    #[default]
-    Starting,
-    Ready,
-    /// It finishes its events, and then exits.
-    Draining,
-    /// It has no link to the leader. After a minute in this state it is closed.
-    Lost,
-    /// A newer version has sent a state that this version does not know.
-    #[serde(other)]
-    Unknown,
+open_enum! {
+    /// The phase of an instance's life.
+    pub enum InstanceState {
+        /// Its `/readyz` fails, or it has not reported to this leader yet.
+        Starting = "starting",
+        Ready = "ready",
+        /// It finishes its events, and then exits.
+        Draining = "draining",
+        /// It has no link to the leader. After a minute in this state it is closed.
+        Lost = "lost",
+    }
 }
 
 /// One service of an instance.
@@ -65,27 +61,7 @@ pub enum InstanceState {
 #[serde(default)]
 pub struct InstanceServiceInfo {
     pub group: String,
-    /// The state: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
-    pub state: String,
+    pub state: ServiceState,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
-}
-
-impl InstanceState {
-    /// The name in JSON.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Ready => "ready",
-            Self::Draining => "draining",
-            Self::Lost => "lost",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
-impl fmt::Display for InstanceState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
 }

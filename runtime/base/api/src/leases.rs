@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
+use crate::dead_letters::DeadLetterReason;
 use crate::events::EventInfo;
 use crate::fields::{null_as_default, present};
 use crate::plan::PlanRequest;
@@ -155,7 +156,7 @@ pub struct LeasedStateInfo {
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GivenUpInfo {
-    pub reason: String,
+    pub reason: DeadLetterReason,
     pub error: String,
 }
 

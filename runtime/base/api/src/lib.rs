@@ -12,7 +12,8 @@
 //!   node refuses only the requests that use it. If the field is absent, its stored value must stay: an older command
 //!   writes back only the fields that it knows.
 //! - A response type ignores unknown fields. A new field has `#[serde(default)]`.
-//! - In a response, a set of values that may grow is a `String`, or an enum with a `#[serde(other)]` variant.
+//! - In a response, a state, role, kind, reason or outcome is declared with `open_enum!`. Its variant `Other` keeps a
+//!   value that only a newer version knows. The enums of requests have no such variant.
 //!
 //! The rules for responses also hold for the JSON that nodes and instances send each other.
 
@@ -32,6 +33,7 @@ mod groups;
 mod instances;
 pub mod json;
 mod leases;
+mod open_enum;
 #[cfg(feature = "openapi")]
 mod openapi;
 pub mod payload;

@@ -8,7 +8,6 @@ use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
-use tidings_types::retry::RetryClass::{AfterRefresh, Never, SameRequest, Unknown};
 use utoipa::ToSchema;
 
 use crate::cluster::OverviewInfo;
@@ -129,10 +128,6 @@ impl Document {
         let schemas = &mut self.schemas;
         schemas["JsonSchema"] =
             json!({"type": ["object", "boolean"], "additionalProperties": true});
-        let retry = [Never, SameRequest, AfterRefresh, Unknown].map(|class| class.as_str());
-        for name in ["Problem", "ErrorCode"] {
-            schemas[name]["properties"]["retry"]["enum"] = json!(retry);
-        }
         let event = schemas["NewEvent"].clone();
         merge(&mut schemas["EmittedEvent"], &event);
         schemas["EmittedEvent"]["additionalProperties"] = false.into();

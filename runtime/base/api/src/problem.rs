@@ -3,7 +3,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::retry::RetryClass;
 
+use crate::open_enum::open_enum;
 use crate::schemas::FieldError;
 
 /// An error, as in RFC 9457.
@@ -19,8 +21,7 @@ pub struct Problem {
     pub detail: String,
     /// A stable code, such as `T0122`. Empty if the response does not come from a node.
     pub code: String,
-    /// Whether and how a client may repeat the request.
-    pub retry: String,
+    pub retry: RetryAdvice,
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub help: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -36,6 +37,31 @@ pub struct Problem {
     pub errors: Vec<FieldError>,
 }
 
+open_enum! {
+    /// Whether and how a client may repeat a request.
+    pub enum RetryAdvice {
+        /// The same request would fail again.
+        Never = "never",
+        /// Nothing was changed, and the same request may succeed later.
+        Same = "same",
+        /// Nothing was changed; check the current state first.
+        AfterRefresh = "after_refresh",
+        /// The change may have been applied.
+        Unknown = "unknown",
+    }
+}
+
+impl From<RetryClass> for RetryAdvice {
+    fn from(class: RetryClass) -> Self {
+        match class {
+            RetryClass::Never => Self::Never,
+            RetryClass::SameRequest => Self::Same,
+            RetryClass::AfterRefresh => Self::AfterRefresh,
+            RetryClass::Unknown => Self::Unknown,
+        }
+    }
+}
+
 /// The meaning of an error code.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -43,8 +69,7 @@ pub struct ErrorCodeInfo {
     pub code: String,
     pub status: u16,
     pub title: String,
-    /// Whether and how a client may repeat the request.
-    pub retry: String,
+    pub retry: RetryAdvice,
     pub help: String,
 }
 

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::events::is_zero;
 use crate::fields::present;
+use crate::open_enum::open_enum;
 
 /// An event to publish. `topic`, `offset` and `partition` are ignored, so that it can be sent as it was read.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -82,22 +83,20 @@ pub struct ReplyQuery {
     pub wait_ms: Option<u64>,
 }
 
-/// How the wait for a reply has ended. The event is stored in every case.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum RequestOutcome {
-    /// The handler has succeeded, and `reply` has its reply.
-    Replied,
-    /// The group has settled the event without a reply.
-    NoReply,
-    /// The group has given the event up, and `error` says why.
-    DeadLetter,
-    /// The event is not settled yet. Wait again by its offset and its id.
-    Pending,
-    /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
-    #[serde(other)]
-    Unavailable,
+open_enum! {
+    /// How the wait for a reply has ended. The event is stored in every case.
+    pub enum RequestOutcome {
+        /// The handler has succeeded, and `reply` has its reply.
+        Replied = "replied",
+        /// The group has settled the event without a reply.
+        NoReply = "no_reply",
+        /// The group has given the event up, and `error` says why.
+        DeadLetter = "dead_letter",
+        /// The event is not settled yet. Wait again by its offset and its id.
+        Pending = "pending",
+        /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
+        Unavailable = "unavailable",
+    }
 }
 
 /// The result of a publish. One event has `id`, and `offset` or `deliver_at`. Several events have `count`, and

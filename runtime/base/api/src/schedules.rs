@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::open_enum::open_enum;
+
 /// A cron schedule, which publishes an event, its *tick*, at each due time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -23,14 +25,24 @@ pub struct ScheduleInfo {
     /// The data of each tick; `None` if each tick has the data `name`, `due` and `due_ms`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
-    /// The state of the schedule. `scheduled`, or why a due tick is not published: `waiting` until the group has
-    /// settled the last tick, or `late`, which is a problem.
-    pub state: String,
+    pub state: ScheduleState,
     /// The next due time, as RFC 3339 with the offset of the zone. It has passed unless the state is `scheduled`.
     pub next_at: String,
     /// Some due times after that time. A list of schedules leaves them out.
     pub later: Vec<String>,
     pub last_tick: Option<TickInfo>,
+}
+
+open_enum! {
+    /// The state of a schedule, which says why a due tick is not published.
+    pub enum ScheduleState {
+        /// No tick is due.
+        Scheduled = "scheduled",
+        /// The group has not settled the last tick.
+        Waiting = "waiting",
+        /// The tick is overdue, which is a problem.
+        Late = "late",
+    }
 }
 
 /// A tick that was published.

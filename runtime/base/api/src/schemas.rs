@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::open_enum::open_enum;
+
 /// The event types of a topic, and the services on both sides of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -48,21 +50,11 @@ pub struct SchemaInfo {
     pub schema: Value,
 }
 
-/// The side of a topic from which a schema comes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum SchemaRole {
-    Publisher,
-    Consumer,
-}
-
-impl fmt::Display for SchemaRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Publisher => "publisher",
-            Self::Consumer => "consumer",
-        })
+open_enum! {
+    /// The side of a topic from which a schema comes.
+    pub enum SchemaRole {
+        Publisher = "publisher",
+        Consumer = "consumer",
     }
 }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::events::is_zero;
+use crate::open_enum::open_enum;
 
 /// A service on one node: a supervisor and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,16 +12,14 @@ use crate::events::is_zero;
 pub struct ServiceInfo {
     pub group: String,
     pub node: String,
-    /// The state: `starting`, `running`, `restarting`, `draining` or `stopped`.
-    pub state: String,
+    pub state: ServiceState,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
     /// Number of workers, whether they run or not.
     pub workers: u32,
-    /// Which children restart together: `one_for_one`, `one_for_all` or `rest_for_one`.
-    pub strategy: String,
+    pub strategy: RestartStrategy,
     /// Restarts of all children since the node started.
     pub restarts: u64,
     /// Workers whose handler is running.
@@ -33,16 +32,40 @@ pub struct ServiceInfo {
     pub omitted: u32,
 }
 
+open_enum! {
+    /// The state of a service in one node or instance.
+    pub enum ServiceState {
+        /// It has not joined its group yet.
+        Starting = "starting",
+        Running = "running",
+        /// Its handlers block their threads.
+        Blocked = "blocked",
+        /// A child keeps crashing, and no worker stays up.
+        Restarting = "restarting",
+        /// It finishes the events that it has.
+        Draining = "draining",
+        /// It has given up, or its group was deleted.
+        Stopped = "stopped",
+    }
+}
+
+open_enum! {
+    /// Which children of a service restart together.
+    pub enum RestartStrategy {
+        OneForOne = "one_for_one",
+        OneForAll = "one_for_all",
+        RestForOne = "rest_for_one",
+    }
+}
+
 /// A worker or a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
     /// The name of the child: `worker 3`, or `task` and its name.
     pub name: String,
-    /// When it is restarted: `permanent`, `transient` or `temporary`.
-    pub restart: String,
-    /// The state: `restarting`, `running`, `stopping` or `stopped`.
-    pub state: String,
+    pub restart: RestartPolicy,
+    pub state: ChildState,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
     /// The number of restarts since the node started.
@@ -55,6 +78,28 @@ pub struct ChildInfo {
     pub running: Option<RunningInfo>,
     /// How long its handler has been blocking its thread, in milliseconds.
     pub blocked_ms: Option<u64>,
+}
+
+open_enum! {
+    /// When a child is restarted.
+    pub enum RestartPolicy {
+        /// Whenever it ends.
+        Permanent = "permanent",
+        /// Only after a crash.
+        Transient = "transient",
+        /// Never.
+        Temporary = "temporary",
+    }
+}
+
+open_enum! {
+    /// The state of a worker or a task.
+    pub enum ChildState {
+        Restarting = "restarting",
+        Running = "running",
+        Stopping = "stopping",
+        Stopped = "stopped",
+    }
 }
 
 /// An event that a handler is processing.

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::open_enum::open_enum;
+
 /// A topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -27,9 +29,8 @@ pub struct TopicInfo {
     /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
-    /// How retention treats events that a group has not settled: `keep` or `drop`.
     #[serde(default)]
-    pub overrun: String,
+    pub overrun: OverrunPolicy,
     /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
     /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
@@ -40,6 +41,14 @@ pub struct TopicInfo {
     /// The rate of published events, over about 10 s.
     #[serde(default)]
     pub published_per_second: f64,
+}
+
+open_enum! {
+    /// How the retention of a topic treats events that a group has not settled.
+    pub enum OverrunPolicy {
+        Keep = "keep",
+        Drop = "drop",
+    }
 }
 
 /// The limits by which retention deletes the oldest events of a topic.
@@ -94,7 +103,7 @@ pub struct TopicSettings {
     pub compact: Option<bool>,
 }
 
-/// How retention treats events that a group has not settled.
+/// The `OverrunPolicy` that a request can choose.
 #[derive(Clone, Debug, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

@@ -1,6 +1,6 @@
 //! Shows the newest changes in the audit topic as incidents, so that operators see who has caused what.
 
-use tidings_api::{AuditRecord, IncidentInfo};
+use tidings_api::{AuditRecord, IncidentInfo, IncidentKind};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
@@ -26,5 +26,5 @@ fn incident(record: AuditRecord) -> Option<IncidentInfo> {
     let change = format!("{} {}", record.action, record.target);
     let message = format!("{}: {}", record.operator(), change.trim_end());
     let AuditRecord { time, node, .. } = record;
-    Some(IncidentInfo { time, kind: "change".to_owned(), node, group: None, message })
+    Some(IncidentInfo { time, kind: IncidentKind::Change, node, group: None, message })
 }

@@ -100,6 +100,8 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
 
 #[cfg(test)]
 mod tests {
+    use tidings_api::PausedBy;
+
     use super::*;
 
     /// An autoscaler must start workers from zero, and must not add workers that would be idle.
@@ -122,7 +124,7 @@ mod tests {
         ] {
             assert_eq!(runnable(&group, &backlog), expected, "{backlog:?}");
         }
-        let paused = GroupInfo { paused_by: Some("operator".to_owned()), ..group };
+        let paused = GroupInfo { paused_by: Some(PausedBy::Operator), ..group };
         for idle in [paused, GroupInfo::default()] {
             assert_eq!(runnable(&idle, &BacklogInfo::default()), 0);
         }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use tidings_api::{GroupInfo, OverviewInfo, ProblemInfo};
+use tidings_api::{GroupInfo, OverviewInfo, ProblemInfo, ProblemKind};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_node::service::{Handler, ServiceSpec, WorkerEvents};
 use tidings_node::testkit::{TestNetwork, TestOptions};
@@ -131,7 +131,7 @@ impl Drop for Cluster {
     }
 }
 
-fn find<'a>(problems: &'a [ProblemInfo], kind: &str) -> Option<&'a ProblemInfo> {
+fn find<'a>(problems: &'a [ProblemInfo], kind: ProblemKind) -> Option<&'a ProblemInfo> {
     problems.iter().find(|problem| problem.kind == kind)
 }
 
@@ -143,7 +143,7 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
     cluster.block_n2().await;
     let has_left = |readers: &GroupInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
     let found = cluster.until("the others have handled all events", has_left).await;
-    let problem = find(&found.problems, "handlers_blocked").unwrap();
+    let problem = find(&found.problems, ProblemKind::HandlersBlocked).unwrap();
     assert_eq!(problem.title, "The handlers of n2 are blocked");
     assert!(problem.detail.contains("readers worker"), "{problem:?}");
     assert_eq!(found.groups.iter().find(|it| it.name == "local.n2").unwrap().members, ["n2"]);
@@ -166,7 +166,10 @@ async fn a_node_whose_workers_are_all_blocked_leaves_their_group() {
     cluster.block_n2().await;
     let has_left = |readers: &GroupInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
     let found = cluster.until("the others have handled all events", has_left).await;
-    assert_eq!(find(&found.problems, "blocking").unwrap().title, "readers blocks a thread on n2");
+    assert_eq!(
+        find(&found.problems, ProblemKind::Blocking).unwrap().title,
+        "readers blocks a thread on n2"
+    );
 }
 
 /// One event blocks each node that gets it. The last member must stay, and the event must be named.
@@ -199,7 +202,7 @@ async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
     publish(&cluster.nodes[0], "k", "poison").await;
     let is_named = |readers: &GroupInfo, problems: &[_]| {
-        find(problems, "blocking").is_some() && readers.oldest_unsettled_ms > 9_000
+        find(problems, ProblemKind::Blocking).is_some() && readers.oldest_unsettled_ms > 9_000
     };
     let found = cluster.until("the handler is named", is_named).await;
     let [problem] = &found.problems[..] else { panic!("{:?}", found.problems) };

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_api::{BridgeInfo, CellInfo, CheckInfo, GroupInfo};
+use tidings_api::{
+    BridgeDirection, BridgeInfo, BridgeState, CellInfo, CheckInfo, GroupInfo, GroupState,
+};
 use tidings_node::error::CallError;
 use tidings_node::handle::reports::Scope;
 use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
@@ -32,8 +34,8 @@ impl Admin {
 ///
 /// Everybody may read the checks, so they leave out the error, which can quote a payload.
 pub(crate) fn bridge_check(group: &GroupName, bridge: BridgeInfo) -> CheckInfo {
-    let is_degraded = bridge.state == "failing";
-    CheckInfo { check: group.to_string(), ok: true, is_degraded, detail: bridge.state }
+    let is_degraded = bridge.state == BridgeState::Failing;
+    CheckInfo { check: group.to_string(), ok: true, is_degraded, detail: bridge.state.to_string() }
 }
 
 /// One description of each bridge. `of_nodes` has a description for each node that runs it.
@@ -71,7 +73,9 @@ pub(crate) fn is_failing_bridge(
 ) -> bool {
     let Some(name) = bridge_name(&group.name) else { return false };
     let own = of_nodes.filter(|bridge| bridge.name == name);
-    merge_bridges(own, std::slice::from_ref(group)).iter().any(|bridge| bridge.state == "failing")
+    merge_bridges(own, std::slice::from_ref(group))
+        .iter()
+        .any(|bridge| bridge.state == BridgeState::Failing)
 }
 
 /// Adds the reports of two nodes. Positions come from the node that copied last.
@@ -85,10 +89,10 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
     // Nodes can share the partitions of Kafka, and each node tells how long a queue of RabbitMQ is.
     let add_lags = if newer.url.starts_with("amqp") { u64::max } else { u64::saturating_add };
     // One node that reaches the broker can read everything. But each node has its own share of events to write.
-    let rank = |bridge: &BridgeInfo| match bridge.state.as_str() {
-        "failing" if bridge.direction == "out" => 3,
-        "running" => 2,
-        "failing" => 1,
+    let rank = |bridge: &BridgeInfo| match bridge.state {
+        BridgeState::Failing if bridge.direction == BridgeDirection::Out => 3,
+        BridgeState::Running => 2,
+        BridgeState::Failing => 1,
         _ => 0,
     };
     let stated = if rank(&newer) < rank(&older) { &older } else { &newer };
@@ -115,18 +119,21 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
 fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     let name = bridge_group(&bridge.name);
     let Some(group) = groups.iter().find(|group| group.name == name) else { return bridge };
-    if group.state != "running" {
-        bridge.state = group.state.clone();
+    if group.state != GroupState::Running {
+        bridge.state = (&group.state).into();
         bridge.state_since = group.state_since.clone();
     }
     // The broker may take other keys meanwhile, and the next attempt can be minutes away.
-    if group.state == "running" && group.retrying > 0 && bridge.state != "failing" {
-        bridge.state = "failing".to_owned();
+    if group.state == GroupState::Running
+        && group.retrying > 0
+        && bridge.state != BridgeState::Failing
+    {
+        bridge.state = BridgeState::Failing;
         bridge.state_since = None;
     }
     // After a restart, only the group remembers the error.
     bridge.last_error = bridge.last_error.or_else(|| group.last_error.clone());
-    if bridge.direction == "out" {
+    if bridge.direction == BridgeDirection::Out {
         bridge.lag = Some(group.lag);
         bridge.refused = group.dead_letters;
     }
@@ -137,12 +144,12 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
 mod tests {
     use super::*;
 
-    fn bridge(node: &str, state: &str, copied: u64, at: &str) -> BridgeInfo {
+    fn bridge(node: &str, state: BridgeState, copied: u64, at: &str) -> BridgeInfo {
         BridgeInfo {
             name: "orders".to_owned(),
-            direction: "in".to_owned(),
+            direction: BridgeDirection::In,
             node: Some(node.to_owned()),
-            state: state.to_owned(),
+            state,
             copied,
             last_copied_at: Some(at.to_owned()),
             ..BridgeInfo::default()
@@ -153,17 +160,21 @@ mod tests {
     #[test]
     fn nodes_add_up_to_one_bridge() {
         let nodes = || {
-            let older = bridge("n1", "failing", 10, "2026-01-01");
-            [older, bridge("n2", "running", 5, "2026-01-02"), bridge("n3", "idle", 0, "")]
+            let older = bridge("n1", BridgeState::Failing, 10, "2026-01-01");
+            [
+                older,
+                bridge("n2", BridgeState::Running, 5, "2026-01-02"),
+                bridge("n3", BridgeState::Idle, 0, ""),
+            ]
         };
         let merged = merge_bridges(nodes().into_iter(), &[]);
         let [found] = merged.as_slice() else { panic!("{merged:?}") };
         assert_eq!((found.node.as_deref(), found.copied), (Some("n2"), 15));
-        assert_eq!(found.state, "running");
+        assert_eq!(found.state, BridgeState::Running);
 
         let name = "bridge.orders".to_owned();
-        let group = GroupInfo { name, state: "paused".to_owned(), ..GroupInfo::default() };
-        assert_eq!(merge_bridges(nodes().into_iter(), &[group])[0].state, "paused");
+        let group = GroupInfo { name, state: GroupState::Paused, ..GroupInfo::default() };
+        assert_eq!(merge_bridges(nodes().into_iter(), &[group])[0].state, BridgeState::Paused);
     }
 
     /// Events that one node cannot send, or that the broker does not take, wait while other events
@@ -171,23 +182,24 @@ mod tests {
     #[test]
     fn a_bridge_that_writes_only_some_events_is_failing() {
         let writing = |node, state| BridgeInfo {
-            direction: "out".to_owned(),
+            direction: BridgeDirection::Out,
             ..bridge(node, state, 1, "2026-01-01")
         };
-        let nodes = [writing("n1", "running"), writing("n2", "failing")];
-        assert_eq!(merge_bridges(nodes.into_iter(), &[])[0].state, "failing");
+        let nodes = [writing("n1", BridgeState::Running), writing("n2", BridgeState::Failing)];
+        assert_eq!(merge_bridges(nodes.into_iter(), &[])[0].state, BridgeState::Failing);
 
         let group = GroupInfo {
             name: "bridge.orders".to_owned(),
-            state: "running".to_owned(),
+            state: GroupState::Running,
             retrying: 1,
             last_error: Some("no queue takes it".to_owned()),
             ..GroupInfo::default()
         };
-        let found = merge_bridges([writing("n1", "running")].into_iter(), &[group]).remove(0);
+        let found =
+            merge_bridges([writing("n1", BridgeState::Running)].into_iter(), &[group]).remove(0);
         assert_eq!(
-            (&*found.state, found.last_error.as_deref()),
-            ("failing", Some("no queue takes it"))
+            (found.state, found.last_error.as_deref()),
+            (BridgeState::Failing, Some("no queue takes it"))
         );
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_api::{InstanceInfo, NodeInfo, time_text};
+use tidings_api::{DrainState, InstanceInfo, Membership, NodeInfo, NodeRole, NodeState, time_text};
 use tidings_link::LinkInfo;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::{NodeReport, Scope};
@@ -21,7 +21,7 @@ use crate::problems::node::{ReplicaFindings, node_problems};
 use crate::question::Question;
 use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
-use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, role_text, space_text};
+use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// Time limit of a transfer of leadership, which takes a few round trips.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -223,18 +223,18 @@ impl Admin {
             node.bytes_in_flight = link.bytes_in_flight;
             node.round_trip_us = link.round_trip.map(|time| time.as_micros() as u64);
             if !link.is_up {
-                node.state = "unreachable".to_owned();
+                node.state = NodeState::Unreachable;
                 node.state_since = link.down_for.and_then(ago);
             } else if silent > SILENT_MAX {
-                node.state = "not_responding".to_owned();
+                node.state = NodeState::NotResponding;
                 node.state_since = ago(silent);
             } else {
-                node.state = "up".to_owned();
+                node.state = NodeState::Up;
             }
             // An old view may name an earlier leader.
             let is_leader = leader == Some(link.peer);
-            if is_leader || node.role == "leader" {
-                node.role = role_text(if is_leader { Role::Leader } else { Role::Follower }).into();
+            if is_leader || node.role == NodeRole::Leader {
+                node.role = if is_leader { NodeRole::Leader } else { NodeRole::Follower };
             }
             views.insert(link.peer, view);
         }
@@ -242,13 +242,12 @@ impl Admin {
         views.extend([own]);
         for (node, view) in &mut views {
             view.node.member = match members.get(node) {
-                Some(true) => "voter",
-                Some(false) => "learner",
-                None => "joining",
-            }
-            .to_owned();
+                Some(true) => Membership::Voter,
+                Some(false) => Membership::Learner,
+                None => Membership::Joining,
+            };
             view.node.can_revive = self.is_launched;
-            if view.node.state != "up" {
+            if view.node.state != NodeState::Up {
                 view.node.problems.clear();
             }
         }
@@ -293,11 +292,11 @@ impl Admin {
         Ok(LocalView {
             node: NodeInfo {
                 name: self.node.id().to_string(),
-                state: "up".to_owned(),
+                state: NodeState::Up,
                 state_since: Some(time_text(wall_ms.saturating_sub(uptime_ms))),
-                role: role_text(status.role).to_owned(),
+                role: node_role(status.role),
                 problems: problems.unwrap_or_default(),
-                drain: drain_text(&report).map(str::to_owned),
+                drain: drain_state(&report),
                 address: report.address.unwrap_or_default(),
                 instances_address: report.instances_address.map(|address| address.to_string()),
                 term: status.term.get(),
@@ -310,7 +309,7 @@ impl Admin {
                 fsync_p99_us: fsync_p99.map(|time| time.as_micros() as u64),
                 log_bytes: report.log.n_bytes,
                 disk_free_bytes: self.reports.disk_free_bytes(),
-                disk_space: space_text(report.log.space).to_owned(),
+                disk_space: disk_space_state(report.log.space),
                 ..NodeInfo::default()
             },
             services: report.services,
@@ -326,10 +325,10 @@ impl Admin {
     }
 }
 
-const fn drain_text(report: &NodeReport) -> Option<&'static str> {
+const fn drain_state(report: &NodeReport) -> Option<DrainState> {
     match (report.is_draining, report.is_drained) {
-        (_, true) => Some("drained"),
-        (true, false) => Some("draining"),
+        (_, true) => Some(DrainState::Drained),
+        (true, false) => Some(DrainState::Draining),
         (false, false) => None,
     }
 }

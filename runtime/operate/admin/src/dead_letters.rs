@@ -199,7 +199,7 @@ impl Admin {
         Some(DeadLetterInfo {
             group: group.to_string(),
             topic: self.reader.topic_text(dead_letter.topic),
-            reason: dead_letter.reason.as_str().to_owned(),
+            reason: dead_letter.reason.into(),
             message: dead_letter.message,
             attempts: dead_letter.attempts,
             dead_at: time_text(dead_letter.dead_at_ms),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_api::{BridgeInfo, OverviewInfo};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, OverviewInfo};
 use tidings_node::handle::reports::NodeReport;
 use tidings_node::shared::bridge_status::bridge_name;
 use tidings_state_machine::StateMachine;
@@ -74,9 +74,12 @@ impl Admin {
                 let counter = family.get_or_create(&label);
                 counter.inc_by(now.saturating_sub(counter.get()));
             }
-            metrics.bridges_up.get_or_create(&label).set((bridge.state != "failing").into());
+            metrics
+                .bridges_up
+                .get_or_create(&label)
+                .set((bridge.state != BridgeState::Failing).into());
             // The backlog of an outbound bridge is the lag of its group, so it needs no gauge here.
-            if bridge.direction == "in" {
+            if bridge.direction == BridgeDirection::In {
                 metrics.bridge_lag.get_or_create(&label).set(gauge(lag.unwrap_or_default()));
             }
         }

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use tidings_api::{
-    BacklogInfo, GroupInfo, HandlerMsInfo, KeyedStateInfo, PatternScopeInfo, SubscriptionInfo,
-    UnreadableStateInfo, time_text,
+    BacklogInfo, GroupInfo, GroupState, HandlerMsInfo, KeyedStateInfo, PatternScopeInfo, PausedBy,
+    SubscriptionInfo, UnreadableStateInfo, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
@@ -314,18 +314,18 @@ impl Admin {
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = info.lag > 0 || info.redriven > 0;
         // A service that has stopped needs a restart first, so its own reason takes precedence.
-        let is_stopped = info.state == "stopped";
+        let is_stopped = info.state == GroupState::Stopped;
         if group.is_paused && !is_stopped {
             // The leader may not know when the pause began, because it may have been elected later.
             let pause = operator_pause(&info.name);
-            info.paused_by = Some("operator".to_owned());
+            info.paused_by = Some(PausedBy::Operator);
             info.reason = Some(pause);
         } else if delivery.paused_by.is_some() && has_events && !is_stopped {
             info.paused_by = delivery.paused_by;
             info.reason = delivery.reason;
         }
         if info.paused_by.is_some() {
-            info.state = "paused".to_owned();
+            info.state = GroupState::Paused;
         }
         if info.paused_by.is_some() || (delivery.consecutive_failures > 0 && !is_stopped) {
             info.state_since = delivery.since_ms.map(time_text);

@@ -225,7 +225,7 @@ type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
 const GROUP_GAUGES: [GaugeOf<GroupInfo>; 3] = [
     ("group_state", "1 for the state that the group has now", |group| {
-        vec![(vec![("state", group.state.clone())], 1)]
+        vec![(vec![("state", group.state.to_string())], 1)]
     }),
     ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),
     ("retrying_events", "Failed events with another attempt to come", |it| plain(it.retrying)),

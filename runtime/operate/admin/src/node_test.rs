@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidings_api::{BridgeInfo, OverviewInfo};
+use tidings_api::{BridgeInfo, BridgeState, DeadLetterReason, OverviewInfo};
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::{Restart, Strategy};
@@ -244,8 +244,9 @@ async fn failing_events_block_only_their_own_key() {
     }
 
     let dead = node.admin.dead_letters(None).await.unwrap();
-    let shown: Vec<_> = dead.iter().map(|d| (d.event.offset, d.attempts, &*d.reason)).collect();
-    assert_eq!(shown, [(0, 4, "attempts_exhausted"), (2, 4, "attempts_exhausted")]);
+    let shown: Vec<_> = dead.iter().map(|d| (d.event.offset, d.attempts, &d.reason)).collect();
+    let exhausted = &DeadLetterReason::AttemptsExhausted;
+    assert_eq!(shown, [(0, 4, exhausted), (2, 4, exhausted)]);
     assert!(dead[0].message.contains("meant to happen"), "{}", dead[0].message);
     assert!(dead[1].message.contains("timeout"), "{}", dead[1].message);
 
@@ -378,13 +379,13 @@ async fn a_paused_bridge_stays_paused() {
         sleep(Duration::from_millis(10)).await;
     }
     timeout(wait, bridge.wait_until(true)).await.unwrap();
-    assert_eq!(state(&node).await, "paused");
+    assert_eq!(state(&node).await, BridgeState::Paused);
 
     let (node, bridge) = start(node.core.crash().await).await;
     timeout(wait, bridge.wait_until(true)).await.unwrap();
     node.admin.resume(&group).await.unwrap();
     timeout(wait, bridge.wait_until(false)).await.unwrap();
-    assert_eq!(state(&node).await, "idle");
+    assert_eq!(state(&node).await, BridgeState::Idle);
 }
 
 /// An event that a handler emitted names its cause, and the cause names the events that it led to.

@@ -9,14 +9,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use tidings_api::{
-    BacklogInfo, BridgeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo,
+    BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
+    InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
 };
 use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 
-use crate::problems::failed_events::{PAUSED_KEYS, RETRYING};
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
-use crate::problems::losses::EVENTS_LOST;
 use crate::problems::text::{count, problem};
 
 pub(crate) mod cell;
@@ -55,7 +54,7 @@ pub(crate) fn problems(
         services.entry(&group.service).or_default().push(group);
     }
     let is_down = |name: &str| {
-        nodes.iter().any(|node| node.name == name && node.state != "up")
+        nodes.iter().any(|node| node.name == name && node.state != NodeState::Up)
             || instances.iter().any(|it| it.id == name && it.state == InstanceState::Lost)
     };
     for (service, groups) in services {
@@ -64,14 +63,22 @@ pub(crate) fn problems(
         problems.extend(of_service(service, &groups));
     }
     // The problem of a node whose threads are all blocked names the handlers.
-    let blocked = problems.iter().filter(|problem| problem.kind == "handlers_blocked");
+    let blocked = problems.iter().filter(|problem| problem.kind == ProblemKind::HandlersBlocked);
     let blocked: Vec<_> = blocked.map(|problem| problem.node.clone()).collect();
-    problems.retain(|problem| problem.kind != "blocking" || !blocked.contains(&problem.node));
+    problems.retain(|problem| {
+        problem.kind != ProblemKind::Blocking || !blocked.contains(&problem.node)
+    });
     problems.extend(dead_letters(groups));
-    for mut problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
+    for mut problem in bridges.iter().filter(|it| it.state == BridgeState::Failing).map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
             known.service == problem.service
-                && matches!(&*known.kind, "behind" | "blocked_key" | "failing" | "retrying")
+                && matches!(
+                    known.kind,
+                    ProblemKind::Behind
+                        | ProblemKind::BlockedKey
+                        | ProblemKind::Failing
+                        | ProblemKind::Retrying
+                )
         };
         for symptom in problems.extract_if(.., is_symptom) {
             problem.severity = problem.severity.max(symptom.severity);
@@ -79,12 +86,12 @@ pub(crate) fn problems(
         }
         problems.push(problem);
     }
-    for problem in problems.iter_mut().filter(|problem| problem.kind == "paused") {
+    for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Paused) {
         explain_paused_bridge(problem, groups, bridges);
     }
-    for paused in bridges.iter().filter(|it| it.state == "paused") {
+    for paused in bridges.iter().filter(|it| it.state == BridgeState::Paused) {
         let group = Some(bridge_group(&paused.name));
-        problems.retain(|problem| problem.kind != "retrying" || problem.group != group);
+        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.group != group);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);
@@ -95,15 +102,17 @@ pub(crate) fn problems(
 pub(crate) fn is_failing(group: &GroupInfo) -> bool {
     let unknown = BacklogInfo::default();
     let backlog = group.backlog.as_ref().unwrap_or(&unknown);
-    group.state == "running" && GroupProblems { group, backlog, lag: group.lag }.failing().is_some()
+    group.state == GroupState::Running
+        && GroupProblems { group, backlog, lag: group.lag }.failing().is_some()
 }
 
 /// Drops the problem that a group has no consumer if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
     let causes = problems.iter().filter(|problem| problem.severity == 4);
     let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
-    problems
-        .retain(|problem| problem.kind != "not_running" || !services.contains(&problem.service));
+    problems.retain(|problem| {
+        problem.kind != ProblemKind::NotRunning || !services.contains(&problem.service)
+    });
 }
 
 /// Puts the most severe problems first. The sort is stable, so that the order does not change from second to second.
@@ -114,9 +123,10 @@ pub(crate) fn sort(problems: &mut [ProblemInfo]) {
 fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     let majority = Majority::of(nodes);
-    let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == "up");
+    let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == NodeState::Up);
     if majority.n_up < majority.n_needed && majority.n_voters > 0 {
-        let voters: Vec<_> = down.iter().copied().filter(|node| node.member == "voter").collect();
+        let voters: Vec<_> =
+            down.iter().copied().filter(|node| node.member == Membership::Voter).collect();
         problems.push(ProblemInfo {
             detail: format!(
                 "{majority}, and a majority of {} is required. Stored events are safe; \
@@ -125,15 +135,15 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
                 majority.n_needed
             ),
             command: start_command(&voters),
-            ..problem(5, "unavailable", "Publishing is unavailable")
+            ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
         });
-    } else if up.iter().all(|node| node.role != "leader") {
+    } else if up.iter().all(|node| node.role != NodeRole::Leader) {
         problems.push(ProblemInfo {
             detail: "This node knows no leader. An election takes about a second; if this lasts, \
                      ask another node."
                 .to_owned(),
             command: "tidings status".to_owned(),
-            ..problem(5, "unavailable", "Publishing is unavailable")
+            ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
         });
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
@@ -145,7 +155,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
         problems.push(ProblemInfo {
             detail: format!("All running nodes are drained. They work again after a restart{how}."),
             command: "tidings node ls".to_owned(),
-            ..problem(5, "drained", "No node handles events")
+            ..problem(5, ProblemKind::Drained, "No node handles events")
         });
     }
     problems.extend(up.iter().flat_map(|node| node.problems.iter().cloned()));
@@ -163,8 +173,8 @@ struct Majority {
 
 impl Majority {
     fn of(nodes: &[NodeInfo]) -> Self {
-        let voters = || nodes.iter().filter(|node| node.member == "voter");
-        let n_up = voters().filter(|it| it.state == "up").count();
+        let voters = || nodes.iter().filter(|node| node.member == Membership::Voter);
+        let n_up = voters().filter(|it| it.state == NodeState::Up).count();
         let n_voters = voters().count();
         Self { n_up, n_voters, n_needed: n_voters / 2 + 1 }
     }
@@ -178,7 +188,7 @@ impl fmt::Display for Majority {
 
 fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
     let consequence = match majority.n_up.cmp(&majority.n_needed) {
-        _ if node.member != "voter" => "It does not vote.".to_owned(),
+        _ if node.member != Membership::Voter => "It does not vote.".to_owned(),
         Ordering::Greater => format!("{majority}. Publishing continues."),
         Ordering::Equal => format!("{majority}. Publishing stops if one more fails."),
         Ordering::Less => format!("{majority}. It is needed for a majority."),
@@ -193,11 +203,11 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
             since: node.state_since.clone(),
             node: Some(node.name.clone()),
             command: format!("tidings node replace {} --with NEW", node.name),
-            ..problem(4, "node_halted", format!("{} has halted", node.name))
+            ..problem(4, ProblemKind::NodeHalted, format!("{} has halted", node.name))
         };
     }
-    let is_down = match node.state.as_str() {
-        "not_responding" => "does not respond",
+    let is_down = match node.state {
+        NodeState::NotResponding => "does not respond",
         _ => "is down",
     };
     ProblemInfo {
@@ -206,11 +216,11 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
              refused, replace it: `tidings node replace {name} --with NEW`.",
             name = node.name
         ),
-        error: node.link_error.clone().filter(|_| node.state == "unreachable"),
+        error: node.link_error.clone().filter(|_| node.state == NodeState::Unreachable),
         since: node.state_since.clone(),
         node: Some(node.name.clone()),
         command: start_command(&[node]),
-        ..problem(3, "node_down", format!("{} {is_down}", node.name))
+        ..problem(3, ProblemKind::NodeDown, format!("{} {is_down}", node.name))
     }
 }
 
@@ -256,7 +266,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     if n_paused > 0 {
         problems.push(ProblemInfo {
             severity: 2,
-            kind: PAUSED_KEYS.to_owned(),
+            kind: ProblemKind::PausedKeys,
             title: format!(
                 "{service}: {} for an operator",
                 count(n_paused, "event waits", "events wait")
@@ -270,7 +280,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         let n_events = count(n_retrying - n_paused, "event", "events");
         problems.push(ProblemInfo {
             severity: 1,
-            kind: RETRYING.to_owned(),
+            kind: ProblemKind::Retrying,
             title: format!("{service}: {n_events} retrying"),
             detail: "They are retried with back-off, which blocks only events with the same key."
                 .to_owned(),
@@ -294,7 +304,7 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         service: Some(group.clone()),
         group: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
-        ..problem(3, "failing", format!("{group} is failing"))
+        ..problem(3, ProblemKind::Failing, format!("{group} is failing"))
     }
 }
 
@@ -302,14 +312,14 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
 /// waiting event then says why.
 fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridges: &[BridgeInfo]) {
     let group = groups.iter().find(|group| problem.group.as_ref() == Some(&group.name));
-    let Some(group) = group.filter(|it| it.paused_by.as_deref() == Some("operator")) else {
+    let Some(group) = group.filter(|it| it.paused_by == Some(PausedBy::Operator)) else {
         return;
     };
     let Some(bridge) = bridges.iter().find(|it| bridge_group(&it.name) == group.name) else {
         return;
     };
-    problem.detail = match bridge.direction.as_str() {
-        "in" => format!("Events wait at {} until it is resumed.", bridge.url),
+    problem.detail = match bridge.direction {
+        BridgeDirection::In => format!("Events wait at {} until it is resumed.", bridge.url),
         _ => format!(
             "It sends nothing to {} until it is resumed. {} pending.",
             bridge.url,
@@ -348,7 +358,7 @@ pub(crate) fn unread_sources(
             service: Some(group.name.clone()),
             group: Some(group.name.clone()),
             command: "tidings bridge ls".to_owned(),
-            ..problem(2, "not_running", format!("No node reads the source of {}", group.name))
+            ..problem(2, ProblemKind::NotRunning, format!("No node reads the source of {}", group.name))
         })
     };
     let inbound = groups.iter().filter(|it| it.subscriptions.is_empty() && it.patterns.is_empty());
@@ -371,15 +381,16 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         command: format!("tidings bridge show {name}"),
         ..problem(1, kind, title)
     };
-    let warning = |text| note("bridge_warning", format!("{group} may lose or repeat {many}"), text);
+    let warning =
+        |text| note(ProblemKind::BridgeWarning, format!("{group} may lose or repeat {many}"), text);
     let risks = warnings.iter().filter(|text| Some(*text) != recent_loss.as_ref());
     let mut notes: Vec<_> = risks.map(String::as_str).map(warning).collect();
     if let Some(loss) = recent_loss {
         let title = format!("{group} has lost {many} at its {origin}");
-        notes.push(ProblemInfo { severity: 3, ..note(EVENTS_LOST, title, loss) });
+        notes.push(ProblemInfo { severity: 3, ..note(ProblemKind::EventsLost, title, loss) });
     }
     // The events that a bridge could not write are dead letters.
-    if direction == "in" && *refused > 0 {
+    if *direction == BridgeDirection::In && *refused > 0 {
         let title = format!("{group} has refused {}", count(*refused, one, many));
         // Only the bridges that serve topics at a broker have dots in their names.
         let place = if name.contains('.') {
@@ -390,7 +401,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
         // The service that has committed a row counts on its event. The problem ends when the row is dealt with.
         let severity = if is_outbox(bridge) { 2 } else { 1 };
-        notes.push(ProblemInfo { severity, ..note("refused_messages", title, &detail) });
+        notes.push(ProblemInfo { severity, ..note(ProblemKind::RefusedMessages, title, &detail) });
     }
     notes
 }
@@ -401,7 +412,7 @@ fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
         detail: "Each is stored with its payload and its error. Open one to see its remedy."
             .to_owned(),
         command: "tidings dead ls".to_owned(),
-        ..problem(1, "dead_letters", count(n_dead, "dead letter", "dead letters"))
+        ..problem(1, ProblemKind::DeadLetters, count(n_dead, "dead letter", "dead letters"))
     })
 }
 

@@ -1,8 +1,9 @@
 //! Tests of the table of problems.
 
 use tidings_api::{
-    CircuitBreakerInfo, InstanceServiceInfo, KeyedStateInfo, NodeWorkersInfo, WaitInfo, WaitReason,
-    WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
+    BridgeDirection, CircuitBreakerInfo, DrainState, GroupState, InstanceServiceInfo,
+    InstanceState, KeyedStateInfo, Membership, NodeRole, NodeWorkersInfo, ProblemKind, WaitInfo,
+    WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo, WorkersState,
 };
 
 use super::*;
@@ -10,9 +11,9 @@ use super::*;
 fn nodes(states: [&str; 3]) -> Vec<NodeInfo> {
     let node = |(n, state): (usize, &str)| NodeInfo {
         name: format!("n{}", n + 1),
-        state: state.to_owned(),
-        role: if n == 0 { "leader" } else { "follower" }.to_owned(),
-        member: "voter".to_owned(),
+        state: state.into(),
+        role: if n == 0 { NodeRole::Leader } else { NodeRole::Follower },
+        member: Membership::Voter,
         can_revive: true,
         ..NodeInfo::default()
     };
@@ -24,7 +25,7 @@ fn group(name: &str) -> GroupInfo {
         name: name.to_owned(),
         service: name.split('.').next().unwrap().to_owned(),
         node: name.split_once('.').map(|(_, node)| node.to_owned()),
-        state: "running".to_owned(),
+        state: GroupState::Running,
         ..GroupInfo::default()
     }
 }
@@ -36,7 +37,10 @@ fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
             problem.command.starts_with("tidings "),
             "each problem names a command: {problem:?}"
         );
-        assert!(!problem.kind.is_empty() && !problem.detail.is_empty(), "{problem:?}");
+        assert!(
+            ProblemKind::KNOWN.contains(&problem.kind) && !problem.detail.is_empty(),
+            "{problem:?}"
+        );
     }
     found.into_iter().map(|problem| (problem.severity, problem.title)).collect()
 }
@@ -80,11 +84,11 @@ fn a_healthy_system_has_no_problems() {
 #[test]
 fn drained_nodes_handle_nothing() {
     let mut all = nodes(["up", "down", "up"]);
-    all[0].drain = Some("drained".to_owned());
+    all[0].drain = Some(DrainState::Drained);
     let is_told =
         |all: &[NodeInfo]| titles(all, &[]).contains(&(5, "No node handles events".into()));
     assert!(!is_told(&all));
-    all[2].drain = Some("draining".to_owned());
+    all[2].drain = Some(DrainState::Draining);
     assert!(is_told(&all));
 }
 
@@ -93,8 +97,8 @@ fn drained_nodes_handle_nothing() {
 fn each_state_of_a_group_has_its_problem() {
     let error = || Some("no such host".to_owned());
     let paused = |by: &str| GroupInfo {
-        state: "paused".to_owned(),
-        paused_by: Some(by.to_owned()),
+        state: GroupState::Paused,
+        paused_by: Some(by.into()),
         reason: Some("the log cannot be read".to_owned()),
         last_error: error(),
         ..group("mail")
@@ -113,7 +117,7 @@ fn each_state_of_a_group_has_its_problem() {
         ),
         (paused("read_error"), 3, "mail is paused"),
         (paused("operator"), 2, "mail is paused"),
-        (GroupInfo { state: "not_running".to_owned(), ..behind.clone() }, 2, "No node runs mail"),
+        (GroupInfo { state: GroupState::NotRunning, ..behind.clone() }, 2, "No node runs mail"),
         (behind, 3, "mail is falling behind"),
         (GroupInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
         (
@@ -170,7 +174,10 @@ fn lag_is_explained_by_its_bottleneck() {
         let mail = GroupInfo { dead_letter_bytes_max: 4 << 30, ..mail };
         let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
         let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
-        assert!(found.iter().any(|it| it.kind == kind && text(it).contains(words)), "{found:#?}");
+        assert!(
+            found.iter().any(|it| it.kind.as_str() == kind && text(it).contains(words)),
+            "{found:#?}"
+        );
         let all: String = found.iter().map(text).collect();
         assert_eq!(all.contains("Add workers"), words == "Add workers", "{all}");
         assert!(!all.contains('\u{1b}'), "{all}");
@@ -193,7 +200,7 @@ fn only_the_detail_of_a_problem_names_a_key() {
 #[test]
 fn one_cause_is_one_problem() {
     let waits = GroupInfo {
-        state: "not_running".to_owned(),
+        state: GroupState::NotRunning,
         lag: 5_000,
         oldest_unsettled_ms: 60_000,
         ..group("users.n3")
@@ -209,8 +216,8 @@ fn one_cause_is_one_problem() {
 fn an_unreachable_broker_is_a_problem() {
     let bridge = |state: &str| BridgeInfo {
         name: "orders".to_owned(),
-        direction: "out".to_owned(),
-        state: state.to_owned(),
+        direction: BridgeDirection::Out,
+        state: state.into(),
         lag: Some(1),
         ..BridgeInfo::default()
     };
@@ -220,7 +227,10 @@ fn an_unreachable_broker_is_a_problem() {
     let name = "bridge.orders".to_owned();
     let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
-    assert_eq!(problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &[])[0].kind, "behind");
+    assert_eq!(
+        problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &[])[0].kind,
+        ProblemKind::Behind
+    );
     let found = problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &bridges);
     let [problem] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!(problem.title, "bridge.orders is failing");
@@ -250,7 +260,7 @@ fn instances_with_the_same_cause_share_one_problem() {
     let instance = |id: &str, state, service_state: &str, reason: Option<&str>| {
         let group = "mail".to_owned();
         let reason = reason.map(str::to_owned);
-        let services = vec![InstanceServiceInfo { group, state: service_state.to_owned(), reason }];
+        let services = vec![InstanceServiceInfo { group, state: service_state.into(), reason }];
         let id = id.to_owned();
         let credential = "mailer".to_owned();
         InstanceInfo { id, credential, state, services, ..InstanceInfo::default() }
@@ -273,11 +283,16 @@ fn instances_with_the_same_cause_share_one_problem() {
     assert_eq!(titles(&nodes, &refused, group("mail")), ["3 mail cannot start on i1, i2"]);
 
     let node = "i1".to_owned();
-    let state = "stopped".to_owned();
+
     let version = Some(String::new());
-    let place =
-        NodeWorkersInfo { node, state: state.clone(), version, ..NodeWorkersInfo::default() };
-    let mail = GroupInfo { state, workers_by_node: vec![place], ..group("mail") };
+    let place = NodeWorkersInfo {
+        node,
+        state: WorkersState::Stopped,
+        version,
+        ..NodeWorkersInfo::default()
+    };
+    let mail =
+        GroupInfo { state: GroupState::Stopped, workers_by_node: vec![place], ..group("mail") };
     let stopped = [instance("i1", InstanceState::Ready, "stopped", Some("boom"))];
     assert_eq!(titles(&nodes, &stopped, mail), ["4 mail has stopped on i1"]);
 
@@ -290,7 +305,7 @@ fn instances_with_the_same_cause_share_one_problem() {
 #[test]
 fn one_old_event_without_a_consumer_is_a_problem() {
     let idle = |state: &str, oldest_unsettled_ms| GroupInfo {
-        state: state.to_owned(),
+        state: state.into(),
         lag: 1,
         oldest_unsettled_ms,
         ..group("carts")
@@ -300,7 +315,8 @@ fn one_old_event_without_a_consumer_is_a_problem() {
     let redriven = GroupInfo { lag: 0, redriven: 1, ..idle("not_running", 0) };
     for group in [idle("not_running", 10_001), idle("starting", 60_001), stateful, redriven] {
         let found = problems(&nodes(ALL_UP), &[], &[group], &[]);
-        let found: Vec<_> = found.iter().map(|it| (it.severity, &*it.kind, &*it.command)).collect();
+        let found: Vec<_> =
+            found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.command)).collect();
         assert_eq!(found, [(2, "not_running", "tidings group show carts")]);
     }
     for group in [idle("not_running", 9_000), idle("starting", 30_000), idle("running", 99_000)] {
@@ -314,6 +330,7 @@ fn a_loss_at_a_broker_is_more_than_a_warning() {
     let bridge =
         BridgeInfo { recent_loss: warnings.last().cloned(), warnings, ..BridgeInfo::default() };
     let found = problems(&nodes(ALL_UP), &[], &[], &[bridge]);
-    let found: Vec<_> = found.iter().map(|it| (it.severity, &*it.kind, &*it.detail)).collect();
+    let found: Vec<_> =
+        found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.detail)).collect();
     assert_eq!(found, [(3, "events_lost", "It has lost."), (1, "bridge_warning", "It may lose.")]);
 }

@@ -5,6 +5,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tidings_api::AttemptOutcome;
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_core::{Note, Notice, PauseReason};
 use tidings_node::telemetry::observer::{IncidentKind, Observer};
@@ -30,9 +31,6 @@ pub(crate) mod recent_attempts;
 mod recent_durations;
 pub(crate) mod recent_rate;
 pub(crate) mod waiting_events;
-
-/// The labels of outcomes in metrics.
-const OUTCOMES: [&str; 5] = ["done", "skipped", "ignored", "failed", "dead"];
 
 /// The observer of a node. It exists before the node starts, so that it misses nothing, and is then
 /// given to [`Admin::start`](crate::admin::Admin::start).
@@ -122,8 +120,9 @@ impl Recorder {
 
     fn remove_group(&self, group: GroupId) {
         let Some(record) = lock(&self.deliveries).remove(group) else { return };
-        for outcome in OUTCOMES {
-            let labels = OutcomeLabel { group: record.metric_label.clone(), outcome };
+        for outcome in AttemptOutcome::KNOWN {
+            let labels =
+                OutcomeLabel { group: record.metric_label.clone(), outcome: outcome.as_str() };
             self.metrics.attempts.remove(&labels);
             self.metrics.handler_seconds.remove(&labels);
         }
@@ -163,18 +162,20 @@ impl Recorder {
         cycles.record(outcomes, now);
         waiting.record(outcomes, now);
         for outcome in outcomes {
-            match outcome_text(&outcome.result) {
-                Some(("failed", _)) if asks_to_wait(&outcome.result) => {}
-                Some(("failed" | "dead", _)) => summary.failed(outcome.attempt, at_ms),
-                Some(("skipped", _)) => summary.skipped(now),
-                Some(("ignored", _)) => summary.ignored(now),
+            match attempt_outcome(&outcome.result) {
+                Some((AttemptOutcome::Failed, _)) if asks_to_wait(&outcome.result) => {}
+                Some((AttemptOutcome::Failed | AttemptOutcome::Dead, _)) => {
+                    summary.failed(outcome.attempt, at_ms)
+                }
+                Some((AttemptOutcome::Skipped, _)) => summary.skipped(now),
+                Some((AttemptOutcome::Ignored, _)) => summary.ignored(now),
                 Some(_) => summary.succeeded(outcome.duration, now),
                 None => {}
             }
         }
         drop(deliveries);
         let attempts = outcomes.iter().filter_map(|outcome| {
-            let (label, message) = outcome_text(&outcome.result)?;
+            let (label, message) = attempt_outcome(&outcome.result)?;
             Some(AttemptRecord {
                 group,
                 topic: outcome.topic,
@@ -192,17 +193,17 @@ impl Recorder {
     }
 
     fn count_outcomes(&self, group: &str, outcomes: &[Outcome]) {
-        for label in OUTCOMES {
+        for label in AttemptOutcome::KNOWN {
             let has_label = |outcome: &&Outcome| {
-                outcome_text(&outcome.result).is_some_and(|(text, _)| text == label)
+                attempt_outcome(&outcome.result).is_some_and(|(found, _)| found == *label)
             };
             let n_outcomes = outcomes.iter().filter(has_label).count() as u64;
             if n_outcomes == 0 {
                 continue;
             }
-            let labels = OutcomeLabel { group: group.to_owned(), outcome: label };
+            let labels = OutcomeLabel { group: group.to_owned(), outcome: label.as_str() };
             self.metrics.attempts.get_or_create(&labels).inc_by(n_outcomes);
-            if label == "ignored" {
+            if *label == AttemptOutcome::Ignored {
                 // No handler ran.
                 continue;
             }
@@ -222,17 +223,20 @@ const fn asks_to_wait(result: &DeliveryResult) -> bool {
     )
 }
 
-/// Label and error text of an outcome; `None` for an event that returns without an attempt.
-fn outcome_text(result: &DeliveryResult) -> Option<(&'static str, Option<&str>)> {
+/// The outcome of an attempt, and its error text; `None` for an event that returns without an attempt.
+fn attempt_outcome(result: &DeliveryResult) -> Option<(AttemptOutcome, Option<&str>)> {
     match result {
-        DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => Some(("done", None)),
-        DeliveryResult::Skipped { reason } => {
-            Some(("skipped", Some(reason.as_str()).filter(|reason| !reason.is_empty())))
+        DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
+            Some((AttemptOutcome::Done, None))
         }
-        DeliveryResult::Ignored => Some(("ignored", None)),
-        DeliveryResult::Retry { message, .. } => Some(("failed", Some(message))),
+        DeliveryResult::Skipped { reason } => Some((
+            AttemptOutcome::Skipped,
+            Some(reason.as_str()).filter(|reason| !reason.is_empty()),
+        )),
+        DeliveryResult::Ignored => Some((AttemptOutcome::Ignored, None)),
+        DeliveryResult::Retry { message, .. } => Some((AttemptOutcome::Failed, Some(message))),
         DeliveryResult::DeadLetter { message, .. } | DeliveryResult::GiveUp { message, .. } => {
-            Some(("dead", Some(message)))
+            Some((AttemptOutcome::Dead, Some(message)))
         }
         DeliveryResult::Reacted(_) | DeliveryResult::NotStarted => None,
     }

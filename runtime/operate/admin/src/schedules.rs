@@ -3,7 +3,7 @@
 use std::iter::successors;
 
 use serde_json::value::RawValue;
-use tidings_api::{ScheduleInfo, TickInfo, time_text};
+use tidings_api::{ScheduleInfo, ScheduleState, TickInfo, time_text};
 use tidings_core::cron::Cron;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
@@ -130,12 +130,12 @@ impl Admin {
             |ms| cron.as_ref().and_then(|it| it.local_text(ms)).unwrap_or_else(|| time_text(ms));
         let times =
             successors(Some(schedule.next_ms.max(wall_ms)), |&ms| cron.as_ref()?.next_after(ms));
-        let state_text = if is_pending && schedule.next_ms <= wall_ms {
-            "waiting"
+        let schedule_state = if is_pending && schedule.next_ms <= wall_ms {
+            ScheduleState::Waiting
         } else if is_late {
-            "late"
+            ScheduleState::Late
         } else {
-            "scheduled"
+            ScheduleState::Scheduled
         };
         ScheduleInfo {
             name: name.to_string(),
@@ -147,7 +147,7 @@ impl Admin {
             kind: event.kind,
             key: event.key,
             data: event.data.and_then(|json| RawValue::from_string(json).ok()),
-            state: state_text.to_owned(),
+            state: schedule_state,
             next_at: text(schedule.next_ms),
             later: times.skip(1).take(n_later).map(text).collect(),
             last_tick: schedule.last.map(|last| TickInfo {

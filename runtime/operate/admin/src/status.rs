@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tidings_api::{
     CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo,
-    StatusInfo, time_text,
+    ServiceState, StatusInfo, time_text,
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
@@ -34,7 +34,7 @@ use crate::problems::{
 };
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
-use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
+use crate::view::{ClusterView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// How often a node looks for problems while no client asks.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,7 +57,8 @@ impl Admin {
             Leader::Unknown => "has no leader",
         };
         let intake = if node.is_draining { "draining" } else { "accepts work" };
-        let n_started = node.services.values().filter(|it| it.state != "starting").count();
+        let n_started =
+            node.services.values().filter(|it| it.state != ServiceState::Starting).count();
         let n_services = node.services.len();
         // A rolling deploy must not stop the old processes before this one can take their partitions.
         let services = match &node.unbuilt_read_model {
@@ -76,7 +77,11 @@ impl Admin {
         };
         let checks = [
             check("leader", node.leader != Leader::Unknown, leader),
-            check("disk_space", node.log.space == DiskSpace::Available, space_text(node.log.space)),
+            check(
+                "disk_space",
+                node.log.space == DiskSpace::Available,
+                disk_space_state(node.log.space).as_str(),
+            ),
             check("not_draining", !node.is_draining, intake),
             services,
             check("handlers", node.blocked_threads.is_none(), handlers),
@@ -110,7 +115,7 @@ impl Admin {
                 incarnation: identity.incarnation.get(),
                 checks,
                 problems,
-                role: role_text(status.role).to_owned(),
+                role: node_role(status.role),
                 leader: status.leader.map(|leader| leader.to_string()),
                 nodes,
                 instances,
@@ -119,7 +124,7 @@ impl Admin {
                 commit_index: status.commit.get(),
                 applied_index: status.applied.get(),
                 log_bytes: log.n_bytes,
-                disk_space: space_text(log.space).to_owned(),
+                disk_space: disk_space_state(log.space),
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
                 topics: state.topics().filter(|it| !it.name.is_audit()).count() as u64,

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use tidings_api::ProblemInfo;
+use tidings_api::{DrainState, IncidentKind, ProblemInfo, ProblemKind};
 use tidings_log::disk::{DiskCall, Fault};
 use tidings_log::{Disk, MemoryDisk};
 use tidings_node::handle::NodeHandle;
@@ -150,14 +150,14 @@ impl Cluster {
 
     /// Waits until the log reports a problem although no client asks. Then the status and the metrics of
     /// the asked node must have it too.
-    async fn problem(&self, asked: u32, kind: &str, node: u32) -> ProblemInfo {
+    async fn problem(&self, asked: u32, kind: ProblemKind, node: u32) -> ProblemInfo {
         let name = format!("n{node}");
         let line = format!("kind=\"{kind}\" subject=\"{name}\"");
         until(&format!("a log line with {line}"), async || (n_logged(&line) > 0).then_some(()))
             .await;
         let is_it = |it: &ProblemInfo| it.kind == kind && it.node.as_ref() == Some(&name);
         let problem =
-            until(kind, async || self.problems(asked).await.into_iter().find(is_it)).await;
+            until(kind.as_str(), async || self.problems(asked).await.into_iter().find(is_it)).await;
         let metric = format!("tidings_problem_severity{{kind=\"{kind}\",subject=\"{name}\"}}");
         let metrics = self.admin(asked).metrics();
         assert!(metrics.contains(&format!("{metric} {}\n", problem.severity)), "{metrics}");
@@ -191,7 +191,7 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
         Command::CreateGroup { name, topics: vec![topic()], start: GroupStart::Earliest, types };
     cluster.handle(1).run(create).await.unwrap();
     let waiting = until("a problem", async || {
-        cluster.problems(1).await.into_iter().find(|it| it.kind == "not_running")
+        cluster.problems(1).await.into_iter().find(|it| it.kind == ProblemKind::NotRunning)
     })
     .await;
     assert!(waiting.detail.starts_with("1 event waits"), "{waiting:?}");
@@ -205,8 +205,10 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
         let metric = "tidings_problem_severity{kind=\"events_lost\",subject=\"nightly\"} 3";
         until(metric, async || cluster.admin(node).metrics().contains(metric).then_some(())).await;
         let incidents = cluster.admin(node).incidents().await.into_iter();
-        let lost: Vec<_> =
-            incidents.filter(|it| it.kind == "events_lost").map(|it| it.message).collect();
+        let lost: Vec<_> = incidents
+            .filter(|it| it.kind == IncidentKind::EventsLost)
+            .map(|it| it.message)
+            .collect();
         assert_eq!(lost, ["Retention has deleted 1 event of users that nightly had not handled"]);
     }
 }
@@ -217,7 +219,7 @@ async fn a_problem_is_a_metric_and_two_log_lines() {
     let mut cluster = Cluster::start().await;
     let [leader, follower, _] = cluster.roles().await;
     let disk = cluster.crash(follower).await;
-    let problem = cluster.problem(leader, "node_down", follower).await;
+    let problem = cluster.problem(leader, ProblemKind::NodeDown, follower).await;
     assert_eq!(problem.command, "tidings node ls", "`tidings revive` needs `tidings up`");
     sleep(Duration::from_secs(15)).await;
     assert_eq!(n_logged(&format!("problem: n{follower} is down")), 2);
@@ -249,7 +251,7 @@ async fn a_wrong_clock_is_a_problem() {
     let cluster = Cluster::start().await;
     let [leader, follower, _] = cluster.roles().await;
     cluster.nodes[&leader].core.set_wall_clock(-5_400_000);
-    let problem = cluster.problem(follower, "clocks_differ", leader).await;
+    let problem = cluster.problem(follower, ProblemKind::ClocksDiffer, leader).await;
     assert_eq!(problem.title, format!("The clock of n{leader} is 1h 30m behind"));
     assert_eq!(cluster.problems(follower).await.len(), 1);
     let metrics = cluster.admin(leader).metrics();
@@ -273,7 +275,7 @@ async fn damage_is_a_problem_until_the_read_succeeds() {
     let verdict = cluster.safe_to_stop(leader, other).await;
     assert_eq!(verdict, (false, format!("n{damaged} is damaged and must be replaced first")));
     assert!(cluster.safe_to_stop(leader, damaged).await.0);
-    let problem = cluster.problem(leader, "damaged", damaged).await;
+    let problem = cluster.problem(leader, ProblemKind::Damaged, damaged).await;
     assert!(problem.error.unwrap().contains("segment 0 is damaged"));
     assert_eq!(n_logged("a read has found damage"), 1);
     cluster.flip(damaged);
@@ -291,7 +293,7 @@ async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
     cluster.flip(damaged);
     cluster.start_node(4, Arc::default()).await;
     cluster.until_has_log(4).await;
-    cluster.problem(4, "damaged", damaged).await;
+    cluster.problem(4, ProblemKind::Damaged, damaged).await;
     for _ in 0..6 {
         let [leader, ..] = cluster.roles().await;
         let disk = cluster.crash(leader).await;
@@ -334,7 +336,7 @@ async fn a_leader_with_a_damaged_snapshot_hands_over() {
     cluster.start_node(4, Arc::default()).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(n_logged("snapshot transfer failed"), 1);
-    let problem = cluster.problem(4, "damaged", damaged).await;
+    let problem = cluster.problem(4, ProblemKind::Damaged, damaged).await;
     assert!(problem.error.unwrap().contains("checkpoint"));
     assert!(!cluster.handle(damaged).is_leader());
     cluster.handle(4).catch_up().await.unwrap();
@@ -351,7 +353,7 @@ async fn damage_that_a_start_repairs_is_reported() {
     let name = disk.list("ckpt/0").unwrap().swap_remove(0);
     assert!(disk.flip(&format!("ckpt/0/{name}"), 8 * 70));
     cluster.start_node(follower, disk).await;
-    let problem = cluster.problem(leader, "repaired", follower).await;
+    let problem = cluster.problem(leader, ProblemKind::Repaired, follower).await;
     assert!(problem.error.unwrap().contains(&name));
 }
 
@@ -363,7 +365,7 @@ async fn a_checkpoint_that_cannot_be_written_is_a_problem() {
     let disk = &cluster.nodes[&follower].core.disk;
     disk.plan(Fault::on(DiskCall::Create).of("ckpt").for_ever());
     cluster.nodes[&leader].core.command(Command::Checkpoint).await.unwrap();
-    assert!(cluster.problem(leader, "checkpoint_failed", follower).await.error.is_some());
+    assert!(cluster.problem(leader, ProblemKind::CheckpointFailed, follower).await.error.is_some());
     disk.heal();
     cluster.publish(b"more").await;
     cluster.nodes[&leader].core.command(Command::Checkpoint).await.unwrap();
@@ -384,7 +386,7 @@ async fn all_nodes_know_what_a_bridge_partition_means() {
         }
     }
     assert!(cluster.safe_to_stop(middle, cut).await.0);
-    let problem = cluster.problem(middle, "not_catching_up", cut).await;
+    let problem = cluster.problem(middle, ProblemKind::NotCatchingUp, cut).await;
     assert!(problem.detail.contains(&format!("leader n{leader} gets no answer")), "{problem:?}");
 }
 
@@ -410,7 +412,7 @@ async fn a_learner_without_progress_is_a_problem() {
     cluster.roles().await;
     (1..=3).for_each(|node| cluster.flip(node));
     cluster.start_node(4, Arc::default()).await;
-    cluster.problem(1, "not_catching_up", 4).await;
+    cluster.problem(1, ProblemKind::NotCatchingUp, 4).await;
     (1..=3).for_each(|node| cluster.flip(node));
     cluster.until_no_problem(1).await;
 }
@@ -425,7 +427,7 @@ async fn a_round_trip_that_is_too_long_is_a_problem() {
     assert_eq!(cluster.problems(leader).await, []);
     assert!(cluster.safe_to_stop(follower, follower).await.0);
     cluster.network.set_delay(Duration::from_millis(150));
-    let problem = cluster.problem(follower, "round_trip", follower).await;
+    let problem = cluster.problem(follower, ProblemKind::RoundTrip, follower).await;
     assert_eq!(problem.severity, 4);
     assert!(problem.detail.contains("relaxed"), "{problem:?}");
     cluster.network.set_delay(Duration::ZERO);
@@ -439,18 +441,18 @@ async fn an_admin_reaches_the_other_nodes() {
     let mut cluster = Cluster::start().await;
     let [leader, drained, other] = cluster.roles().await;
     let incidents = cluster.admin(other).incidents().await;
-    assert_eq!(incidents.iter().filter(|it| it.kind == "node_started").count(), 3);
+    assert_eq!(incidents.iter().filter(|it| it.kind == IncidentKind::NodeStarted).count(), 3);
 
     cluster.admin(other).drain_node(NodeId::new(drained)).await.unwrap();
     let drained_nodes = async || {
         let nodes = cluster.admin(leader).nodes().await.unwrap().into_iter();
-        let nodes = nodes.filter(|it| it.drain.as_deref() == Some("drained"));
+        let nodes = nodes.filter(|it| it.drain == Some(DrainState::Drained));
         Some(nodes.map(|it| it.name).collect::<Vec<_>>()).filter(|names| !names.is_empty())
     };
     assert_eq!(until("a drained node", drained_nodes).await, [format!("n{drained}")]);
 
     cluster.crash(drained).await;
-    cluster.problem(other, "node_down", drained).await;
+    cluster.problem(other, ProblemKind::NodeDown, drained).await;
     let refused = cluster.admin(other).drain_node(NodeId::new(drained)).await;
     assert!(matches!(refused, Err(FindError::NotFound { .. })), "{refused:?}");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
+use tidings_api::{OverrunPolicy, RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
@@ -82,7 +82,7 @@ impl Admin {
         }
         let topic = TopicInfo {
             retention: retention_info(&retention, &cluster),
-            overrun: overrun_text(&retention),
+            overrun: overrun_policy(&retention),
             ..info
         };
         Ok(TopicChangeInfo {
@@ -168,7 +168,7 @@ impl Admin {
             bytes: topic.n_bytes,
             uncompressed_bytes: topic.uncompressed_bytes,
             retention: retention_info(&topic.retention, &cluster),
-            overrun: overrun_text(&topic.retention),
+            overrun: overrun_policy(&topic.retention),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
@@ -188,8 +188,8 @@ fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
     }
 }
 
-fn overrun_text(retention: &TopicRetention) -> String {
-    if retention.drops { "drop" } else { "keep" }.to_owned()
+const fn overrun_policy(retention: &TopicRetention) -> OverrunPolicy {
+    if retention.drops { OverrunPolicy::Drop } else { OverrunPolicy::Keep }
 }
 
 /// The topic of a group that is [shown](TopicName::shown) with this name, also if the group does not read it any more.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_api::{
-    BacklogInfo, BridgeInfo, EventTypeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo,
-    NodeWorkersInfo, time_text,
+    BacklogInfo, BridgeInfo, DiskSpaceState, EventTypeInfo, GroupInfo, GroupState, InstanceInfo,
+    InstanceState, NodeInfo, NodeRole, NodeState, NodeWorkersInfo, ServiceState, WorkersState,
+    time_text,
 };
 use tidings_log::DiskSpace;
 use tidings_node::handle::reports::{Scope, ServiceSummary};
@@ -25,6 +26,16 @@ pub(crate) mod leader;
 
 /// Time limit of the request for the view of a node. A node that needs longer is shown with its last known state.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The states of a service. A group has the first of them that its service has in some process.
+const BEST_STATES_FIRST: &[ServiceState] = &[
+    ServiceState::Running,
+    ServiceState::Blocked,
+    ServiceState::Restarting,
+    ServiceState::Starting,
+    ServiceState::Draining,
+    ServiceState::Stopped,
+];
 
 /// A node's description of itself, and of the groups and topics within a [`Scope`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -69,7 +80,7 @@ struct Place<'a> {
     /// The name of the node or the instance, such as `n2` or `i7`.
     name: &'a str,
     /// The state of the process if it is not up. Then `service` is only its last known state.
-    absence: Option<&'a str>,
+    absence: Option<WorkersState>,
     is_draining: bool,
     /// The version of the program of an instance.
     version: Option<&'a str>,
@@ -78,7 +89,7 @@ struct Place<'a> {
 
 impl LocalView {
     pub(crate) fn leads(&self) -> bool {
-        self.node.role == "leader" && self.node.state == "up"
+        self.node.role == NodeRole::Leader && self.node.state == NodeState::Up
     }
 
     /// Copies the part within a scope.
@@ -135,7 +146,7 @@ impl ClusterView {
         let nodes = self.nodes.iter().filter_map(move |LocalView { node, services, .. }| {
             Some(Place {
                 name: &node.name,
-                absence: Some(node.state.as_str()).filter(|state| *state != "up"),
+                absence: absence(&node.state),
                 is_draining: node.drain.is_some(),
                 version: None,
                 service: services.get(group)?,
@@ -145,7 +156,7 @@ impl ClusterView {
             self.instances.iter().filter_map(move |InstanceView { info, services, .. }| {
                 Some(Place {
                     name: &info.id,
-                    absence: (info.state == InstanceState::Lost).then_some(info.state.as_str()),
+                    absence: (info.state == InstanceState::Lost).then_some(WorkersState::Lost),
                     is_draining: info.state == InstanceState::Draining,
                     version: Some(&info.version),
                     service: services.get(group)?,
@@ -163,7 +174,7 @@ impl ClusterView {
 
     /// The bridges, as each node that is up reports them.
     pub(crate) fn bridges(&self) -> impl Iterator<Item = BridgeInfo> {
-        let views = self.nodes.iter().filter(|view| view.node.state == "up");
+        let views = self.nodes.iter().filter(|view| view.node.state == NodeState::Up);
         views.flat_map(|view| {
             view.bridges.iter().map(|bridge| {
                 let has_copied = bridge.last_copied_at.is_some();
@@ -175,8 +186,10 @@ impl ClusterView {
 
     /// The name of the leader, and the bridges that it runs.
     pub(crate) fn bridges_of_leader(&self) -> Option<(&str, &[BridgeInfo])> {
-        let leader =
-            self.nodes.iter().find(|it| it.node.state == "up" && it.node.role == "leader")?;
+        let leader = self
+            .nodes
+            .iter()
+            .find(|it| it.node.state == NodeState::Up && it.node.role == NodeRole::Leader)?;
         Some((&leader.node.name, &leader.bridges))
     }
 
@@ -246,48 +259,59 @@ impl ClusterView {
     pub(crate) fn add_workers(&self, info: &mut GroupInfo) {
         let places: Vec<_> = self.places(&info.name).collect();
         let up = || places.iter().filter(|place| place.absence.is_none()).map(|it| it.service);
-        let states = ["running", "blocked", "restarting", "starting", "draining", "stopped"];
-        let best = states.iter().find_map(|state| up().find(|service| service.state == *state));
+        let best =
+            BEST_STATES_FIRST.iter().find_map(|state| up().find(|service| service.state == *state));
         info.workers = up().map(|service| service.workers).sum();
         info.restarts = up().map(|service| service.restarts).sum();
-        info.state = best.map_or("not_running", |service| &service.state).to_owned();
-        if let Some(service) =
-            best.filter(|service| matches!(&*service.state, "restarting" | "stopped"))
-        {
+        info.state = best.map_or(GroupState::NotRunning, |service| (&service.state).into());
+        if let Some(service) = best.filter(|service| {
+            matches!(service.state, ServiceState::Restarting | ServiceState::Stopped)
+        }) {
             info.reason.clone_from(&service.reason);
             info.state_since = Some(time_text(service.since_ms));
         }
-        let workers = places.iter().map(|&Place { name, absence, version, service, .. }| {
-            let is_up = absence.is_none();
-            NodeWorkersInfo {
-                node: name.to_owned(),
-                version: version.map(str::to_owned),
-                state: absence.unwrap_or(&service.state).to_owned(),
-                workers: service.workers,
-                running: if is_up { service.running } else { 0 },
-                busy: self.busy(&info.name, name),
-                blocked_by: service.blocked_by.clone().filter(|_| is_up),
-                catching_up_ms: service.catching_up_ms.filter(|_| is_up),
-                undecodable: if is_up { service.undecodable.clone() } else { Vec::new() },
-            }
-        });
+        let workers =
+            places.iter().map(|&Place { name, ref absence, version, service, .. }| {
+                let is_up = absence.is_none();
+                NodeWorkersInfo {
+                    node: name.to_owned(),
+                    version: version.map(str::to_owned),
+                    state: absence.clone().unwrap_or_else(|| (&service.state).into()),
+                    workers: service.workers,
+                    running: if is_up { service.running } else { 0 },
+                    busy: self.busy(&info.name, name),
+                    blocked_by: service.blocked_by.clone().filter(|_| is_up),
+                    catching_up_ms: service.catching_up_ms.filter(|_| is_up),
+                    undecodable: if is_up { service.undecodable.clone() } else { Vec::new() },
+                }
+            });
         info.workers_by_node = workers.collect();
     }
 }
 
-pub(crate) fn role_text(role: Role) -> &'static str {
-    match role {
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Leader => "leader",
-        Role::Halted => "halted",
+/// The state of the workers of a node that is not up.
+fn absence(state: &NodeState) -> Option<WorkersState> {
+    match state {
+        NodeState::Up => None,
+        NodeState::Unreachable => Some(WorkersState::Unreachable),
+        NodeState::NotResponding => Some(WorkersState::NotResponding),
+        NodeState::Other(word) => Some(word.as_str().into()),
     }
 }
 
-pub(crate) fn space_text(space: DiskSpace) -> &'static str {
+pub(crate) const fn node_role(role: Role) -> NodeRole {
+    match role {
+        Role::Follower => NodeRole::Follower,
+        Role::Candidate => NodeRole::Candidate,
+        Role::Leader => NodeRole::Leader,
+        Role::Halted => NodeRole::Halted,
+    }
+}
+
+pub(crate) const fn disk_space_state(space: DiskSpace) -> DiskSpaceState {
     match space {
-        DiskSpace::Available => "ok",
-        DiskSpace::PublishPaused => "publish_paused",
-        DiskSpace::DeliveryPaused => "delivery_paused",
+        DiskSpace::Available => DiskSpaceState::Ok,
+        DiskSpace::PublishPaused => DiskSpaceState::PublishPaused,
+        DiskSpace::DeliveryPaused => DiskSpaceState::DeliveryPaused,
     }
 }

@@ -224,7 +224,7 @@ fn describe(
     AuditRecord {
         request: node.publisher().new_id(now_ms, &mut [0; ID_BYTES]).to_owned(),
         time: time_text(now_ms),
-        role: identity.role().to_string(),
+        role: identity.role().into(),
         by: identity.name.map(String::from),
         node: node.id().to_string(),
         action: in_words(route),

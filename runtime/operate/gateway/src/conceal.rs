@@ -5,16 +5,14 @@
 //! The type of each response needs one of the two traits here, unless its handler has a
 //! [`Clearance`](crate::identity::Clearance).
 
+use crate::identity::Identity;
 use serde_json::value::{RawValue, to_raw_value};
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
-    GroupDeliveryInfo, GroupInfo, IncidentInfo, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
-    RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+    GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,
+    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
 use tidings_node::shared::bridge_status::bridge_group;
-use tidings_node::telemetry::observer::IncidentKind;
-
-use crate::identity::Identity;
 
 const HIDDEN: &str = "(hidden from your role)";
 
@@ -117,9 +115,9 @@ impl Conceal for ProblemInfo {
 
 impl Conceal for IncidentInfo {
     fn conceal(&mut self, from: &Identity) {
-        let verb = match self.kind.as_str() {
-            kind if kind == IncidentKind::Crash.as_str() => "crashed",
-            kind if kind == IncidentKind::ServiceStopped.as_str() => "stopped",
+        let verb = match self.kind {
+            IncidentKind::Crash => "crashed",
+            IncidentKind::ServiceStopped => "stopped",
             _ => return,
         };
         let group = self.group.as_deref().unwrap_or("a service");

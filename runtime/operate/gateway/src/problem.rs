@@ -103,7 +103,7 @@ impl Problem {
             status: self.status,
             detail: self.detail.clone(),
             code: self.code.code.to_owned(),
-            retry: self.retry.as_str().to_owned(),
+            retry: self.retry.into(),
             help: Some(self.code.help.to_owned()),
             retry_after_ms: self.retry_after().map(|wait| wait.as_secs() * 1_000),
             line: self.line.map(|line| line as u64),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
-use tidings_api::BridgeInfo;
+use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
@@ -66,7 +66,7 @@ impl Bridge {
                     declared with x-single-active-consumer";
         let status = BridgeStatus::new(BridgeInfo {
             name: name.clone(),
-            direction: if reads { "in" } else { "out" }.to_owned(),
+            direction: if reads { BridgeDirection::In } else { BridgeDirection::Out },
             url: config.url.clone(),
             remote: if reads { &config.read } else { &config.write }.clone(),
             topic: config.topic.clone(),

@@ -25,7 +25,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_api::BridgeInfo;
+use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::{WebhookConfig, WebhookStart};
 use tidings_core::declaration::{Declaration, Limit};
 use tidings_core::retry::RetryPolicy;
@@ -66,7 +66,7 @@ fn spec_for(
     let names: BTreeSet<_> = topics.iter().chain(of_types).filter_map(TopicPattern::name).collect();
     let status = Arc::new(BridgeStatus::new(BridgeInfo {
         name: name.to_owned(),
-        direction: "out".to_owned(),
+        direction: BridgeDirection::Out,
         url: receiver.address(),
         topic: config.topics.join(", "),
         ..BridgeInfo::default()

@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 
 use tidings::prelude::*;
-use tidings::testkit::TestNode;
+use tidings::testkit::{DeadLetterReason, TestNode};
 
 #[derive(Event, Serialize, Deserialize)]
 #[event(topic = "payments", type = "payment.requested.v1", key = customer)]
@@ -50,6 +50,6 @@ pub(crate) async fn main() {
     node.wait_until_settled("payments").await; // the test node skips the delays
     assert_eq!(node.attempts(), 3 + 1);
     let reasons = node.dead_letters().await.into_iter().map(|dead| (dead.reason, dead.message));
-    let expected = ("fatal".to_owned(), "invalid digit found in string".to_owned());
+    let expected = (DeadLetterReason::Fatal, "invalid digit found in string".to_owned());
     assert_eq!(reasons.collect::<Vec<_>>(), [expected]);
 }

@@ -43,6 +43,7 @@ use crate::state::Stateful;
 pub use cluster::TestCluster;
 pub use instance::{TestCredential, TestInstance};
 pub use schema::{check_consumer_schema, check_schema};
+pub use tidings_api::DeadLetterReason;
 
 /// How long [`TestNode::wait_until_settled`] waits, in virtual time. By default, an event becomes a
 /// dead letter much earlier.

@@ -47,7 +47,7 @@ impl NodeClient {
         let query = PublishQuery { reply_from: Some(group.to_owned()), wait_ms: Some(wait_ms) };
         let published = self.call(Publish::request(topic, &query, event)).await?;
         let (Some(RequestOutcome::Pending), Some(offset), Some(id)) =
-            (published.outcome, published.result.offset, published.id.clone())
+            (&published.outcome, published.result.offset, published.id.clone())
         else {
             return Ok(published);
         };

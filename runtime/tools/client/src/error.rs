@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_api::Problem;
+use tidings_api::{Problem, RetryAdvice};
 
 /// Why a request failed. `server` is the URL of the node.
 #[derive(Debug, Error)]
@@ -32,7 +32,7 @@ impl ClientError {
             Self::TimedOut { .. } | Self::Lost { .. } => true,
             // A reverse proxy also answers 502 if the node dies after it has got the request.
             Self::Refused(problem) => {
-                problem.retry == "unknown" || matches!(problem.status, 502 | 504)
+                problem.retry == RetryAdvice::Unknown || matches!(problem.status, 502 | 504)
             }
             Self::Unreachable { .. } | Self::NotUnderstood { .. } => false,
         }

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use hyper::body::Bytes;
 use serde::de::DeserializeOwned;
-use tidings_api::Request;
 use tidings_api::routes::Route;
+use tidings_api::{Request, RetryAdvice};
 use tidings_config::config::{Config, Secret};
 
 use crate::connection::{Call, Connection, Response};
@@ -209,7 +209,9 @@ fn can_ask_another(method: &Method, error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
         // The node is starting or stopping, or has no leader: nothing was changed.
-        ClientError::Refused(problem) => problem.status == 503 && problem.retry == "same",
+        ClientError::Refused(problem) => {
+            problem.status == 503 && problem.retry == RetryAdvice::Same
+        }
         ClientError::TimedOut { .. } | ClientError::Lost { .. } => method.is_safe(),
         ClientError::NotUnderstood { .. } => false,
     }

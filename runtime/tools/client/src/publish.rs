@@ -1,7 +1,7 @@
 //! Publishes over a connection, and tells whether the events are stored, not stored, or perhaps stored.
 
 use tidings_api::routes::Publish;
-use tidings_api::{JSON, NDJSON, Problem, PublishedInfo};
+use tidings_api::{JSON, NDJSON, Problem, PublishedInfo, RetryAdvice};
 use tidings_types::offset::EventPosition;
 
 use crate::connection::Connection;
@@ -44,11 +44,11 @@ fn outcome(status: u16, body: &[u8]) -> PublishOutcome {
         };
     }
     let Problem { code, retry, .. } = parse_problem(status, body);
-    if code.is_empty() || retry.is_empty() {
+    if code.is_empty() || retry.as_str().is_empty() {
         return PublishOutcome::Unknown { error: format!("{status} no code") };
     }
     let error = format!("{status} {code}");
-    if matches!(status, 400..500 | 503) && retry != "unknown" {
+    if matches!(status, 400..500 | 503) && retry != RetryAdvice::Unknown {
         PublishOutcome::Refused { error }
     } else {
         PublishOutcome::Unknown { error }

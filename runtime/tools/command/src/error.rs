@@ -7,6 +7,7 @@ use std::io;
 use std::path::PathBuf;
 
 use thiserror::Error;
+use tidings::api::RetryAdvice;
 use tidings_client::{ClientError, Problem};
 use tidings_config::error::ConfigError;
 use tidings_launcher::cluster::command_for;
@@ -80,7 +81,7 @@ impl CliError {
             Self::Usage { help, .. } => help,
             // "Nothing was stored" is true of the failed request, not of the whole file.
             Self::Partly { is_any_stored: true, cause, .. }
-                if (matches!(&**cause, Self::Client(ClientError::Refused(it)) if it.retry != "same")
+                if (matches!(&**cause, Self::Client(ClientError::Refused(it)) if it.retry != RetryAdvice::Same)
                     || matches!(**cause, Self::File { .. }))
                     && self.exit() != 4 =>
             {
@@ -217,10 +218,12 @@ fn request_help(error: &ClientError) -> Option<&str> {
 }
 
 fn retry_help(problem: &Problem) -> Option<&'static str> {
-    match problem.retry.as_str() {
-        "same" => Some("nothing was changed; try again later"),
-        "after_refresh" => Some("nothing was changed; check the current state, then try again"),
-        "unknown" => Some("the change may have been applied: check before you retry"),
+    match problem.retry {
+        RetryAdvice::Same => Some("nothing was changed; try again later"),
+        RetryAdvice::AfterRefresh => {
+            Some("nothing was changed; check the current state, then try again")
+        }
+        RetryAdvice::Unknown => Some("the change may have been applied: check before you retry"),
         _ => None,
     }
 }
@@ -240,7 +243,7 @@ mod tests {
         let lost =
             CliError::from(ClientError::Lost { server: server(), reason: "reset".to_owned() });
         assert_eq!(lost.exit(), 4);
-        let told = Problem { status: 503, retry: "same".to_owned(), ..Problem::default() };
+        let told = Problem { status: 503, retry: RetryAdvice::Same, ..Problem::default() };
         assert_eq!(refused(told).exit(), 1);
         let unknown = Problem { status: 504, ..Problem::default() };
         let unknown = refused(unknown);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tidings_api::routes::ShowStatus;
-use tidings_api::{CheckInfo, StatusInfo};
+use tidings_api::{CheckInfo, Membership, NodeRole, NodeState, StatusInfo};
 use tidings_client::NodeClient;
 
 use crate::cluster::Cluster;
@@ -33,8 +33,8 @@ pub struct ProcessReport {
     pub name: ProcessName,
     pub pid: Option<i32>,
     pub url: String,
-    /// The role in the cluster: `leader`, `follower` or `candidate`. An instance has no role.
-    pub role: Option<String>,
+    /// The role in the cluster. An instance has no role.
+    pub role: Option<NodeRole>,
     pub state: ProcessState,
     /// Why the process is not ready.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,7 +177,8 @@ pub async fn wait_until_noticed(cluster: &Cluster, started: &[StartedNode]) {
             && began.elapsed() < NOTICE_TIMEOUT
         {
             let nodes = status(&node).await.map(|status| status.nodes).unwrap_or_default();
-            let is_up = |name: String| nodes.iter().any(|it| it.name == name && it.state == "up");
+            let is_up =
+                |name: String| nodes.iter().any(|it| it.name == name && it.state == NodeState::Up);
             let mut running = started.iter().filter(|it| it.node.process().is_some());
             if running.all(|it| is_up(it.node.id.to_string())) {
                 break;
@@ -197,7 +198,7 @@ pub async fn wait_until_voting(cluster: &Cluster) -> Result<(), LaunchError> {
     };
     while began.elapsed() < VOTING_TIMEOUT {
         let nodes = status(&first).await?.nodes;
-        if nodes.iter().filter(|node| node.member == "voter").count() >= n_voters {
+        if nodes.iter().filter(|node| node.member == Membership::Voter).count() >= n_voters {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -310,7 +310,7 @@ fn services(
         let (state, reason) = service.shown();
         let is_blocked = state == ServiceState::Running && blockage.is_blocked(group);
         let summary = ServiceSummary {
-            state: if is_blocked { "blocked" } else { state.as_str() }.to_owned(),
+            state: if is_blocked { tidings_api::ServiceState::Blocked } else { state.into() },
             reason: reason.map(str::to_owned),
             since_ms: wall_ms.saturating_sub(millis(now.saturating_sub(service.since))),
             workers: service.n_workers,

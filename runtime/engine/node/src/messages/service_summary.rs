@@ -1,15 +1,14 @@
 //! The state of one service, as nodes and instances report it.
 
 use serde::{Deserialize, Serialize};
-use tidings_api::{BlockedHandlerInfo, UndecodableInfo};
+use tidings_api::{BlockedHandlerInfo, ServiceState, UndecodableInfo};
 use tidings_types::filter::EventFilters;
 
 /// The service of a group in one process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSummary {
-    /// The state of the service: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
-    pub state: String,
+    pub state: ServiceState,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
     /// Wall time since which it is in this state.

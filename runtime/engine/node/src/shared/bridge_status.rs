@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
-use tidings_api::{BridgeInfo, time_text};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, time_text};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::name::BRIDGE_PREFIX;
 use tidings_types::retention::LOSS_SHOWN_FOR;
@@ -65,7 +65,7 @@ struct Sample {
 impl BridgeStatus {
     /// Takes the facts that are known before the bridge runs: name, direction, places and notes.
     pub fn new(info: BridgeInfo) -> Self {
-        let info = BridgeInfo { state: "idle".to_owned(), ..info };
+        let info = BridgeInfo { state: BridgeState::Idle, ..info };
         let report = Mutex::new(Report { info, ..Report::default() });
         Self { report, is_paused: watch::Sender::new(false) }
     }
@@ -84,13 +84,15 @@ impl BridgeStatus {
         report.has_succeeded = false;
         report.is_recurring = false;
         report.has_caught_up = false;
-        report.set_state("idle", wall_ms);
+        report.set_state(BridgeState::Idle, wall_ms);
     }
 
     /// Notes that the broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();
-        if report.info.state != "failing" || report.info.last_error.as_deref() != Some(reason) {
+        if report.info.state != BridgeState::Failing
+            || report.info.last_error.as_deref() != Some(reason)
+        {
             warn!(bridge = report.info.name, reason, "bridge is failing; retrying");
         }
         let has_recurred = wall_ms < report.recurs_until_ms;
@@ -100,7 +102,7 @@ impl BridgeStatus {
         report.info.lag = None;
         report.has_caught_up = false;
         report.set_error(reason, wall_ms);
-        report.set_state("failing", wall_ms);
+        report.set_state(BridgeState::Failing, wall_ms);
     }
 
     /// Whether the reader of a cell has stored the messages that gathered at the broker before its turn, or during
@@ -217,7 +219,8 @@ impl BridgeStatus {
         let is_paused = *self.is_paused.borrow();
         let info = &mut self.lock().info;
         let is_paused_webhook = is_paused && info.remote.is_empty();
-        let Some(text) = info.last_error.as_mut().filter(|_| info.direction != "in") else {
+        let Some(text) = info.last_error.as_mut().filter(|_| info.direction != BridgeDirection::In)
+        else {
             return;
         };
         if !is_paused_webhook {
@@ -244,7 +247,7 @@ impl BridgeStatus {
         let loss = report.loss.as_ref().filter(|(_, at)| at.elapsed() < LOSS_SHOWN_FOR);
         info.recent_loss = loss.map(|(sentence, _)| sentence.clone());
         if *self.is_paused.borrow() {
-            "paused".clone_into(&mut info.state);
+            info.state = BridgeState::Paused;
         }
         info
     }
@@ -259,7 +262,7 @@ impl Report {
     fn succeed(&mut self, wall_ms: u64) {
         self.has_succeeded = true;
         if !self.is_recurring || wall_ms >= self.recurs_until_ms {
-            self.set_state("running", wall_ms);
+            self.set_state(BridgeState::Running, wall_ms);
         }
     }
 
@@ -268,9 +271,9 @@ impl Report {
         self.info.last_error_at = Some(time_text(wall_ms));
     }
 
-    fn set_state(&mut self, state: &str, wall_ms: u64) {
+    fn set_state(&mut self, state: BridgeState, wall_ms: u64) {
         if self.info.state != state {
-            state.clone_into(&mut self.info.state);
+            self.info.state = state;
             self.info.state_since = Some(time_text(wall_ms));
         }
     }
@@ -303,10 +306,10 @@ mod tests {
             status.copied(1, None, None, at_ms + 200);
         }
         let info = status.info(19_999);
-        assert_eq!((info.state.as_str(), info.state_since), ("failing", Some(time_text(5_000))));
-        assert_eq!(status.info(20_000).state, "running");
+        assert_eq!((info.state, info.state_since), (BridgeState::Failing, Some(time_text(5_000))));
+        assert_eq!(status.info(20_000).state, BridgeState::Running);
         status.failed("refused", 30_000);
-        assert_eq!(status.info(90_000).state, "failing", "nothing has succeeded since");
+        assert_eq!(status.info(90_000).state, BridgeState::Failing, "nothing has succeeded since");
     }
 
     /// An error stays visible after the bridge has recovered.
@@ -316,9 +319,12 @@ mod tests {
         status.failed("refused", 1_000);
         status.failed("refused", 2_000);
         let info = status.info(3_000);
-        assert_eq!((info.state.as_str(), info.state_since), ("failing", Some(time_text(1_000))));
+        assert_eq!((info.state, info.state_since), (BridgeState::Failing, Some(time_text(1_000))));
         status.connected(4_000);
         let info = status.info(5_000);
-        assert_eq!((info.state.as_str(), info.last_error.as_deref()), ("running", Some("refused")));
+        assert_eq!(
+            (info.state, info.last_error.as_deref()),
+            (BridgeState::Running, Some("refused"))
+        );
     }
 }

@@ -30,14 +30,14 @@ pub(crate) enum ServiceState {
     Stopped,
 }
 
-impl ServiceState {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Restarting => "restarting",
-            Self::Draining => "draining",
-            Self::Stopped => "stopped",
+impl From<ServiceState> for tidings_api::ServiceState {
+    fn from(state: ServiceState) -> Self {
+        match state {
+            ServiceState::Starting => Self::Starting,
+            ServiceState::Running => Self::Running,
+            ServiceState::Restarting => Self::Restarting,
+            ServiceState::Draining => Self::Draining,
+            ServiceState::Stopped => Self::Stopped,
         }
     }
 }
@@ -54,13 +54,13 @@ pub(crate) enum ChildState {
     Stopped,
 }
 
-impl ChildState {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Restarting => "restarting",
-            Self::Running => "running",
-            Self::Stopping => "stopping",
-            Self::Stopped => "stopped",
+impl From<ChildState> for tidings_api::ChildState {
+    fn from(state: ChildState) -> Self {
+        match state {
+            ChildState::Restarting => Self::Restarting,
+            ChildState::Running => Self::Running,
+            ChildState::Stopping => Self::Stopping,
+            ChildState::Stopped => Self::Stopped,
         }
     }
 }

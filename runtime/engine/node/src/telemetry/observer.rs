@@ -53,24 +53,23 @@ pub enum IncidentKind {
     BackupNotAudited,
 }
 
-impl IncidentKind {
-    /// The name in the HTTP API.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::NodeStarted => "node_started",
-            Self::TailCut => "tail_cut",
-            Self::Crash => "crash",
-            Self::ServiceStopped => "service_stopped",
-            Self::ServiceRestarted => "service_restarted",
-            Self::DeliveryPaused => "delivery_paused",
-            Self::DeliveryResumed => "delivery_resumed",
-            Self::LeaderElected => "leader_elected",
-            Self::NodeUnreachable => "node_unreachable",
-            Self::NodeReachable => "node_reachable",
-            Self::InstanceLost => "instance_lost",
-            Self::EventIsolated => "event_isolated",
-            Self::EventsMissed => "events_missed",
-            Self::BackupNotAudited => "backup_not_audited",
+impl From<IncidentKind> for tidings_api::IncidentKind {
+    fn from(kind: IncidentKind) -> Self {
+        match kind {
+            IncidentKind::NodeStarted => Self::NodeStarted,
+            IncidentKind::TailCut => Self::TailCut,
+            IncidentKind::Crash => Self::Crash,
+            IncidentKind::ServiceStopped => Self::ServiceStopped,
+            IncidentKind::ServiceRestarted => Self::ServiceRestarted,
+            IncidentKind::DeliveryPaused => Self::DeliveryPaused,
+            IncidentKind::DeliveryResumed => Self::DeliveryResumed,
+            IncidentKind::LeaderElected => Self::LeaderElected,
+            IncidentKind::NodeUnreachable => Self::NodeUnreachable,
+            IncidentKind::NodeReachable => Self::NodeReachable,
+            IncidentKind::InstanceLost => Self::InstanceLost,
+            IncidentKind::EventIsolated => Self::EventIsolated,
+            IncidentKind::EventsMissed => Self::EventsMissed,
+            IncidentKind::BackupNotAudited => Self::BackupNotAudited,
         }
     }
 }

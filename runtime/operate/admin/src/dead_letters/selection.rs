@@ -1,5 +1,6 @@
 //! Selects dead letters: by name, by condition, or all.
 
+use tidings_api::DeadLetterReason;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::name::TopicName;
@@ -24,7 +25,7 @@ pub struct DeadLetterFilter {
     /// Type of the event.
     pub kind: Option<String>,
     /// Reason of the dead letter, such as `fatal`.
-    pub reason: Option<String>,
+    pub reason: Option<DeadLetterReason>,
     /// Text that the last error must contain.
     pub error: Option<String>,
     /// Earliest time of dead-lettering, in milliseconds of wall time.
@@ -40,7 +41,7 @@ impl DeadLetterFilter {
             let event = only_event(dead_letter.records.clone());
             event.is_some_and(|event: Event| event.kind() == kind)
         };
-        self.reason.as_ref().is_none_or(|reason| dead_letter.reason.as_str() == reason)
+        self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.reason.into())
             && self.error.as_ref().is_none_or(|text| dead_letter.message.contains(text))
             && self.since_ms.is_none_or(|since_ms| dead_letter.dead_at_ms >= since_ms)
             && self.until_ms.is_none_or(|until_ms| dead_letter.dead_at_ms < until_ms)
@@ -75,7 +76,7 @@ mod tests {
         let filter = DeadLetterFilter {
             topic: None,
             kind: None,
-            reason: Some("fatal".to_owned()),
+            reason: Some(DeadLetterReason::Fatal),
             error: Some("address".to_owned()),
             since_ms: Some(500),
             until_ms: Some(501),
@@ -84,7 +85,7 @@ mod tests {
         assert!(DeadLetterFilter::default().matches(&dead_letter));
         for other in [
             DeadLetterFilter { kind: Some("a.v1".to_owned()), ..filter.clone() },
-            DeadLetterFilter { reason: Some("undecodable".to_owned()), ..filter.clone() },
+            DeadLetterFilter { reason: Some(DeadLetterReason::Undecodable), ..filter.clone() },
             DeadLetterFilter { error: Some("inbox".to_owned()), ..filter.clone() },
             DeadLetterFilter { since_ms: Some(501), ..filter.clone() },
             DeadLetterFilter { until_ms: Some(500), ..filter },

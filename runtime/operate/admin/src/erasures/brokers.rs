@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidings_api::{BridgeInfo, BrokerCopyInfo};
+use tidings_api::{BridgeDirection, BridgeInfo, BrokerCopyInfo};
 
 /// The places at brokers that these bridges connect with the topics.
 ///
@@ -14,7 +14,7 @@ pub(super) fn copies_at_brokers(
     let mut copies = Vec::<BrokerCopyInfo>::new();
     for bridge in bridges.filter(|bridge| has_broker(bridge) && topics.contains(&bridge.topic)) {
         let BridgeInfo { topic, url, remote, direction, .. } = bridge;
-        let is_source = direction == "in";
+        let is_source = direction == BridgeDirection::In;
         let is_same = |copy: &&mut BrokerCopyInfo| {
             copy.topic == topic && copy.url == url && copy.remote == remote
         };
@@ -40,19 +40,20 @@ mod tests {
     /// A cell has two bridges for one place. Webhooks, and the bridges of other topics, have no copies at a broker.
     #[test]
     fn each_place_of_the_selected_topics_is_named_once() {
-        let bridge = |direction: &str, url: &str, remote: &str, topic: &str| BridgeInfo {
-            direction: direction.to_owned(),
-            url: url.to_owned(),
-            remote: remote.to_owned(),
-            topic: topic.to_owned(),
-            ..BridgeInfo::default()
-        };
+        let bridge =
+            |direction: BridgeDirection, url: &str, remote: &str, topic: &str| BridgeInfo {
+                direction,
+                url: url.to_owned(),
+                remote: remote.to_owned(),
+                topic: topic.to_owned(),
+                ..BridgeInfo::default()
+            };
         let bridges = [
-            bridge("out", "nats://a:4222", "ORDERS", "orders"),
-            bridge("in", "nats://a:4222", "ORDERS", "orders"),
-            bridge("out", "kafka://b:9092", "archive", "orders"),
-            bridge("out", "https://crm", "", "orders"),
-            bridge("in", "nats://a:4222", "MAIL", "mail"),
+            bridge(BridgeDirection::Out, "nats://a:4222", "ORDERS", "orders"),
+            bridge(BridgeDirection::In, "nats://a:4222", "ORDERS", "orders"),
+            bridge(BridgeDirection::Out, "kafka://b:9092", "archive", "orders"),
+            bridge(BridgeDirection::Out, "https://crm", "", "orders"),
+            bridge(BridgeDirection::In, "nats://a:4222", "MAIL", "mail"),
         ];
         let copies = copies_at_brokers(bridges.into_iter(), &["orders".to_owned()].into());
         let places: Vec<_> = copies.iter().map(|it| (it.remote.as_str(), it.is_source)).collect();

@@ -42,7 +42,7 @@ impl Tally {
 
     pub(super) fn counts(&self, admin: &Admin) -> Vec<ErasedCount> {
         let describe = |(found, &count): (&Found, &u64)| ErasedCount {
-            kind: found.kind.to_string(),
+            kind: found.kind.into(),
             topic: found.topic.map(|it| admin.reader.topic_text(it)),
             group: found.group.map(|it| admin.reports.group_text(it)),
             count,

@@ -7,8 +7,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_api::{
-    AttemptInfo, DeliveryHistoryInfo, DuplicateInfo, EventInfo, GroupDeliveryInfo,
-    RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
+    AttemptInfo, AttemptOutcome, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo,
+    GroupDeliveryInfo, RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
 };
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
@@ -97,7 +97,7 @@ impl Admin {
     ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
         let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
         for delivered in self.delivered_as(&found).await? {
-            let has_dead_letter = groups.iter().any(|group| group.state == "dead");
+            let has_dead_letter = groups.iter().any(|group| group.state == DeliveryState::Dead);
             groups.extend(self.group_deliveries(&delivered).await?);
             // If the id is at several positions, operators need the position of the first dead letter.
             if !has_dead_letter {
@@ -195,8 +195,12 @@ impl Admin {
                 && let Some(dead_letter) = self.read_row(group, key).await?
             {
                 let error = Some(dead_letter.message).filter(|error| !error.is_empty());
-                info =
-                    GroupDeliveryInfo { state: "dead".to_owned(), settled_as: None, error, ..info };
+                info = GroupDeliveryInfo {
+                    state: DeliveryState::Dead,
+                    settled_as: None,
+                    error,
+                    ..info
+                };
             }
             let duplicates =
                 lock(&self.recorder.deliveries).of(group).duplicates.caused_by(found.event.id());
@@ -214,19 +218,21 @@ impl Admin {
         event_state: &EventState,
         attempts: Vec<AttemptInfo>,
     ) -> GroupDeliveryInfo {
-        let (word, failed_attempts, next_attempt_at) = match event_state {
-            EventState::Unknown => ("not_subscribed", 0, None),
-            EventState::Waiting { attempts: 0, .. } => ("pending", 0, None),
+        let (state, failed_attempts, next_attempt_at) = match event_state {
+            EventState::Unknown => (DeliveryState::NotSubscribed, 0, None),
+            EventState::Waiting { attempts: 0, .. } => (DeliveryState::Pending, 0, None),
             EventState::Waiting { attempts, next: NextAttempt::Paused, .. } => {
-                ("paused", *attempts, None)
+                (DeliveryState::Paused, *attempts, None)
             }
-            EventState::Waiting { attempts, next, .. } => {
-                ("retrying", *attempts, next.due_ms().map(|at_ms| self.time_text_of(at_ms)))
-            }
-            EventState::Settled => ("settled", 0, None),
-            EventState::Redriven => ("redriven", 0, None),
+            EventState::Waiting { attempts, next, .. } => (
+                DeliveryState::Retrying,
+                *attempts,
+                next.due_ms().map(|at_ms| self.time_text_of(at_ms)),
+            ),
+            EventState::Settled => (DeliveryState::Settled, 0, None),
+            EventState::Redriven => (DeliveryState::Redriven, 0, None),
         };
-        let state = word.to_owned();
+
         GroupDeliveryInfo {
             service: service_of(&group).0.to_owned(),
             group,
@@ -295,8 +301,9 @@ impl Admin {
         cause: &StoredEvent,
         groups: &mut [GroupDeliveryInfo],
     ) -> Result<bool, FindError> {
-        let is_handled =
-            |group: &GroupDeliveryInfo| group.state == "settled" || group.state == "dead";
+        let is_handled = |group: &GroupDeliveryInfo| {
+            group.state == DeliveryState::Settled || group.state == DeliveryState::Dead
+        };
         if !groups.iter().any(is_handled) {
             return Ok(true);
         }
@@ -350,10 +357,12 @@ impl Admin {
 /// How an event was settled, as far as its attempts show it. An event that was delivered several times is handled if
 /// any of its attempts handled it.
 fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
-    match attempts.last().map(|attempt| attempt.outcome.as_str()) {
-        _ if attempts.iter().any(|attempt| attempt.outcome == "done") => SettledAs::Handled,
-        Some("skipped") => SettledAs::Skipped,
-        Some("ignored") => SettledAs::Ignored,
+    match attempts.last().map(|attempt| &attempt.outcome) {
+        _ if attempts.iter().any(|attempt| attempt.outcome == AttemptOutcome::Done) => {
+            SettledAs::Handled
+        }
+        Some(AttemptOutcome::Skipped) => SettledAs::Skipped,
+        Some(AttemptOutcome::Ignored) => SettledAs::Ignored,
         _ => SettledAs::Unknown,
     }
 }
@@ -380,7 +389,7 @@ fn attempt_info(attempt: &AttemptRecord) -> AttemptInfo {
         node: attempt.node.to_string(),
         worker: attempt.worker.get(),
         duration_us: u64::try_from(attempt.duration.as_micros()).unwrap_or(u64::MAX),
-        outcome: attempt.outcome.to_owned(),
+        outcome: attempt.outcome.clone(),
         message: attempt.message.as_deref().map(str::to_owned),
     }
 }

@@ -1,6 +1,6 @@
 //! The problems of a cell whose list of shared topics lacks a topic.
 
-use tidings_api::{BridgeInfo, ProblemInfo};
+use tidings_api::{BridgeInfo, ProblemInfo, ProblemKind};
 use tidings_node::shared::bridge_status::bridge_group;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellSettings, READER_PREFIX};
@@ -24,7 +24,7 @@ pub(crate) fn unlisted_topics(
         command: format!("tidings topic show {topic}"),
         ..problem(
             3,
-            "not_running",
+            ProblemKind::NotRunning,
             format!("The shared topic {topic} is cut off from the other cells"),
         )
     };
@@ -45,7 +45,7 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
             ),
             group: Some(group.to_string()),
             command: format!("tidings group show {group}"),
-            ..problem(2, "divided_state", format!("A key of {group} can get a state in several cells"))
+            ..problem(2, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };
     state.group_ids().filter(|&id| state.reads_shared_topic(id)).filter_map(describe).collect()

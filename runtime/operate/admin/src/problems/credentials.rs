@@ -1,6 +1,6 @@
 //! The problems of credentials that expire soon, or have just expired.
 
-use tidings_api::{ProblemInfo, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, time_text};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Expiry;
 use tidings_types::name::CredentialName;
@@ -52,7 +52,7 @@ fn expiring_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
             list(due)
         ),
         command: format!("tidings credential rotate {first} --keep-old 24h"),
-        ..problem(2, "credential_expiring", title)
+        ..problem(2, ProblemKind::CredentialExpiring, title)
     })
 }
 
@@ -70,7 +70,7 @@ fn expired_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
         ),
         since: Some(time_text(*at_ms)),
         command: format!("tidings credential rotate {first} --keep-old 0s"),
-        ..problem(2, "credential_expired", title)
+        ..problem(2, ProblemKind::CredentialExpired, title)
     })
 }
 

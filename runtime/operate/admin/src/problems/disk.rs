@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use tidings_api::ProblemInfo;
+use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_config::quantity::show_rounded_size;
 use tidings_log::DiskSpace;
 use tidings_node::handle::reports::LogReport;
@@ -117,7 +117,7 @@ pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Opt
     Some(ProblemInfo {
         detail,
         command,
-        ..problem(5, "disk_full", format!("{node} is low on disk space"))
+        ..problem(5, ProblemKind::DiskFull, format!("{node} is low on disk space"))
     })
 }
 
@@ -182,7 +182,7 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
         command: holding.command(),
         ..problem(
             4,
-            "disk_share_used_up",
+            ProblemKind::DiskShareUsedUp,
             format!("No disk space is left for {}", holding.subject()),
         )
     }

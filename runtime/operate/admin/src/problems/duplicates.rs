@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_api::{GroupInfo, ProblemInfo, shell_quote};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, shell_quote};
 use tidings_types::limits::{
     ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX,
 };
@@ -24,7 +24,7 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
              time is stored twice. Generated ids do not count."
         ),
         command: "tidings topic ls".to_owned(),
-        ..problem(1, "duplicate_window", title)
+        ..problem(1, ProblemKind::DuplicateWindow, title)
     }
 }
 
@@ -41,7 +41,11 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
              first answer. Smaller replies are kept longer."
         ),
         command: format!("tidings group show {group}"),
-        ..problem(1, "reply_window", format!("Replies of {group} are kept for a shorter time"))
+        ..problem(
+            1,
+            ProblemKind::ReplyWindow,
+            format!("Replies of {group} are kept for a shorter time"),
+        )
     }
 }
 
@@ -55,7 +59,7 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
              its share. All its events still come at their time, but their oldest ids no longer count as duplicates."
         ),
         command: format!("tidings scheduled ls --topic {topic}"),
-        ..problem(1, "duplicate_window", title)
+        ..problem(1, ProblemKind::DuplicateWindow, title)
     }
 }
 
@@ -70,7 +74,11 @@ pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str)
         service: Some(group.service.clone()),
         group: Some(group.name.clone()),
         command: format!("tidings event {}", shell_quote(&newest.cause)),
-        ..problem(1, "emitted_duplicate", format!("{} has emitted a duplicate", group.name))
+        ..problem(
+            1,
+            ProblemKind::EmittedDuplicate,
+            format!("{} has emitted a duplicate", group.name),
+        )
     }
 }
 

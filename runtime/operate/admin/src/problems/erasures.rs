@@ -1,6 +1,6 @@
 //! The problem of erased data that a node has not wiped from its files in time.
 
-use tidings_api::{PendingErasureInfo, ProblemInfo};
+use tidings_api::{PendingErasureInfo, ProblemInfo, ProblemKind};
 
 use crate::problems::text::{count, problem};
 
@@ -14,6 +14,10 @@ pub(crate) fn wipe_overdue(oldest: PendingErasureInfo, n_overdue: u64) -> Proble
         ),
         since: Some(oldest.wipe_by),
         command: "tidings erase --pending".to_owned(),
-        ..problem(3, "wipe_overdue", format!("Erased data is still in the files of {nodes}"))
+        ..problem(
+            3,
+            ProblemKind::WipeOverdue,
+            format!("Erased data is still in the files of {nodes}"),
+        )
     }
 }

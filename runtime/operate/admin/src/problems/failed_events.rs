@@ -1,12 +1,10 @@
 //! The errors in the problems of paused keys and of retrying events, which a group can have at once.
 
-use tidings_api::ProblemInfo;
+use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_state_machine::StateMachine;
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::name::GroupName;
 
-pub(super) const PAUSED_KEYS: &str = "paused_keys";
-pub(super) const RETRYING: &str = "retrying";
 /// The failed events of a group that are searched for an error. The search holds up the PubSub actor.
 const SEARCHED_EVENTS_MAX: usize = 10_000;
 
@@ -16,9 +14,9 @@ pub(crate) fn with_own_errors(
     mut problems: Vec<ProblemInfo>,
 ) -> Vec<ProblemInfo> {
     for problem in &mut problems {
-        let is_paused = problem.kind == PAUSED_KEYS;
+        let is_paused = problem.kind == ProblemKind::PausedKeys;
         // A node that may have missed an erasure shows no error.
-        if (is_paused || problem.kind == RETRYING) && problem.error.is_some() {
+        if (is_paused || problem.kind == ProblemKind::Retrying) && problem.error.is_some() {
             let group = problem.group.as_deref();
             problem.error = group.and_then(|group| first_error(state, group, is_paused));
         }

@@ -1,8 +1,9 @@
 //! The problems of one group: why its events wait, and which command helps.
 
 use tidings_api::{
-    BacklogInfo, EventTypeInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnhealthyMemberInfo,
-    UnreadableStateInfo, WaitReason, printable, shell_quote,
+    BacklogInfo, EventTypeInfo, GroupInfo, GroupState, NodeWorkersInfo, PausedBy, ProblemInfo,
+    ProblemKind, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason, WorkersState, printable,
+    shell_quote,
 };
 use tidings_config::quantity::show_size;
 use tidings_types::credential::TopicPattern;
@@ -59,10 +60,16 @@ impl GroupProblems<'_> {
     }
 
     /// A problem whose command shows the group.
-    fn problem(&self, severity: u8, kind: &str, title: String, detail: String) -> ProblemInfo {
+    fn problem(
+        &self,
+        severity: u8,
+        kind: ProblemKind,
+        title: String,
+        detail: String,
+    ) -> ProblemInfo {
         ProblemInfo {
             severity,
-            kind: kind.to_owned(),
+            kind,
             title,
             detail,
             service: Some(self.group.service.clone()),
@@ -85,17 +92,17 @@ impl GroupProblems<'_> {
         let pending = self.pending();
         let since = self.group.state_since.clone();
         let paused = format!("{service} is paused");
-        let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
-            (_, Some("operator")) => {
+        let (problem, command) = match (state, paused_by) {
+            (_, Some(PausedBy::Operator)) => {
                 let detail =
                     format!("Paused by an operator, whom `tidings audit` names. {pending}");
-                (self.problem(2, "paused", paused, detail), "group resume")
+                (self.problem(2, ProblemKind::Paused, paused, detail), "group resume")
             }
             (_, Some(_)) => (
-                self.problem(3, "paused", paused, reason.clone().unwrap_or_default()),
+                self.problem(3, ProblemKind::Paused, paused, reason.clone().unwrap_or_default()),
                 "group show",
             ),
-            ("blocked", _) => return Some(self.blocked()),
+            (GroupState::Blocked, _) => return Some(self.blocked()),
             _ => (self.without_consumer()?, "group show"),
         };
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
@@ -106,9 +113,9 @@ impl GroupProblems<'_> {
     fn without_consumer(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
             self.group;
-        let advice = match state.as_str() {
-            "running" => return None,
-            "not_running" if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
+        let advice = match state {
+            GroupState::Running => return None,
+            GroupState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
                 "Start its service: it resumes where it stopped.".to_owned()
             }
             _ if *oldest_unsettled_ms > CHANGING_MS => {
@@ -125,18 +132,19 @@ impl GroupProblems<'_> {
                 " The group serves only {owner}. If that is gone for good, see `tidings group rm {name} --dry-run`."
             );
         }
-        let problem = self.problem(2, "not_running", format!("No node runs {name}"), detail);
+        let problem =
+            self.problem(2, ProblemKind::NotRunning, format!("No node runs {name}"), detail);
         Some(ProblemInfo { error: reason.clone(), ..problem })
     }
 
     /// The problem that no node of the group can run a handler.
     fn blocked(&self) -> ProblemInfo {
         let GroupInfo { name, workers_by_node, .. } = self.group;
-        let places = || workers_by_node.iter().filter(|place| place.state == "blocked");
+        let places = || workers_by_node.iter().filter(|place| place.state == WorkersState::Blocked);
         let nodes = places().map(|place| place.node.as_str()).collect::<Vec<_>>().join(", ");
         let title = format!("{name} is blocked on {nodes}");
         let detail = format!("{} No node can run its handlers.", self.pending());
-        let mut problem = self.problem(4, "blocked", title, detail);
+        let mut problem = self.problem(4, ProblemKind::Blocked, title, detail);
         let events = || places().filter_map(|place| Some(&place.blocked_by.as_ref()?.event));
         let n_nodes = |event: &&String| events().filter(|other| other == event).count();
         if let Some(event) = events().max_by_key(n_nodes) {
@@ -164,7 +172,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo {
             node: Some(node.clone()),
             error: last_error.clone(),
-            ..self.problem(3, "read_model_behind", title, detail)
+            ..self.problem(3, ProblemKind::ReadModelBehind, title, detail)
         })
     }
 
@@ -172,7 +180,7 @@ impl GroupProblems<'_> {
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let GroupInfo { name, service, state, members, .. } = self.group;
         let node = &place.node;
-        let handler = place.blocked_by.as_ref().filter(|_| state != "blocked")?;
+        let handler = place.blocked_by.as_ref().filter(|_| *state != GroupState::Blocked)?;
         let (consequence, command) = if members.contains(node) {
             (
                 "Later events of its key wait until it returns or the event is a dead letter",
@@ -189,7 +197,12 @@ impl GroupProblems<'_> {
         let title = format!("{service} blocks a thread on {node}");
         let node = Some(node.clone());
         let since = Some(handler.since.clone());
-        Some(ProblemInfo { node, since, command, ..self.problem(3, "blocking", title, detail) })
+        Some(ProblemInfo {
+            node,
+            since,
+            command,
+            ..self.problem(3, ProblemKind::Blocking, title, detail)
+        })
     }
 
     pub(super) fn failing(&self) -> Option<ProblemInfo> {
@@ -209,7 +222,7 @@ impl GroupProblems<'_> {
                 error: Some(error.clone()),
                 since: self.group.state_since.clone(),
                 command: format!("tidings group retrying {name}"),
-                ..self.problem(4, "failing", title, detail)
+                ..self.problem(4, ProblemKind::Failing, title, detail)
             });
         }
         let Some(first) = breakers.first() else {
@@ -222,7 +235,7 @@ impl GroupProblems<'_> {
                 error: self.group.last_error.clone(),
                 since: self.group.state_since.clone(),
                 command: format!("tidings group retrying {name}"),
-                ..self.problem(4, "failing", title, detail)
+                ..self.problem(4, ProblemKind::Failing, title, detail)
             });
         };
         let kinds: Vec<_> = breakers.iter().map(|breaker| printable(&breaker.kind)).collect();
@@ -238,7 +251,7 @@ impl GroupProblems<'_> {
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
             command: format!("tidings group retrying {name}"),
-            ..self.problem(4, "failing", title, detail)
+            ..self.problem(4, ProblemKind::Failing, title, detail)
         })
     }
 
@@ -257,7 +270,7 @@ impl GroupProblems<'_> {
             node: Some(node.clone()),
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
-            ..self.problem(3, "member_failing", title, detail)
+            ..self.problem(3, ProblemKind::MemberFailing, title, detail)
         })
     }
 
@@ -269,7 +282,7 @@ impl GroupProblems<'_> {
              lacks CPU or memory, or loses its network."
         );
         let title = format!("{node} is removed from {} again and again", self.group.name);
-        let problem = self.problem(2, "member_flapping", title, detail);
+        let problem = self.problem(2, ProblemKind::MemberFlapping, title, detail);
         (*removals > 0).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
     }
 
@@ -292,14 +305,14 @@ impl GroupProblems<'_> {
             _ => format!("tidings event {event}"),
         };
         let title = format!("{service} cannot read the state of some keys");
-        let problem = self.problem(3, "unreadable_state", title, detail);
+        let problem = self.problem(3, ProblemKind::UnreadableState, title, detail);
         Some(ProblemInfo { error: Some(error.clone()), command, ..problem })
     }
 
     fn without_handler(&self) -> impl Iterator<Item = ProblemInfo> {
         let GroupInfo { name, service, state, types, .. } = self.group;
         let counts = self.backlog.waiting_for(WaitReason::NoHandler);
-        counts.filter(move |_| state == "running").map(move |waiting| {
+        counts.filter(move |_| *state == GroupState::Running).map(move |waiting| {
             let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
             let topic = waiting.waits_for.topic.as_deref().unwrap_or("*");
             let detail = format!(
@@ -317,7 +330,7 @@ impl GroupProblems<'_> {
             };
             let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} --type {}", shell_quote(&kind)) } else { format!("unsubscribe {name}") };
             let command = format!("tidings group {command} --topic {} --dry-run", shell_quote(topic));
-            ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
+            ProblemInfo { command, ..self.problem(3, ProblemKind::NoHandler, title, detail) }
         })
     }
 
@@ -354,7 +367,7 @@ impl GroupProblems<'_> {
         let title = format!("{name} does not read all topics of {}", patterns.join(", "));
         let detail =
             format!("{cause} The group then gets the events that these topics still retain.");
-        Some(self.problem(3, "topics_unread", title, detail))
+        Some(self.problem(3, ProblemKind::TopicsUnread, title, detail))
     }
 
     fn dead_letters_full(&self) -> Option<ProblemInfo> {
@@ -369,7 +382,10 @@ impl GroupProblems<'_> {
         );
         let title = format!("{} has no room for dead letters", self.group.service);
         let command = format!("tidings dead ls {name}");
-        Some(ProblemInfo { command, ..self.problem(3, "dead_letters_full", title, detail) })
+        Some(ProblemInfo {
+            command,
+            ..self.problem(3, ProblemKind::DeadLettersFull, title, detail)
+        })
     }
 
     fn state_full(&self) -> Option<ProblemInfo> {
@@ -395,7 +411,7 @@ impl GroupProblems<'_> {
         );
         Some(self.problem(
             3,
-            "state_full",
+            ProblemKind::StateFull,
             format!("{} has no room for more state", self.group.service),
             detail,
         ))
@@ -423,7 +439,7 @@ impl GroupProblems<'_> {
                 error: Some(first.last_error.clone()),
                 since: Some(first.since.clone()),
                 command: format!("tidings dead ls {name} --type {}", shell_quote(&kind)),
-                ..self.problem(4, "undecodable", title, detail)
+                ..self.problem(4, ProblemKind::Undecodable, title, detail)
             })
         });
         of_type.collect()
@@ -432,9 +448,9 @@ impl GroupProblems<'_> {
     fn reading_limit(&self) -> Option<ProblemInfo> {
         let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
         let (severity, kind, title) = if is_full {
-            (4, "backlog_full", "reads no further events")
+            (4, ProblemKind::BacklogFull, "reads no further events")
         } else if events_max > 0 && 2 * events >= events_max {
-            (2, "backlog_large", "has used half of its reading limit")
+            (2, ProblemKind::BacklogLarge, "has used half of its reading limit")
         } else {
             return None;
         };
@@ -453,7 +469,7 @@ impl GroupProblems<'_> {
     /// Names the bottleneck of a group whose events are late.
     fn behind(&self) -> Option<ProblemInfo> {
         let BacklogInfo { workers, busy_workers, unread, is_full, .. } = *self.backlog;
-        if self.group.state != "running" || !self.is_behind() {
+        if self.group.state != GroupState::Running || !self.is_behind() {
             return None;
         }
         let service = &self.group.service;
@@ -461,9 +477,9 @@ impl GroupProblems<'_> {
         let behind = |cause: String| {
             let title = format!("{service} is falling behind");
             let pending = self.pending();
-            self.problem(3, "behind", title, format!("{pending}{cause}"))
+            self.problem(3, ProblemKind::Behind, title, format!("{pending}{cause}"))
         };
-        let reason = most.map(|most| most.waits_for.reason);
+        let reason = most.map(|most| &most.waits_for.reason);
         let is_scanning = !is_full && unread > most.map_or(0, |most| most.events);
         let BacklogInfo { payload_bytes, payload_bytes_max, .. } = *self.backlog;
         Some(match reason {
@@ -491,7 +507,7 @@ impl GroupProblems<'_> {
                     self.pending(),
                     self.largest_keys(reason)
                 );
-                self.problem(3, "hot_key", format!("{service} has a hot key"), detail)
+                self.problem(3, ProblemKind::HotKey, format!("{service} has a hot key"), detail)
             }
             Some(WaitReason::Retry | WaitReason::Operator) if !is_scanning => self.blocked_key()?,
             _ if is_scanning => behind(format!(
@@ -505,20 +521,20 @@ impl GroupProblems<'_> {
         })
     }
 
-    fn limited(&self, reason: WaitReason) -> ProblemInfo {
+    fn limited(&self, reason: &WaitReason) -> ProblemInfo {
         let service = &self.group.service;
         let pending = self.pending();
         let advice = "More workers do not help; raise the limit in the plan of the service.";
-        if reason == WaitReason::GroupLimit {
+        if *reason == WaitReason::GroupLimit {
             let title = format!("{service} is at the limit that its author set");
-            return self.problem(2, "limited", title, format!("{pending} {advice}"));
+            return self.problem(2, ProblemKind::Limited, title, format!("{pending} {advice}"));
         }
         let tenants = self.backlog.tenants.iter().take(NAMES_MAX);
         let tenants: Vec<_> =
             tenants.map(|it| format!("{} for {}", it.events, quoted(&it.tenant))).collect();
         let title = format!("{service}: tenants are at the limit that the author set");
         let detail = format!("Events wait: {}. Other tenants go on. {advice}", tenants.join(", "));
-        self.problem(1, "limited", title, detail)
+        self.problem(1, ProblemKind::Limited, title, detail)
     }
 
     /// The problem of a key whose later events wait behind a failed event. Failed events with no events behind them are
@@ -533,17 +549,17 @@ impl GroupProblems<'_> {
             "The later events of the key {} wait until the failed event{event} succeeds or is a dead letter. \
              Other keys go on.{}",
             quoted(&key.key),
-            self.largest_keys(Some(key.waits_for.reason))
+            self.largest_keys(Some(&key.waits_for.reason))
         );
         let title = format!("{} has a blocked key", self.group.service);
         let command = format!("tidings group retrying {}", self.group.name);
-        Some(ProblemInfo { command, ..self.problem(2, "blocked_key", title, detail) })
+        Some(ProblemInfo { command, ..self.problem(2, ProblemKind::BlockedKey, title, detail) })
     }
 
     /// A sentence for each of the keys with the most events, for one reason or for all reasons.
-    fn largest_keys(&self, reason: Option<WaitReason>) -> String {
+    fn largest_keys(&self, reason: Option<&WaitReason>) -> String {
         let keys = self.backlog.keys.iter();
-        let keys = keys.filter(|key| reason.is_none_or(|reason| key.waits_for.reason == reason));
+        let keys = keys.filter(|key| reason.is_none_or(|reason| key.waits_for.reason == *reason));
         let sentences = keys.take(NAMES_MAX).map(|key| {
             let events = count(key.events, "event waits", "events wait");
             format!(" Key {}: {events} for {}.", quoted(&key.key), key.waits_for.text)

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::{GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo};
+use tidings_api::{
+    GroupInfo, GroupState, InstanceInfo, InstanceState, NodeInfo, NodeState, ProblemInfo,
+    ProblemKind,
+};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::service_of;
 
@@ -44,7 +47,7 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
             ),
             service: Some(credential.to_owned()),
             command: COMMAND.to_owned(),
-            ..problem(2, "instance_lost", format!("{credential} has lost {n_lost}"))
+            ..problem(2, ProblemKind::InstanceLost, format!("{credential} has lost {n_lost}"))
         }
     };
     by_credential.into_iter().map(describe).collect()
@@ -82,7 +85,8 @@ impl TroubledService<'_> {
     fn problem(&self, reason: &str, ids: &[&str], groups: &[GroupInfo]) -> ProblemInfo {
         let &Self { service, trouble, credential } = self;
         let problem = trouble.problem(service, &names(ids), reason);
-        let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
+        let is_running =
+            groups.iter().any(|it| it.service == service && it.state == GroupState::Running);
         let (severity, consequence) = if is_running {
             (3, "Other workers handle its events.")
         } else {
@@ -102,7 +106,7 @@ impl TroubledService<'_> {
 
 /// Instances work only while they have a link to the leader, and any node can become the leader.
 fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
-    let up = nodes.iter().filter(|node| node.state == "up");
+    let up = nodes.iter().filter(|node| node.state == NodeState::Up);
     let (open, closed): (Vec<_>, Vec<_>) = up.partition(|node| node.instances_address.is_some());
     let closed: Vec<_> = closed.iter().map(|node| node.name.as_str()).collect();
     (!open.is_empty() && !closed.is_empty()).then(|| ProblemInfo {
@@ -110,7 +114,7 @@ fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
                  on all nodes, and restart the nodes that lacked it."
             .to_owned(),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "instances_not_admitted", format!("Instances cannot connect to {}", names(&closed)))
+        ..problem(3, ProblemKind::InstancesNotAdmitted, format!("Instances cannot connect to {}", names(&closed)))
     })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_api::ProblemInfo;
+use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_node::shared::bridge_status::bridge_name;
 use tracing::{info, warn};
 
@@ -62,7 +62,10 @@ impl ProblemLog {
         for (label, problem) in current {
             metrics.problem_severity.get_or_create(&label).set(problem.severity.into());
             let is_expected = now < self.resumed + STARTING
-                && matches!(&*label.kind, "unavailable" | "node_down" | "not_catching_up");
+                && matches!(
+                    problem.kind,
+                    ProblemKind::Unavailable | ProblemKind::NodeDown | ProblemKind::NotCatchingUp
+                );
             let was_logged = self.open.get(&label).is_some_and(|open| open.is_logged);
             if !is_expected && !was_logged {
                 log(&label, problem);
@@ -79,7 +82,7 @@ impl ProblemLog {
 /// The part of a problem that stays the same while the problem lasts. Its title may count events.
 fn label(problem: &ProblemInfo) -> ProblemLabel {
     let subject = problem.service.as_deref().or(problem.node.as_deref()).unwrap_or("cluster");
-    ProblemLabel { kind: problem.kind.clone(), subject: subject.to_owned() }
+    ProblemLabel { kind: problem.kind.to_string(), subject: subject.to_owned() }
 }
 
 fn log(ProblemLabel { kind, subject }: &ProblemLabel, problem: &ProblemInfo) {

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::{IncidentInfo, ProblemInfo, printable, time_text};
+use tidings_api::{IncidentInfo, IncidentKind, ProblemInfo, ProblemKind, printable, time_text};
 use tidings_state_machine::{Loss, LossCause, LossRecord};
 use tidings_types::name::service_of;
 
 use crate::problems::text::{count, problem};
 
-/// The kind of the problem and of the incident, which has its own alert.
-pub(crate) const EVENTS_LOST: &str = "events_lost";
 /// The losses that a problem describes.
 const DESCRIBED_MAX: usize = 3;
 
@@ -25,7 +23,7 @@ pub(crate) fn loss_problems(records: &[LossRecord], now_ms: u64) -> Vec<ProblemI
 pub(crate) fn loss_incident(record: &LossRecord, node: &str) -> IncidentInfo {
     IncidentInfo {
         time: time_text(record.first_wall_ms),
-        kind: EVENTS_LOST.to_owned(),
+        kind: IncidentKind::EventsLost,
         node: node.to_owned(),
         group: record.loss.group.as_ref().map(ToString::to_string),
         message: describe(&record.loss),
@@ -55,7 +53,7 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
         service: group.map(|group| service_of(group).0.to_owned()),
         group: group.map(str::to_owned),
         command,
-        ..problem(severity, EVENTS_LOST, title)
+        ..problem(severity, ProblemKind::EventsLost, title)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use tidings_api::{ProblemInfo, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, time_text};
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
 use tidings_node::handle::reports::{
@@ -100,7 +100,7 @@ fn handlers_blocked(name: &str, blocked: &BlockedThreads) -> ProblemInfo {
             blocked.handlers
         ),
         command: "tidings group ls".to_owned(),
-        ..problem(3, "handlers_blocked", format!("The handlers of {name} are blocked"))
+        ..problem(3, ProblemKind::HandlersBlocked, format!("The handlers of {name} are blocked"))
     }
 }
 
@@ -136,7 +136,7 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
         ),
     };
     let command = "tidings scheduled ls".to_owned();
-    Some(ProblemInfo { detail, command, ..problem(severity, "clocks_differ", title) })
+    Some(ProblemInfo { detail, command, ..problem(severity, ProblemKind::ClocksDiffer, title) })
 }
 
 /// Such as `1h 30m ahead`, rounded to seconds.
@@ -170,7 +170,7 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
         detail: detail.to_owned(),
         error: Some(errors.join("; ")),
         command,
-        ..problem(severity, "damaged", format!("The data of {name} is damaged"))
+        ..problem(severity, ProblemKind::Damaged, format!("The data of {name} is damaged"))
     })
 }
 
@@ -182,7 +182,7 @@ fn repaired(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(format!("damaged: {}", files.join(", "))),
         command: "tidings node ls".to_owned(),
-        ..problem(2, "repaired", format!("{name} found damaged files at its start"))
+        ..problem(2, ProblemKind::Repaired, format!("{name} found damaged files at its start"))
     })
 }
 
@@ -194,7 +194,7 @@ fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(error),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "checkpoint_failed", format!("{name} cannot write checkpoints"))
+        ..problem(3, ProblemKind::CheckpointFailed, format!("{name} cannot write checkpoints"))
     })
 }
 
@@ -205,7 +205,7 @@ fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.archive_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "archive_failed", format!("{name} cannot move events to its archive"))
+        ..problem(3, ProblemKind::ArchiveFailed, format!("{name} cannot move events to its archive"))
     })
 }
 
@@ -216,7 +216,7 @@ fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "store_failed", format!("{name} cannot use the file of its store"))
+        ..problem(3, ProblemKind::StoreFailed, format!("{name} cannot use the file of its store"))
     })
 }
 
@@ -228,7 +228,7 @@ fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.wipe_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "wipe_failed", format!("{name} cannot wipe erased data from its files"))
+        ..problem(3, ProblemKind::WipeFailed, format!("{name} cannot wipe erased data from its files"))
     })
 }
 
@@ -239,20 +239,31 @@ fn spans_not_exported(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(node.span_export_error.clone()?),
         command: "tidings status".to_owned(),
-        ..problem(1, "spans_not_exported", format!("{name} cannot export spans"))
+        ..problem(1, ProblemKind::SpansNotExported, format!("{name} cannot export spans"))
     })
 }
 
+/// The kinds of problem before and after a certificate has expired.
+struct ExpiryKinds {
+    expires: ProblemKind,
+    expired: ProblemKind,
+}
+
+const OF_CERTIFICATE: ExpiryKinds = ExpiryKinds {
+    expires: ProblemKind::CertificateExpires,
+    expired: ProblemKind::CertificateExpired,
+};
+const OF_AUTHORITY: ExpiryKinds =
+    ExpiryKinds { expires: ProblemKind::AuthorityExpires, expired: ProblemKind::AuthorityExpired };
+
 fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<ProblemInfo> {
-    let expiry = |kind, what, file, advice, expires_ms: u64| {
+    let expiry = |kinds: ExpiryKinds, what, file, advice, expires_ms: u64| {
         let left_ms = expires_ms.saturating_sub(now_ms);
         let (severity, kind, expires) = match left_ms.div_ceil(DAY_MS) {
-            0 => (4, format!("{kind}_expired"), "has expired".to_owned()),
-            1 => (3, format!("{kind}_expires"), "expires within a day".to_owned()),
-            n @ ..=7 => (3, format!("{kind}_expires"), format!("expires within {n} days")),
-            n @ ..=EXPIRY_WARNING_DAYS => {
-                (2, format!("{kind}_expires"), format!("expires within {n} days"))
-            }
+            0 => (4, kinds.expired, "has expired".to_owned()),
+            1 => (3, kinds.expires, "expires within a day".to_owned()),
+            n @ ..=7 => (3, kinds.expires, format!("expires within {n} days")),
+            n @ ..=EXPIRY_WARNING_DAYS => (2, kinds.expires, format!("expires within {n} days")),
             _ => return None,
         };
         let path = status.dir.join(file);
@@ -260,7 +271,7 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
         Some(ProblemInfo {
             detail: format!("{} is valid until {until}. {advice}", path.display()),
             command: "tidings certs show".to_owned(),
-            ..problem(severity, &kind, format!("The {what} of {name} {expires}"))
+            ..problem(severity, kind, format!("The {what} of {name} {expires}"))
         })
     };
     let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
@@ -268,9 +279,9 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
                  itself.";
     let change =
         "Change to a new authority, as described under Certificates in docs/operations/cluster.md.";
-    let own = expiry("certificate", "certificate", CERTIFICATE, renew, status.own_expires_ms);
+    let own = expiry(OF_CERTIFICATE, "certificate", CERTIFICATE, renew, status.own_expires_ms);
     let authority = expiry(
-        "authority",
+        OF_AUTHORITY,
         "certificate authority",
         AUTHORITY,
         change,
@@ -282,7 +293,11 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
         detail: "The node keeps working, but cannot start again with these files.".to_owned(),
         error: Some(error),
         command: "tidings certs show".to_owned(),
-        ..problem(3, "certificate_invalid", format!("The certificate files of {name} are wrong"))
+        ..problem(
+            3,
+            ProblemKind::CertificateInvalid,
+            format!("The certificate files of {name} are wrong"),
+        )
     });
     let own = own.map(|own| ProblemInfo { error: status.error.clone(), ..own });
     [own, authority, invalid].into_iter().flatten().collect()
@@ -302,7 +317,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
     let (severity, kind, title, detail) = match resource {
         Resource::FileDescriptors => (
             if is_paused { 5 } else { 4 },
-            "out_of_file_descriptors",
+            ProblemKind::OutOfFileDescriptors,
             "has run out of file descriptors",
             format!(
                 "{} Find the service that leaks files or sockets, or raise the limit of {} open \
@@ -317,7 +332,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
         ),
         Resource::HttpConnections => (
             3,
-            "out_of_http_connections",
+            ProblemKind::OutOfHttpConnections,
             "has too many HTTP connections",
             format!(
                 "Idle connections are closed early, and new clients may get 429. Find the clients \
@@ -328,7 +343,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
         ),
         Resource::ClusterConnections => (
             2,
-            "out_of_cluster_connections",
+            ProblemKind::OutOfClusterConnections,
             "has too many unknown connections at its cluster port",
             "They show no certificate, and the oldest ones are closed. Let only other nodes reach \
              that port."
@@ -336,7 +351,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
         ),
         Resource::Threads => (
             3,
-            "out_of_threads",
+            ProblemKind::OutOfThreads,
             "cannot start threads",
             "Blocking work waits for the threads that exist. Find the service that leaks threads, \
              or raise the limit on tasks (`ulimit -u`, `TasksMax`) or on memory."
@@ -344,7 +359,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
         ),
         Resource::BlockingThreads => (
             3,
-            "out_of_blocking_threads",
+            ProblemKind::OutOfBlockingThreads,
             "has no idle thread for blocking work",
             "Tasks of `spawn_blocking` have waited for seconds. Find the service whose blocking \
              calls do not return, or check whether the disk stalls."
@@ -368,7 +383,7 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
         return ProblemInfo {
             detail: format!("{cause} It votes again when it has caught up from a leader."),
             command: "tidings node ls".to_owned(),
-            ..problem(3, "tail_cut", format!("{name} waits for a leader"))
+            ..problem(3, ProblemKind::TailCut, format!("{name} waits for a leader"))
         };
     }
     let nodes = names.join(" and ");
@@ -380,7 +395,7 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
              `tidings node continue-without --help`."
         ),
         command: "tidings node ls".to_owned(),
-        ..problem(3, "tail_cut", format!("{name} waits for {nodes} before it votes"))
+        ..problem(3, ProblemKind::TailCut, format!("{name} waits for {nodes} before it votes"))
     }
 }
 
@@ -393,7 +408,11 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
                  running cluster must not name itself there."
                     .to_owned(),
             command: "tidings config show".to_owned(),
-            ..problem(4, "history_forked", format!("{name} and {peer} have different first voters"))
+            ..problem(
+                4,
+                ProblemKind::HistoryForked,
+                format!("{name} and {peer} have different first voters"),
+            )
         };
     }
     ProblemInfo {
@@ -405,7 +424,7 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
              Then replace the node."
         ),
         command: "tidings node ls".to_owned(),
-        ..problem(4, "history_forked", format!("{peer} has another history than {name}"))
+        ..problem(4, ProblemKind::HistoryForked, format!("{peer} has another history than {name}"))
     }
 }
 

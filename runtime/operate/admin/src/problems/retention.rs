@@ -1,6 +1,6 @@
 //! Problems with retention: a group that holds back expired events, and a group that has missed deleted events.
 
-use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo};
+use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo, ProblemKind};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::HeldBack;
 use tidings_types::limits::SEGMENT_BYTES;
@@ -23,7 +23,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> Prob
         command: format!("tidings event {event}"),
         ..problem(
             severity,
-            "retention_held_back",
+            ProblemKind::RetentionHeldBack,
             format!("{name} holds back the retention of {topic}"),
         )
     }
@@ -41,6 +41,10 @@ pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
         service: Some(group.service.clone()),
         group: Some(group.name.clone()),
         command: "tidings topic ls".to_owned(),
-        ..problem(1, "events_missed", format!("{} has started after deleted events", group.name))
+        ..problem(
+            1,
+            ProblemKind::EventsMissed,
+            format!("{} has started after deleted events", group.name),
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! The problems of work for later: a topic without room for scheduled events, and a cron schedule that does not tick.
 
-use tidings_api::{ProblemInfo, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, time_text};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::event::EventTiming;
@@ -22,7 +22,11 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
             show_rounded_size(TOPIC_SCHEDULED_BYTES_MAX)
         ),
         command: format!("tidings scheduled ls --topic {topic}"),
-        ..problem(3, "schedule_full", format!("No more events can be scheduled for {topic}"))
+        ..problem(
+            3,
+            ProblemKind::ScheduleFull,
+            format!("No more events can be scheduled for {topic}"),
+        )
     }
 }
 
@@ -56,7 +60,7 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             service: group.clone(),
             group,
             command: format!("tidings schedule show {name}"),
-            ..problem(2, "schedule_overdue", format!("The schedule {name} is overdue"))
+            ..problem(2, ProblemKind::ScheduleOverdue, format!("The schedule {name} is overdue"))
         }
     };
     overdue.take(SCHEDULES_SHOWN_MAX).map(describe).collect()
@@ -72,7 +76,11 @@ pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<Problem
             time_text(schedule.next_ms)
         ),
         command: format!("tidings schedule run {name}"),
-        ..problem(2, "schedule_ahead", format!("The schedule {name} is ahead of the clock"))
+        ..problem(
+            2,
+            ProblemKind::ScheduleAhead,
+            format!("The schedule {name} is ahead of the clock"),
+        )
     };
     state
         .cron_schedules()

@@ -1,6 +1,6 @@
 //! The problems that supervisors report: a service cannot start, keeps restarting, or has stopped.
 
-use tidings_api::ProblemInfo;
+use tidings_api::{ProblemInfo, ProblemKind, ServiceState};
 
 use crate::problems::text::problem;
 
@@ -18,12 +18,12 @@ pub(super) enum Trouble {
 
 impl Trouble {
     /// The trouble of a service in this state; `None` if the service is being shut down.
-    pub(super) fn of(state: &str) -> Option<Self> {
+    pub(super) fn of(state: &ServiceState) -> Option<Self> {
         match state {
-            "starting" => Some(Self::CannotStart),
-            "running" | "blocked" => Some(Self::Degraded),
-            "restarting" => Some(Self::Restarting),
-            "stopped" => Some(Self::Stopped),
+            ServiceState::Starting => Some(Self::CannotStart),
+            ServiceState::Running | ServiceState::Blocked => Some(Self::Degraded),
+            ServiceState::Restarting => Some(Self::Restarting),
+            ServiceState::Stopped => Some(Self::Stopped),
             _ => None,
         }
     }
@@ -32,10 +32,14 @@ impl Trouble {
     pub(super) fn problem(self, service: &str, places: &str, reason: &str) -> ProblemInfo {
         let heals = "It is tried again and again, and recovers by itself once the cause is fixed.";
         let (severity, kind, verb, advice) = match self {
-            Self::CannotStart => (4, "cannot_start", "cannot start", heals),
-            Self::Degraded => (3, "restarting", "keeps restarting a worker or task", heals),
-            Self::Restarting => (4, "restarting", "keeps restarting", heals),
-            Self::Stopped => (4, "stopped", "has stopped", "Only a restart lets it run again."),
+            Self::CannotStart => (4, ProblemKind::CannotStart, "cannot start", heals),
+            Self::Degraded => {
+                (3, ProblemKind::Restarting, "keeps restarting a worker or task", heals)
+            }
+            Self::Restarting => (4, ProblemKind::Restarting, "keeps restarting", heals),
+            Self::Stopped => {
+                (4, ProblemKind::Stopped, "has stopped", "Only a restart lets it run again.")
+            }
         };
         ProblemInfo {
             detail: advice.to_owned(),

@@ -1,10 +1,10 @@
 //! Creates problems, and formats the keys and counts in their messages.
 
-use tidings_api::{ProblemInfo, printable};
+use tidings_api::{ProblemInfo, ProblemKind, printable};
 
 /// A problem without details.
-pub(crate) fn problem(severity: u8, kind: &str, title: impl Into<String>) -> ProblemInfo {
-    ProblemInfo { severity, kind: kind.to_owned(), title: title.into(), ..ProblemInfo::default() }
+pub(crate) fn problem(severity: u8, kind: ProblemKind, title: impl Into<String>) -> ProblemInfo {
+    ProblemInfo { severity, kind, title: title.into(), ..ProblemInfo::default() }
 }
 
 /// A key or tenant in quotation marks, for the text of a problem. There, backticks mark commands.

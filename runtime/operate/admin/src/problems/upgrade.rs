@@ -1,6 +1,6 @@
 //! Problems of nodes that agree to different cluster versions.
 
-use tidings_api::{NodeInfo, ProblemInfo};
+use tidings_api::{NodeInfo, NodeState, ProblemInfo, ProblemKind};
 use tidings_types::version::ClusterVersion;
 
 use crate::problems::text::problem;
@@ -8,7 +8,8 @@ use crate::problems::text::problem;
 /// An upgrade that waits for some nodes, or nodes that a finished upgrade has left behind.
 pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     let current = nodes.iter().map(|node| node.cluster_version).max()?;
-    let running = nodes.iter().filter(|node| node.state == "up" && node.cluster_version > 0);
+    let running =
+        nodes.iter().filter(|node| node.state == NodeState::Up && node.cluster_version > 0);
     let newest = running.clone().map(|node| node.cluster_version_max).max()?;
     // If all nodes are held, none of them reports the version that this program knows.
     let newest = newest.max(ClusterVersion::NEWEST.get());
@@ -19,17 +20,18 @@ pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
              cluster.version_max there."
         );
         let title = format!("Cluster version {current} is too new for {too_old}");
-        return Some(ProblemInfo { detail, command, ..problem(3, "node_too_old", title) });
+        return Some(ProblemInfo { detail, command, ..problem(3, ProblemKind::NodeTooOld, title) });
     }
-    let awaited =
-        nodes.iter().filter(|node| node.state != "up" || node.cluster_version_max < newest);
+    let awaited = nodes
+        .iter()
+        .filter(|node| node.state != NodeState::Up || node.cluster_version_max < newest);
     let awaited = names(awaited).filter(|_| current < newest)?;
     let detail = format!(
         "Until all nodes run the newer tidings without cluster.version_max, the cluster keeps version {current}, \
          and each node can go back."
     );
     let title = format!("The upgrade to cluster version {newest} waits for {awaited}");
-    Some(ProblemInfo { detail, command, ..problem(1, "upgrade_unfinished", title) })
+    Some(ProblemInfo { detail, command, ..problem(1, ProblemKind::UpgradeUnfinished, title) })
 }
 
 /// The names of the nodes, separated by commas; `None` if there is no node.
@@ -46,7 +48,7 @@ mod tests {
             nodes.iter().zip(1..).map(|(&(state, cluster_version, cluster_version_max), id)| {
                 NodeInfo {
                     name: format!("n{id}"),
-                    state: state.to_owned(),
+                    state: state.into(),
                     cluster_version,
                     cluster_version_max,
                     ..NodeInfo::default()

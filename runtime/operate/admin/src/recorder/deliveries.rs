@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_api::PausedBy;
 use tidings_node::shared::bridge_status::bridge_name;
 use tidings_types::id::{GroupId, TopicId};
 
@@ -39,10 +40,10 @@ pub(crate) enum PauseCause {
 }
 
 impl PauseCause {
-    const fn as_str(self) -> &'static str {
+    const fn paused_by(self) -> PausedBy {
         match self {
-            Self::Operator => "operator",
-            Self::ReadFailed(_) | Self::StoreFailed => "read_error",
+            Self::Operator => PausedBy::Operator,
+            Self::ReadFailed(_) | Self::StoreFailed => PausedBy::ReadError,
         }
     }
 }
@@ -85,7 +86,7 @@ pub(crate) struct AttemptSummary {
 #[serde(default)]
 pub(crate) struct DeliverySummary {
     /// The cause of the pause, as in [`GroupInfo`](tidings_api::GroupInfo).
-    pub(crate) paused_by: Option<String>,
+    pub(crate) paused_by: Option<PausedBy>,
     pub(crate) reason: Option<String>,
     /// Wall time of the pause, or of the first failure.
     pub(crate) since_ms: Option<u64>,
@@ -181,7 +182,7 @@ impl GroupRecord {
         let micros =
             |percent| attempts.durations.percentile(percent).map(|it| it.as_micros() as u64);
         DeliverySummary {
-            paused_by: cause.map(|cause| cause.as_str().to_owned()),
+            paused_by: cause.map(|cause| cause.paused_by()),
             since_ms: pause.as_ref().map_or(failing_since_ms, |pause| pause.since_ms),
             reason: pause.map(|pause| pause.reason),
             consecutive_failures: attempts.n_failed,

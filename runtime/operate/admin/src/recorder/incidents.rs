@@ -93,7 +93,7 @@ impl Incident {
     fn info(&self, node: &str) -> IncidentInfo {
         IncidentInfo {
             time: time_text(self.at_ms),
-            kind: self.kind.as_str().to_owned(),
+            kind: self.kind.into(),
             node: node.to_owned(),
             group: self.group.clone(),
             message: self.message.clone(),
@@ -110,7 +110,7 @@ pub(crate) fn merge_incidents(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
         let is_same = |other: &&IncidentInfo| {
             other.message == incident.message
                 && (other.node == incident.node
-                    || !OF_ONE_NODE.iter().any(|kind| kind.as_str() == incident.kind))
+                    || !OF_ONE_NODE.iter().any(|&kind| incident.kind == kind.into()))
         };
         let newer = merged.iter().rev().find(is_same);
         let is_repeated = newer.is_some_and(|newer| ms_between(&incident, newer) < REPEAT_AFTER_MS);
@@ -137,7 +137,7 @@ mod tests {
     fn an_incident_that_two_nodes_notice_is_listed_once() {
         let incident = |time: &str, node: &str| IncidentInfo {
             time: format!("2026-01-01T00:00:{time}Z"),
-            kind: "node_unreachable".to_owned(),
+            kind: IncidentKind::NodeUnreachable.into(),
             node: node.to_owned(),
             group: None,
             message: "n3 is unreachable".to_owned(),
@@ -145,7 +145,8 @@ mod tests {
         let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];
         assert_eq!(merge_incidents(all), [incident("30", "n1"), incident("01.3", "n2")]);
 
-        let crash = |node| IncidentInfo { kind: "crash".to_owned(), ..incident("01.2", node) };
+        let crash =
+            |node| IncidentInfo { kind: IncidentKind::Crash.into(), ..incident("01.2", node) };
         assert_eq!(merge_incidents(vec![crash("n1"), crash("n2"), crash("n1")]).len(), 2);
     }
 

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tidings_api::AttemptOutcome;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::limits::RECENT_ATTEMPTS_MAX;
 use tidings_types::offset::Offset;
@@ -29,7 +30,7 @@ pub(crate) struct AttemptRecord {
     pub(crate) at_ms: u64,
     pub(crate) duration: Duration,
     /// `done`, `skipped`, `ignored`, `failed` or `dead`.
-    pub(crate) outcome: &'static str,
+    pub(crate) outcome: AttemptOutcome,
     /// The error text. Only failures have a text, so successful attempts allocate nothing.
     pub(crate) message: Option<Box<str>>,
 }
@@ -98,7 +99,7 @@ mod tests {
             worker: WorkerId::new(1),
             at_ms: 0,
             duration: Duration::ZERO,
-            outcome: "failed",
+            outcome: AttemptOutcome::Failed,
             message: Some("x".repeat(MESSAGE_BYTES_MAX).into()),
         }));
         let n_found = |offset| attempts.of(topic, Offset::new(offset), 0).len();

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tidings_api::{
-    BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, UndecodableInfo,
-    printable, time_text,
+    BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, ServiceState,
+    UndecodableInfo, printable, time_text,
 };
 use tidings_node::handle::reports::{Scope, ServiceSummary};
 use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
@@ -111,7 +111,7 @@ impl OpenInstance {
         let may_join = |group: &GroupName| credential.is_none() || permissions.may_join(group);
         // Of another group, an instance may only say that it waits for its permission.
         let is_credible = |group: &GroupName, service: &ServiceSummary| {
-            may_join(group) || service.state == "starting"
+            may_join(group) || service.state == ServiceState::Starting
         };
         let services: Vec<_> = services
             .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
@@ -140,7 +140,8 @@ impl OpenInstance {
         let mut services: BTreeMap<_, _> =
             allowed.map(|(group, it)| (group.to_string(), it)).collect();
         // A new leader knows the members of a group before it has their reports.
-        let member = || ServiceSummary { state: "running".to_owned(), ..ServiceSummary::default() };
+        let member =
+            || ServiceSummary { state: ServiceState::Running, ..ServiceSummary::default() };
         for group in &info.groups {
             services.entry(group.clone()).or_insert_with(member);
         }
@@ -184,8 +185,10 @@ fn publishers(
 }
 
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
-    let states = ["running", "blocked", "restarting", "draining", "stopped"];
-    let state = states.into_iter().find(|state| *state == service.state).unwrap_or("starting");
+    let state = match &service.state {
+        ServiceState::Other(_) => ServiceState::Starting,
+        known => known.clone(),
+    };
     let filters = |filters: &EventFilters| filters.iter().take(GROUP_TYPES_MAX).cloned().collect();
     // Problems put this event into a command that operators copy.
     let is_event = |handler: &&BlockedHandlerInfo| {
@@ -274,12 +277,12 @@ mod tests {
         assert_eq!(reasons, [Some(r"a\nb"), None]);
         assert_eq!(services.keys().collect::<Vec<_>>(), ["billing"]);
         let ServiceSummary { state, workers, blocked_by, .. } = &services["billing"];
-        assert_eq!((state.as_str(), *workers, blocked_by), ("starting", COUNT_MAX, &None));
+        assert_eq!((state, *workers, blocked_by), (&ServiceState::Starting, COUNT_MAX, &None));
         assert_eq!(json!(publishers), json!({"invoices": ["billing"]}));
     }
 
     #[test]
     fn a_member_runs_its_group_before_its_first_report() {
-        assert_eq!(view_of(None).services["billing"].state, "running");
+        assert_eq!(view_of(None).services["billing"].state, ServiceState::Running);
     }
 }

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::ProblemInfo;
-use tidings_replica::{MemberStatus, Role, TimeoutProfile};
+use tidings_api::{Membership, NodeRole, NodeState, ProblemInfo, ProblemKind};
+use tidings_replica::{MemberStatus, TimeoutProfile};
 use tidings_types::id::NodeId;
 
 use crate::problems::text::problem;
-use crate::view::{LocalView, role_text};
+use crate::view::LocalView;
 
 /// The time that a node that has just started may need to reach the leader.
 const STARTING_MS: u64 = 5_000;
@@ -38,12 +38,12 @@ pub(crate) fn judge(views: &mut Views) {
 
 /// Whether the other nodes can go on without this node, and why.
 fn safe_to_stop(node: NodeId, views: &Views, leader: Option<&LeaderView<'_>>) -> (bool, String) {
-    let member = views.get(&node).map_or("", |view| &view.node.member);
+    let member = views.get(&node).map(|view| &view.node.member);
     match leader {
         _ if views.len() == 1 => (false, "it is the only node".to_owned()),
-        _ if member == "learner" => (true, "it does not vote".to_owned()),
+        _ if member == Some(&Membership::Learner) => (true, "it does not vote".to_owned()),
         None => (false, "this node reaches no leader, so it cannot tell".to_owned()),
-        Some(_) if member != "voter" => (true, "it does not vote".to_owned()),
+        Some(_) if member != Some(&Membership::Voter) => (true, "it does not vote".to_owned()),
         Some(leader) => leader.safe_to_stop(node),
     }
 }
@@ -62,7 +62,10 @@ impl<'a> LeaderView<'a> {
     }
 
     fn voters(&self) -> impl Iterator<Item = NodeId> {
-        self.views.iter().filter(|(_, view)| view.node.member == "voter").map(|(&node, _)| node)
+        self.views
+            .iter()
+            .filter(|(_, view)| view.node.member == Membership::Voter)
+            .map(|(&node, _)| node)
     }
 
     fn majority(&self) -> usize {
@@ -81,7 +84,7 @@ impl<'a> LeaderView<'a> {
     /// Whether two nodes are linked: neither of them has just reported the opposite.
     fn are_linked(&self, a: NodeId, b: NodeId) -> bool {
         let denies = |node, peer| {
-            let view = self.views.get(&node).filter(|view| view.node.state == "up");
+            let view = self.views.get(&node).filter(|view| view.node.state == NodeState::Up);
             view.is_some_and(|view| !view.linked.contains(&peer))
         };
         a == b || !(denies(a, b) || denies(b, a))
@@ -89,9 +92,9 @@ impl<'a> LeaderView<'a> {
 
     /// Why the cluster must not depend on a member that answers.
     fn obstacle(&self, member: &MemberStatus) -> Option<&'static str> {
-        let role = self.views.get(&member.node).map_or("", |view| &view.node.role);
+        let role = self.views.get(&member.node).map(|view| &view.node.role);
         match member {
-            _ if role == role_text(Role::Halted) => Some("has halted"),
+            _ if role == Some(&NodeRole::Halted) => Some("has halted"),
             MemberStatus { is_damaged: true, .. } => Some("is damaged and must be replaced first"),
             MemberStatus { is_full: true, .. } => Some("must have disk space first"),
             MemberStatus { is_caught_up: false, .. } => Some("must catch up first"),
@@ -110,7 +113,7 @@ impl<'a> LeaderView<'a> {
             return (false, format!("only {remain} would remain, and {majority} are needed"));
         }
         if self.responding(node).is_none() {
-            let is_up = self.views.get(&node).is_some_and(|view| view.node.state == "up");
+            let is_up = self.views.get(&node).is_some_and(|view| view.node.state == NodeState::Up);
             let reason = if is_up { "the leader does not reach it" } else { "it is down" };
             return (true, reason.to_owned());
         }
@@ -134,7 +137,7 @@ impl<'a> LeaderView<'a> {
             return Vec::new();
         };
         // A node that is down or has halted has a problem that says more.
-        if view.node.state != "up" || view.node.role == role_text(Role::Halted) {
+        if view.node.state != NodeState::Up || view.node.role == NodeRole::Halted {
             return Vec::new();
         }
         let is_stuck = member.is_stuck && !member.is_full && view.node.uptime_ms > STARTING_MS;
@@ -162,7 +165,7 @@ impl<'a> LeaderView<'a> {
         ProblemInfo {
             detail: format!("{cause} It lacks {entries_behind} of the committed log entries."),
             command: "tidings node ls".to_owned(),
-            ..problem(3, "not_catching_up", format!("{node} does not catch up"))
+            ..problem(3, ProblemKind::NotCatchingUp, format!("{node} does not catch up"))
         }
     }
 
@@ -197,7 +200,7 @@ impl<'a> LeaderView<'a> {
             command: "tidings node ls".to_owned(),
             ..problem(
                 severity,
-                "round_trip",
+                ProblemKind::RoundTrip,
                 format!("The round trip to {} is too long", member.node),
             )
         })
@@ -214,13 +217,14 @@ mod tests {
     /// leader's status of that node.
     fn verdicts(n_nodes: u32, change: fn(&mut NodeInfo, &mut MemberStatus)) -> Vec<(bool, String)> {
         let ids = || (1..=n_nodes).map(NodeId::new);
-        let node = NodeInfo { state: "up".into(), member: "voter".into(), ..NodeInfo::default() };
+        let node =
+            NodeInfo { state: NodeState::Up, member: Membership::Voter, ..NodeInfo::default() };
         let view = LocalView { node, linked: ids().collect(), ..LocalView::default() };
         let mut views: Views = ids().map(|node| (node, view.clone())).collect();
         let mut members: Vec<_> = ids().map(MemberStatus::healthy).collect();
         change(&mut views.values_mut().last().unwrap().node, members.last_mut().unwrap());
         let leader = views.values_mut().next().unwrap();
-        leader.node.role = "leader".to_owned();
+        leader.node.role = NodeRole::Leader;
         leader.members = members;
         judge(&mut views);
         views.into_values().map(|it| (it.node.safe_to_stop, it.node.safe_to_stop_reason)).collect()
@@ -243,6 +247,6 @@ mod tests {
         check("n3 must have disk space first", |_, it| it.is_full = true);
         check("n3 is damaged and must be replaced first", |_, it| it.is_damaged = true);
         check("n3 answers too slowly", |_, it| it.long_round_trip = Some(Default::default()));
-        check("n3 has halted", |node, _| node.role = "halted".to_owned());
+        check("n3 has halted", |node, _| node.role = NodeRole::Halted);
     }
 }

@@ -8,8 +8,8 @@ use tidings_api::routes::{
     Watch,
 };
 use tidings_api::{
-    Empty, HistoryInfo, IncidentInfo, InstanceInfo, LostNodes, NodeChangeInfo, NodeInfo,
-    NodeRemoval,
+    Empty, HistoryInfo, IncidentInfo, InstanceInfo, LostNodes, NodeAction, NodeChangeInfo,
+    NodeInfo, NodeRemoval,
 };
 use tidings_types::id::NodeId;
 
@@ -43,7 +43,7 @@ pub(crate) async fn drain(api: Api, call: Call<DrainNode>) -> ApiResult<NodeChan
     let node = call.path.node.parse().map_err(|why| Problem::new(error_codes::BAD_PATH, why))?;
     let Empty {} = api.read_json(call.request).await?;
     api.admin().drain_node(node).await?;
-    let started = NodeChangeInfo { nodes: vec![node.to_string()], done: "draining".into() };
+    let started = NodeChangeInfo { nodes: vec![node.to_string()], done: NodeAction::Draining };
     json(StatusCode::ACCEPTED, &started)
 }
 
@@ -53,8 +53,8 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveNodes>) -> ApiResult<NodeC
     let successor = successor.as_deref().map(node_id).transpose()?;
     let names = nodes.iter().map(ToString::to_string).collect();
     api.admin().remove_nodes(nodes, successor, dry_run).await?;
-    let done = if dry_run { "checked" } else { "removed" };
-    ok(&NodeChangeInfo { nodes: names, done: done.into() })
+    let done = if dry_run { NodeAction::Checked } else { NodeAction::Removed };
+    ok(&NodeChangeInfo { nodes: names, done })
 }
 
 pub(crate) async fn continue_without(
@@ -65,7 +65,7 @@ pub(crate) async fn continue_without(
     let waiting = api.admin().continue_without(node_ids(&nodes)?).await?;
     ok(&NodeChangeInfo {
         nodes: waiting.iter().map(ToString::to_string).collect(),
-        done: "continued".into(),
+        done: NodeAction::Continued,
     })
 }
 

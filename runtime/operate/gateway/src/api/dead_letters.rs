@@ -201,6 +201,8 @@ pub(crate) fn wrong_shape(one_of: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use tidings_api::DeadLetterReason;
+
     use super::*;
 
     fn asked(body: &str) -> Result<(DeadLetterSelection, bool), Problem> {
@@ -217,7 +219,7 @@ mod tests {
         );
         let fits = asked(r#"{"where":{"reason":"fatal","since":"10m"}}"#);
         let expected = DeadLetterFilter {
-            reason: Some("fatal".to_owned()),
+            reason: Some(DeadLetterReason::Fatal),
             since_ms: Some(7),
             ..DeadLetterFilter::default()
         };

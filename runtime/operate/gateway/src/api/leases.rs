@@ -126,10 +126,10 @@ fn describe<'a>(
         fence: delivery.fence(),
         run: plan.workers.map(|_| worker.get()),
         state: row.as_ref().zip(plan.state_version).map(state),
-        given_up: delivery.given_up.as_ref().map(|it| GivenUpInfo {
-            reason: it.reason.as_str().to_owned(),
-            error: it.message.clone(),
-        }),
+        given_up: delivery
+            .given_up
+            .as_ref()
+            .map(|it| GivenUpInfo { reason: it.reason.into(), error: it.message.clone() }),
         wants_reply: wants_reply(delivery, group),
         event: EventInfo::new(delivery.offset, &delivery.event),
     }

@@ -63,9 +63,8 @@ pub(crate) async fn status(api: Api, call: Call<ShowStatus>) -> ApiResult<Status
 pub(crate) async fn problem(_: Api, call: Call<ExplainCode>) -> ApiResult<ErrorCodeInfo> {
     let missing = || Problem::new(error_codes::NOT_FOUND, "there is no such code");
     let row = error_codes::find(&call.path.code).ok_or_else(missing)?;
-    let [code, title, retry, help] =
-        [row.code, row.title, row.retry.as_str(), row.help].map(str::to_owned);
-    ok(&ErrorCodeInfo { code, status: row.status, title, retry, help })
+    let [code, title, help] = [row.code, row.title, row.help].map(str::to_owned);
+    ok(&ErrorCodeInfo { code, status: row.status, title, retry: row.retry.into(), help })
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ impl ReplyWait {
             None => (RequestOutcome::Pending, None, None),
         };
         let published = PublishedInfo { outcome: Some(outcome), reply, error, ..published };
-        if outcome != RequestOutcome::Pending {
+        if published.outcome != Some(RequestOutcome::Pending) {
             return json(StatusCode::OK, &published);
         }
         Ok(json(StatusCode::ACCEPTED, &published)?.with_location(self.location(&published)))

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use tidings::postgres::Connector;
-use tidings_api::BridgeInfo;
+use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::OutboxConfig;
 use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::credential::{Forbidden, TopicPattern};
@@ -31,7 +31,7 @@ impl Outbox {
         let group = GroupName::new(bridge_group(name)).expect(CHECKED);
         let status = BridgeStatus::new(BridgeInfo {
             name: name.to_owned(),
-            direction: "in".to_owned(),
+            direction: BridgeDirection::In,
             url: format!("postgres://{}", connector(&config)?.address()),
             remote: "tidings.outbox".to_owned(),
             topic: config.topics.join(", "),

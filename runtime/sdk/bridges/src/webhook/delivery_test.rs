@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidings_admin::{Admin, Recorder};
-use tidings_api::{GroupInfo, ProblemInfo};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind};
 use tidings_config::config::{Secret, WebhookConfig, WebhookStart};
 use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
@@ -215,7 +215,7 @@ async fn outlast(script: Script, outage: Duration, n_keys: u64, n_events: u32) {
     assert_eq!((n_lost, n_doubled, n_late, n_dead), (0, 0, 0, 0));
     let ids: BTreeSet<_> = receiver.calls().into_iter().map(|call| call.id).collect();
     assert_eq!(ids.len(), n_distinct, "all attempts of an event have one id");
-    assert!(node.problems().await.iter().all(|problem| problem.kind != "failing"));
+    assert!(node.problems().await.iter().all(|problem| problem.kind != ProblemKind::Failing));
 }
 
 #[tokio::test(start_paused = true)]

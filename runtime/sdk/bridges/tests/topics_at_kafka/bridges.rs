@@ -1,6 +1,7 @@
 //! The reports of bridges about Kafka, and which of Kafka's refusals are final.
 
 use rdkafka::message::{Header, OwnedHeaders};
+use tidings_api::BridgeState;
 
 use super::*;
 
@@ -78,7 +79,7 @@ async fn a_reader_that_cannot_fetch_is_failing() {
     cluster.request_errors(RDKafkaApiKey::Fetch, &[error; 1_000]);
     let dir = TempDir::new().expect("a temporary directory can be created");
     let running = start_only(&dir, &brokers, reading()).await;
-    let bridge = wait_for_bridge(&running, "it", |it| it.state == "failing").await;
+    let bridge = wait_for_bridge(&running, "it", |it| it.state == BridgeState::Failing).await;
     assert!(bridge.last_error.as_ref().is_some_and(|it| it.contains("ompression")), "{bridge:?}");
 
     cluster.clear_request_errors(RDKafkaApiKey::Fetch);

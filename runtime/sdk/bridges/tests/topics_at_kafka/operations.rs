@@ -5,6 +5,7 @@ use std::env;
 use std::process::{self, Command, Stdio};
 
 use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
+use tidings_api::DeliveryState;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
@@ -148,7 +149,7 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     assert_eq!(position(&brokers).await, Offset::Offset(1));
 
     let history = node.delivery_history(&id, false).await.unwrap();
-    assert_eq!((&*history.topic, &*history.groups[0].state), ("orders", "dead"));
+    assert_eq!((&*history.topic, &history.groups[0].state), ("orders", &DeliveryState::Dead));
     assert_eq!(history.event.position(), EventPosition::new(0, 0));
 
     node.restart_service(&group()).await.unwrap();

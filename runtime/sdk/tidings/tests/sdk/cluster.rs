@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use tidings::api::{Membership, ProblemKind};
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode};
 use tidings_admin::NodeInternals;
@@ -169,7 +170,7 @@ async fn one_node_grows_to_three() {
         let nodes = cluster.node(1).admin().nodes().await.unwrap();
         nodes.into_iter().map(|node| node.member).collect::<Vec<_>>()
     };
-    while members().await != ["voter", "voter", "voter"] {
+    while members().await != [Membership::Voter, Membership::Voter, Membership::Voter] {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cluster.wait_until_settled("shipping").await;
@@ -258,7 +259,7 @@ mod slow {
         let node = TestNode::builder().start().await;
         let is_reported = async || {
             let problems = node.admin().status().await.unwrap().problems;
-            problems.iter().any(|problem| problem.kind == "duplicate_window")
+            problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
         };
         let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
         for first in (0..200_000).step_by(10_000) {

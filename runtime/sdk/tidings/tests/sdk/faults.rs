@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings::api::{DeadLetterReason, GroupState, ProblemKind};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -142,8 +143,8 @@ async fn poison_event_blocks_only_its_key_and_keeps_its_attempts_after_a_crash()
     assert_eq!(dead_letters.len(), 1);
     let dead_letter = &dead_letters[0];
     assert_eq!(
-        (dead_letter.attempts, dead_letter.reason.as_str()),
-        (ATTEMPTS, "attempts_exhausted")
+        (dead_letter.attempts, &dead_letter.reason),
+        (ATTEMPTS, &DeadLetterReason::AttemptsExhausted)
     );
     assert_eq!(
         (dead_letter.message.as_str(), dead_letter.event.key.as_deref()),
@@ -285,7 +286,7 @@ async fn crash_looping_service_harms_no_other() {
     sleep(Duration::from_secs(600)).await;
     let groups = node.admin().groups().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
-    assert_eq!((group.lag, group.state.as_str()), (100, "restarting"));
+    assert_eq!((group.lag, group.state), (100, GroupState::Restarting));
     assert!(group.reason.as_ref().unwrap().contains("meant to happen"), "{group:?}");
     let n_starts = n_made.load(Ordering::Relaxed);
     assert!((60..=70).contains(&n_starts), "created {n_starts} times");
@@ -373,7 +374,7 @@ async fn events_are_kept_while_a_lagging_group_needs_them() {
     node.wait_until_settled("broken").await;
     assert_eq!(new_group.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [40]);
     let problems = node.admin().overview().await.unwrap().problems;
-    let missed = problems.iter().find(|problem| problem.kind == "events_missed").unwrap();
+    let missed = problems.iter().find(|problem| problem.kind == ProblemKind::EventsMissed).unwrap();
     assert!(missed.detail.starts_with("broken starts at offset 10 of doses"), "{missed:?}");
     let group = tidings_types::name::GroupName::new("drinkers").unwrap();
     let redriven = node.admin().redrive(&group, tidings_admin::DeadLetterSelection::All).await;

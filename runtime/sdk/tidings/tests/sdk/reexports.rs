@@ -19,7 +19,7 @@ use tidings::error::ServiceFailure;
 use tidings::failure::{DeadReason, FinalError};
 use tidings::plan::{OnMaxAttempts, Restart, Strategy};
 use tidings::query::{ForeignKey, ReadStateError};
-use tidings::testkit::TestNode;
+use tidings::testkit::{DeadLetterReason, TestNode};
 use tidings::{Offset, RetryClass};
 
 fn is_plain(_: impl Copy + Debug + Eq + Send + Sync) {}
@@ -70,7 +70,8 @@ fn errors(key: ForeignKey, limit: Duration) {
 async fn dead_letters(node: &TestNode) {
     for dead in node.dead_letters().await {
         let event = dead.event;
-        let _: [String; 5] = [dead.group, dead.topic, dead.reason, dead.message, dead.dead_at];
+        let _: [String; 4] = [dead.group, dead.topic, dead.message, dead.dead_at];
+        let _: DeadLetterReason = dead.reason;
         let _: (u32, u32, u64) = (dead.attempts, event.partition, event.offset);
         let _: [String; 3] = [event.id, event.kind, event.time];
         let _: [Option<String>; 2] = [event.key, event.data_base64];

@@ -13,7 +13,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidings::api::ScheduleInfo;
+use tidings::api::{ProblemKind, ScheduleInfo, ScheduleState};
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode, TestNodeBuilder};
 use tidings_admin::NodeInternals;
@@ -130,7 +130,7 @@ async fn shown(node: &TestNode) -> Option<ScheduleInfo> {
     node.admin().schedule(&sweep()).await.ok()
 }
 
-async fn problems(node: &TestNode) -> BTreeSet<String> {
+async fn problems(node: &TestNode) -> BTreeSet<ProblemKind> {
     node.admin().overview().await.unwrap().problems.into_iter().map(|it| it.kind).collect()
 }
 
@@ -244,12 +244,12 @@ async fn a_service_that_is_down_is_a_problem_and_gets_no_pile_of_ticks() {
     instance.stop().await;
     skip(1.hours()).await;
     skip(1.mins()).await;
-    assert!(problems(node).await.contains("not_running"));
+    assert!(problems(node).await.contains(&ProblemKind::NotRunning));
     for _ in 0..4 {
         skip(1.hours()).await;
     }
-    assert_eq!(shown(node).await.unwrap().state, "waiting");
-    assert!(problems(node).await.contains("schedule_overdue"));
+    assert_eq!(shown(node).await.unwrap().state, ScheduleState::Waiting);
+    assert!(problems(node).await.contains(&ProblemKind::ScheduleOverdue));
 
     let _instance = start().await.unwrap();
     sleep(5.secs()).await;
@@ -294,7 +294,7 @@ async fn a_schedule_follows_the_versions_that_keep_running() {
     assert_eq!(cron_after(15.secs()).await, None);
     cluster.wait_until_settled(GROUP).await;
     assert_eq!((journal.ticks().len(), cluster.node(1).dead_letters().await.len()), (4, 0));
-    assert!(problems(cluster.node(1)).await.contains("events_lost"));
+    assert!(problems(cluster.node(1)).await.contains(&ProblemKind::EventsLost));
 }
 
 /// A lone node believes its clock when it starts.
@@ -308,10 +308,10 @@ async fn a_schedule_that_a_wrong_clock_has_moved_is_a_problem_until_it_is_run() 
         node = journal.service::<Hourly>().start_on(node.stop().await).await;
         sleep(2.secs()).await;
     }
-    assert!(problems(&node).await.contains("schedule_ahead"));
+    assert!(problems(&node).await.contains(&ProblemKind::ScheduleAhead));
     let schedule = node.admin().run_schedule(&sweep()).await.unwrap();
     assert_eq!(schedule.next_at, "2026-01-01T01:00:00+00:00");
-    assert!(!problems(&node).await.contains("schedule_ahead"));
+    assert!(!problems(&node).await.contains(&ProblemKind::ScheduleAhead));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use tidings::api::{AttemptOutcome, DeadLetterReason};
 use tidings::metadata::Metadata;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
@@ -182,9 +183,16 @@ async fn dead_letters_have_their_reason() {
     dead_letters.sort_by_key(|dead_letter| dead_letter.event.offset);
     let reasons: Vec<_> = dead_letters
         .iter()
-        .map(|dead_letter| (dead_letter.reason.as_str(), dead_letter.attempts))
+        .map(|dead_letter| (&dead_letter.reason, dead_letter.attempts))
         .collect();
-    assert_eq!(reasons, [("fatal", 1), ("attempts_exhausted", 5), ("fatal", 1)]);
+    assert_eq!(
+        reasons,
+        [
+            (&DeadLetterReason::Fatal, 1),
+            (&DeadLetterReason::AttemptsExhausted, 5),
+            (&DeadLetterReason::Fatal, 1)
+        ]
+    );
     let messages: Vec<_> =
         dead_letters.iter().map(|dead_letter| dead_letter.message.as_str()).collect();
     assert_eq!(messages[..2], ["invalid digit found in string", "never"]);
@@ -228,9 +236,15 @@ async fn unknown_versions_are_dead_lettered_and_unknown_types_are_ignored() {
     let dead_letters = node.dead_letters().await;
     let reasons: Vec<_> = dead_letters
         .iter()
-        .map(|dead_letter| (dead_letter.reason.as_str(), dead_letter.event.kind.as_str()))
+        .map(|dead_letter| (&dead_letter.reason, dead_letter.event.kind.as_str()))
         .collect();
-    assert_eq!(reasons, [("undecodable", "job.asked.v2"), ("undecodable", "job.asked.v1")]);
+    assert_eq!(
+        reasons,
+        [
+            (&DeadLetterReason::Undecodable, "job.asked.v2"),
+            (&DeadLetterReason::Undecodable, "job.asked.v1")
+        ]
+    );
     assert_eq!(dead_letters[0].message, "version job.asked.v2 is unknown; job.asked.v1 is handled");
     assert_eq!(dead_letters[1].event.data.as_ref().unwrap().get(), "7");
 }
@@ -351,8 +365,8 @@ async fn failed_batch_dead_letters_only_the_failing_event() {
     let dead_letters = node.dead_letters().await;
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(
-        (dead_letters[0].reason.as_str(), dead_letters[0].message.as_str()),
-        ("fatal", "all of them")
+        (&dead_letters[0].reason, dead_letters[0].message.as_str()),
+        (&DeadLetterReason::Fatal, "all of them")
     );
     let content = json!({"who": "poison", "what": "poison"});
     let data: serde_json::Value =
@@ -372,8 +386,8 @@ async fn panic_in_a_batch_dead_letters_only_the_failing_event() {
     let dead_letters = node.dead_letters().await;
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(
-        (dead_letters[0].reason.as_str(), dead_letters[0].attempts),
-        ("attempts_exhausted", 4),
+        (&dead_letters[0].reason, dead_letters[0].attempts),
+        (&DeadLetterReason::AttemptsExhausted, 4),
         "the failure of the whole batch opens the circuit breaker, so three more calls count"
     );
     assert_eq!(dead_letters[0].event.key.as_deref(), Some("panic"));
@@ -548,7 +562,7 @@ mod slow {
         assert!(node.dead_letters().await.is_empty());
         let history = node.admin().delivery_history(&skipped.id.to_string(), false).await.unwrap();
         let attempt = &history.groups[0].attempt_history[0];
-        assert_eq!(attempt.outcome, "skipped");
+        assert_eq!(attempt.outcome, AttemptOutcome::Skipped);
         assert!(attempt.message.as_ref().unwrap().starts_with("the user is gone: "), "{attempt:?}");
     }
 }

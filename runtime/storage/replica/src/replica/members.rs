@@ -81,7 +81,12 @@ impl Replica {
         self.consensus.nodes().removal(nodes, successor)
     }
 
-    pub(super) fn change(&mut self, token: Token, change: &MembershipChange, out: &mut Vec<Output>) {
+    pub(super) fn change(
+        &mut self,
+        token: Token,
+        change: &MembershipChange,
+        out: &mut Vec<Output>,
+    ) {
         let is_valid = change.is_valid(self.node) && self.consensus.can_become_voters(change);
         let reason = if !self.is_leader {
             ProposeRefused::NotLeader

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
-use tidings::api::{BridgeInfo, Empty};
+use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, Empty};
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -62,14 +62,14 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
         return Err(CliError::Usage { what, help: "`tidings bridge ls` lists all bridges" });
     };
     output.one(bridge, show)?;
-    let refused = match bridge.direction.as_str() {
-        "in" => format!("tidings tail bridge.{name}.refused --from start"),
+    let refused = match bridge.direction {
+        BridgeDirection::In => format!("tidings tail bridge.{name}.refused --from start"),
         _ => format!("tidings dead ls bridge.{name}"),
     };
-    match bridge.state.as_str() {
-        "paused" => output.next(&[&format!("tidings bridge resume {name}")]),
+    match bridge.state {
+        BridgeState::Paused => output.next(&[&format!("tidings bridge resume {name}")]),
         _ if bridge.refused > 0 => output.next(&[&refused]),
-        "running" | "idle" => output.next(&["tidings bridge ls"]),
+        BridgeState::Running | BridgeState::Idle => output.next(&["tidings bridge ls"]),
         _ => output.next(&["tidings status"]),
     }
     Ok(())
@@ -84,7 +84,7 @@ fn ends(bridge: &BridgeInfo) -> [String; 2] {
         several if several.contains([',', '*']) => format!("topics {several}"),
         one => format!("topic {one}"),
     };
-    if direction == "in" { [there, here] } else { [here, there] }
+    if *direction == BridgeDirection::In { [there, here] } else { [here, there] }
 }
 
 fn cells(bridge: &BridgeInfo) -> Vec<String> {
@@ -92,7 +92,7 @@ fn cells(bridge: &BridgeInfo) -> Vec<String> {
     let known = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), count);
     vec![
         bridge.name.clone(),
-        bridge.state.clone(),
+        bridge.state.to_string(),
         from,
         to,
         format!("{:.0}/s", bridge.copied_per_second),
@@ -142,7 +142,7 @@ mod tests {
     fn a_bridge_is_shown_in_its_direction() {
         let mut bridge = BridgeInfo {
             name: "orders".to_owned(),
-            direction: "in".to_owned(),
+            direction: BridgeDirection::In,
             url: "kafka://b1".to_owned(),
             remote: "ORDERS".to_owned(),
             topic: "orders".to_owned(),
@@ -152,7 +152,7 @@ mod tests {
         let shown = cells(&bridge);
         assert_eq!(shown[2..4], ["kafka://b1 ORDERS", "topic orders"]);
         assert_eq!(shown[5..], ["12,000", "-", "0"]);
-        bridge.direction = "out".to_owned();
+        bridge.direction = BridgeDirection::Out;
         assert_eq!(cells(&bridge)[2..4], ["topic orders", "kafka://b1 ORDERS"]);
         let url = "https://crm".to_owned();
         let topic = "users, orders.*".to_owned();

@@ -171,7 +171,7 @@ fn report_columns(report: &ProcessReport) -> Vec<String> {
         report.name.to_string(),
         report.pid.map_or_else(dash, |pid| pid.to_string()),
         report.url.clone(),
-        report.role.clone().unwrap_or_else(dash),
+        report.role.as_ref().map_or_else(dash, ToString::to_string),
         format!("{}{}", report.state, reason.unwrap_or_default()),
     ]
 }

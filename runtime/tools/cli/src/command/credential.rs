@@ -419,7 +419,7 @@ fn caller_text(CallerInfo { name, expires_at, permissions }: &CallerInfo) -> Str
     let header = ["CREDENTIAL", "ROLE", "CONSUME", "PUBLISH", "OWN", "EXPIRES"];
     let [consume, publish, own] = grant_cells(permissions);
     let [name, expires_at] = [name, expires_at].map(|text| text.clone().unwrap_or_default());
-    let cells = [name, permissions.role.clone(), consume, publish, own, expires_at];
+    let cells = [name, permissions.role.to_string(), consume, publish, own, expires_at];
     table(&header, [cells.map(or_dash).to_vec()].into_iter())
 }
 

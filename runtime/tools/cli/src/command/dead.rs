@@ -9,7 +9,8 @@ use tidings::api::routes::{
     EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, ShowDeadLetter,
 };
 use tidings::api::{
-    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DiscardInfo, EventRef, NewPayload, RedriveInfo,
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, DiscardInfo, EventRef,
+    NewPayload, RedriveInfo,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -178,8 +179,10 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
 fn remedy(dead_letter: &DeadLetterInfo) -> String {
     let group = &dead_letter.group;
     let event_ref = place_of(dead_letter);
-    match dead_letter.reason.as_str() {
-        "wrong_topic" => format!("tidings dead discard {group} {event_ref} --dry-run"),
+    match dead_letter.reason {
+        DeadLetterReason::WrongTopic => {
+            format!("tidings dead discard {group} {event_ref} --dry-run")
+        }
         _ => format!("tidings dead redrive {group} {event_ref}"),
     }
 }
@@ -193,7 +196,7 @@ fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {
         dead_letter.group.clone(),
         place_of(dead_letter).to_string(),
         dead_letter.event.kind.clone(),
-        dead_letter.reason.clone(),
+        dead_letter.reason.to_string(),
         dead_letter.attempts.to_string(),
         dead_letter.dead_at.clone(),
         dead_letter.message.chars().take(MESSAGE_CHARS_SHOWN).collect(),

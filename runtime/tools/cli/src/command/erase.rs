@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tidings::api::routes::{Erase, ListErasures};
 use tidings::api::{
-    BrokerCopyInfo, EraseInfo, EraseRequest, ErasedCount, ErasureList, ErasureQuery,
+    BrokerCopyInfo, EraseInfo, EraseRequest, ErasedCount, ErasedKind, ErasureList, ErasureQuery,
     PendingErasureInfo, Request,
 };
 use tidings_client::{ClientError, NodeClient};
@@ -108,7 +108,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             "the nodes wipe the bytes from their files by {time}; older backups keep them"
         ));
         output.next(&["tidings erase --pending", EXPORT]);
-    } else if !discard_unhandled && erased.found.iter().any(|it| it.kind == "unhandled_events") {
+    } else if !discard_unhandled
+        && erased.found.iter().any(|it| it.kind == ErasedKind::UnhandledEvents)
+    {
         output.hint(
             "the unhandled events would refuse the erasure, unless you add --discard-unhandled",
         );
@@ -287,7 +289,12 @@ fn describe(erased: &EraseInfo) -> String {
         (!erased.events_counted).then(|| ["events", "-", "-", "all"].map(str::to_owned).to_vec());
     let or_dash = |name: &Option<String>| name.as_deref().unwrap_or("-").to_owned();
     let rows = erased.found.iter().map(|it| {
-        vec![it.kind.replace('_', " "), or_dash(&it.topic), or_dash(&it.group), count(it.count)]
+        vec![
+            it.kind.as_str().replace('_', " "),
+            or_dash(&it.topic),
+            or_dash(&it.group),
+            count(it.count),
+        ]
     });
     format!(
         "{text}\n{}",

@@ -3,8 +3,8 @@
 use serde::Serialize;
 use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
-    AttemptInfo, ChainInfo, ChainQuery, DeliveryHistoryInfo, DuplicateInfo, EventRef,
-    GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
+    AttemptInfo, AttemptOutcome, ChainInfo, ChainQuery, DeliveryHistoryInfo, DeliveryState,
+    DuplicateInfo, EventRef, GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
 };
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
@@ -56,7 +56,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     output.one(&found, show)?;
     let Found { history, chain } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
-    match history.groups.iter().find(|group| group.state == "dead") {
+    match history.groups.iter().find(|group| group.state == DeliveryState::Dead) {
         Some(GroupDeliveryInfo { group, .. }) => {
             output.next(&[&format!("tidings dead show {group} {place}")])
         }
@@ -68,7 +68,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 /// Suggests the first event of the chain that a group has not settled, or else its last event.
 fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
     let mut others = chain.events.iter().filter(|event| Some(event.id.as_str()) != shown_id);
-    let open = others.clone().find(|event| event.groups.iter().any(|it| it.state != "settled"));
+    let open = others
+        .clone()
+        .find(|event| event.groups.iter().any(|it| it.state != DeliveryState::Settled));
     match open.or_else(|| others.next_back()) {
         Some(event) => output.next(&[&format!("tidings event {}", shell_quote(&event.id))]),
         None => output.next(&["tidings group ls"]),
@@ -143,8 +145,8 @@ pub(crate) fn tell(attempt: &AttemptInfo) -> String {
     let AttemptInfo { at, attempt: number, node, worker, duration_us, outcome, message } = attempt;
     let message =
         message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
-    let duration = match outcome.as_str() {
-        "ignored" => String::new(),
+    let duration = match outcome {
+        AttemptOutcome::Ignored => String::new(),
         _ => format!(" in {} µs", count(*duration_us)),
     };
     format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{duration}{message}")

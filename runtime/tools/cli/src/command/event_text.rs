@@ -39,8 +39,9 @@ pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
 }
 
 fn word_for(history: &GroupDeliveryInfo) -> &str {
-    match history.settled_as {
-        None => &history.state,
+    match &history.settled_as {
+        None => history.state.as_str(),
+        Some(SettledAs::Other(word)) => word,
         Some(SettledAs::Handled) => "handled",
         Some(SettledAs::Skipped) => "skipped",
         Some(SettledAs::Ignored) => "ignored (no handler for this type)",
@@ -59,7 +60,7 @@ mod tests {
         status_line(&GroupDeliveryInfo {
             group: "mail".to_owned(),
             service: "mail".to_owned(),
-            state: state.to_owned(),
+            state: state.into(),
             settled_as,
             failed_attempts,
             uncounted_attempts: 0,

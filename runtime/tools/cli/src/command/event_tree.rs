@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings::api::{ChainEventInfo, ChainInfo, GroupDeliveryInfo, SettledAs, printable};
+use tidings::api::{
+    AttemptOutcome, ChainEventInfo, ChainInfo, GroupDeliveryInfo, SettledAs, printable,
+};
 use tidings_types::offset::EventPosition;
 
 use crate::command::event_text::status_line;
@@ -54,11 +56,11 @@ fn event_lines(
 
 /// The word for how the group has settled the event, if that had no effect.
 fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
-    match group.settled_as? {
+    match group.settled_as.as_ref()? {
         SettledAs::Skipped => Some("skipped"),
         SettledAs::Ignored => Some("ignored"),
         SettledAs::ProbablyIgnored => Some("probably ignored"),
-        SettledAs::Handled | SettledAs::Unknown => None,
+        SettledAs::Handled | SettledAs::Unknown | SettledAs::Other(_) => None,
     }
 }
 
@@ -89,7 +91,8 @@ fn event_line(event: &ChainEventInfo) -> String {
 }
 
 fn group_line(group: &GroupDeliveryInfo) -> String {
-    let last = group.attempt_history.last().filter(|attempt| attempt.outcome != "ignored");
+    let last =
+        group.attempt_history.last().filter(|attempt| attempt.outcome != AttemptOutcome::Ignored);
     let detail = match (group.error.as_ref().or(last.and_then(|it| it.message.as_ref())), last) {
         (Some(error), _) => format!(": {}", printable(error)),
         (None, Some(last)) => {

@@ -272,7 +272,7 @@ fn cells(group: &GroupInfo) -> Vec<String> {
     let topics: Vec<_> = patterns.iter().map(TopicPattern::as_str).chain(names).collect();
     vec![
         group.name.clone(),
-        if group.is_failing { "failing".to_owned() } else { group.state.clone() },
+        if group.is_failing { "failing".to_owned() } else { group.state.to_string() },
         group.workers.to_string(),
         count(group.restarts),
         count(group.lag),

@@ -20,7 +20,7 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
         let [workers, busy] = [place.workers, place.busy].map(|n| count(n.into()));
         let is_member = if group.members.contains(&place.node) { "yes" } else { "no" };
         let mut cells =
-            vec![place.node.clone(), place.state.clone(), is_member.to_owned(), workers, busy];
+            vec![place.node.clone(), place.state.to_string(), is_member.to_owned(), workers, busy];
         cells
             .extend(has_instances.then(|| place.version.clone().unwrap_or_else(|| "-".to_owned())));
         cells

@@ -7,7 +7,9 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::json;
 use tidings::api::routes::{ContinueWithout, DrainNode, ListNodes, RemoveNodes, ShowStatus};
-use tidings::api::{Empty, LostNodes, NodeInfo, NodeRemoval};
+use tidings::api::{
+    DrainState, Empty, LostNodes, Membership, NodeInfo, NodeRemoval, NodeState, RetryAdvice,
+};
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -97,7 +99,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Recover(args) => recover::run(context, args),
         Command::Drain { node } => {
             let server = context.client()?;
-            if find(&server, node).await?.state != "up" {
+            if find(&server, node).await?.state != NodeState::Up {
                 return Err(CliError::Usage {
                     what: format!("{node} does not run, so there is nothing to drain"),
                     help: "`tidings node ls` shows which nodes run",
@@ -106,7 +108,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             drain(context, node).await?;
             output.hint("it stays a replica until it is stopped, and works again after a restart");
             let nodes = server.call(ListNodes::request()).await?;
-            if nodes.iter().all(|node| node.state != "up" || node.drain.is_some()) {
+            if nodes.iter().all(|node| node.state != NodeState::Up || node.drain.is_some()) {
                 output.hint("no node handles events now: restart a drained one");
             }
             Ok(())
@@ -117,7 +119,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let text = format!("{node} {verdict}: {}", info.safe_to_stop_reason);
             output.one(&info, |_| text.clone())?;
             if info.safe_to_stop {
-                if info.state == "up" {
+                if info.state == NodeState::Up {
                     output.next(&[&format!("tidings node drain {node}")]);
                 }
                 return Ok(());
@@ -174,7 +176,7 @@ async fn remove(
     let removed = request_removal(context, &server, nodes, successor, true).await?;
     for node in nodes {
         // Without a drain, other nodes would repeat the events that this node is handling.
-        if find(&server, *node).await?.state == "up" {
+        if find(&server, *node).await?.state == NodeState::Up {
             drain(context, *node).await?;
         }
     }
@@ -191,7 +193,7 @@ async fn remove(
         cluster.forget(nodes)?;
     }
     let remaining = server.call(ListNodes::request()).await.unwrap_or_default();
-    if remaining.iter().filter(|node| node.member == "voter").count() == 1 {
+    if remaining.iter().filter(|node| node.member == Membership::Voter).count() == 1 {
         context.output.hint("one node is left, with the only copy of the events");
     }
     context.output.next(&["tidings node ls"]);
@@ -214,7 +216,7 @@ async fn request_removal(
     loop {
         match server.call(RemoveNodes::request(&body)).await {
             Err(ClientError::Refused(problem))
-                if problem.retry == "same" && Instant::now() < deadline =>
+                if problem.retry == RetryAdvice::Same && Instant::now() < deadline =>
             {
                 if !std::mem::replace(&mut has_told, true) {
                     let minutes = CATCH_UP_TIMEOUT.as_secs() / 60;
@@ -252,7 +254,7 @@ async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let info = loop {
         let info = find(&server, node).await?;
-        if info.drain.as_deref() == Some("drained") {
+        if info.drain == Some(DrainState::Drained) {
             break info;
         }
         if Instant::now() > deadline {
@@ -304,17 +306,21 @@ pub(crate) fn nodes_table(nodes: &[NodeInfo]) -> String {
             )
         };
         let state = match (&node.drain, &node.link_error) {
-            (Some(drain), _) if node.state == "up" => drain.clone(),
-            (_, Some(error)) if node.state != "up" => format!("{}: {error}", node.state),
-            _ => node.state.clone(),
+            (Some(drain), _) if node.state == NodeState::Up => drain.to_string(),
+            (_, Some(error)) if node.state != NodeState::Up => format!("{}: {error}", node.state),
+            _ => node.state.to_string(),
         };
-        let role = if node.member == "voter" { &node.role } else { &node.member };
+        let role = if node.member == Membership::Voter {
+            node.role.as_str()
+        } else {
+            node.member.as_str()
+        };
         let safe = if node.safe_to_stop { "yes" } else { "no" };
         let rounded = |bytes: u64| show_size(bytes.next_multiple_of(1 << 20));
         vec![
             node.name.clone(),
             state,
-            role.clone(),
+            role.to_owned(),
             node.term.to_string(),
             node.entries_behind.to_string(),
             micros(node.round_trip_us),

@@ -303,7 +303,7 @@ mod tests {
             detail: format!("{at}missing field `data` at line 1 column 12"),
             code: "T0203".to_owned(),
             status: 422,
-            retry: retry.to_owned(),
+            retry: retry.into(),
             help: Some("look; nothing was stored".to_owned()),
             line,
             ..Problem::default()

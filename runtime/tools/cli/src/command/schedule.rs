@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ListSchedules, RemoveSchedule, RunSchedule, SetSchedule, ShowSchedule};
-use tidings::api::{Empty, NewSchedule, ScheduleInfo, TickInfo, printable};
+use tidings::api::{Empty, NewSchedule, ScheduleInfo, ScheduleState, TickInfo, printable};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 
@@ -109,9 +109,9 @@ fn cells(schedule: &ScheduleInfo) -> Vec<String> {
 fn details(schedule: &ScheduleInfo) -> String {
     let ScheduleInfo { name, cron, description, zone, topic, kind, key, next_at, .. } = schedule;
     let owner = schedule.group.as_ref().map(|group| format!(", declared by the service {group}"));
-    let delay = match schedule.state.as_str() {
-        "waiting" => ", waits until the last tick is handled",
-        "late" => ", late; see `tidings status`",
+    let delay = match schedule.state {
+        ScheduleState::Waiting => ", waits until the last tick is handled",
+        ScheduleState::Late => ", late; see `tidings status`",
         _ => "",
     };
     let last = schedule.last_tick.as_ref().map(|TickInfo { due_at, is_pending, .. }| {

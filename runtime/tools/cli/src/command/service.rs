@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use tidings::api::routes::{ListServices, RestartService, ShowService};
-use tidings::api::{ChildInfo, Empty, RestartInfo, ServiceInfo};
+use tidings::api::{ChildInfo, Empty, RestartInfo, RestartPolicy, ServiceInfo};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
@@ -65,6 +65,7 @@ fn tree(services: &[ServiceInfo]) -> String {
 fn of_service(service: &ServiceInfo) -> String {
     let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
     // An instance reports neither its strategy nor its children.
+    let strategy = strategy.as_str();
     let strategy =
         if strategy.is_empty() { "an instance".to_owned() } else { strategy.replace('_', " ") };
     let restarts = count_noun(*restarts, "restart");
@@ -88,8 +89,8 @@ fn of_service(service: &ServiceInfo) -> String {
 fn of_child(child: &ChildInfo) -> String {
     let ChildInfo { name, state, since_ms, .. } = child;
     let mut parts = vec![format!("{name}   {state} {}", shown(*since_ms))];
-    if child.restart != "permanent" {
-        parts.push(child.restart.clone());
+    if child.restart != RestartPolicy::Permanent {
+        parts.push(child.restart.to_string());
     }
     if let Some(running) = &child.running {
         let others = child.in_flight.saturating_sub(1);
@@ -124,15 +125,15 @@ fn shown(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tidings::api::RunningInfo;
+    use tidings::api::{ChildState, RestartStrategy, RunningInfo, ServiceState};
 
     use super::*;
 
     fn child(name: &str) -> ChildInfo {
         ChildInfo {
             name: name.to_owned(),
-            restart: "permanent".to_owned(),
-            state: "running".to_owned(),
+            restart: RestartPolicy::Permanent,
+            state: ChildState::Running,
             since_ms: 61_250,
             restarts: 0,
             last_reason: None,
@@ -162,13 +163,13 @@ mod tests {
             last_reason: Some("no such host".to_owned()),
             ..child("worker 0")
         };
-        let poller = ChildInfo { restart: "transient".to_owned(), ..child("task poll") };
+        let poller = ChildInfo { restart: RestartPolicy::Transient, ..child("task poll") };
         let service = ServiceInfo {
             group: "mail".to_owned(),
             node: "n2".to_owned(),
-            state: "running".to_owned(),
+            state: ServiceState::Running,
             reason: None,
-            strategy: "rest_for_one".to_owned(),
+            strategy: RestartStrategy::RestForOne,
             restarts: 1,
             children: vec![poller, busy, child("worker 1")],
             ..ServiceInfo::default()

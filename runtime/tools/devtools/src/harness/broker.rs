@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidings::api::routes::{ListBridges, ReadEvents};
-use tidings::api::{EventInfo, PageQuery};
+use tidings::api::{BridgeState, DeadLetterReason, EventInfo, PageQuery};
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
 use tidings_types::offset::{EventPosition, Offset};
@@ -69,7 +69,7 @@ pub(super) async fn read_dead_letters(
         sleep(POLL_INTERVAL).await;
         let bridges = client.call(ListBridges::request()).await;
         let bridge = bridges.ok().and_then(|mut bridges| bridges.pop());
-        let is_connected = bridge.as_ref().is_some_and(|it| it.state == "running");
+        let is_connected = bridge.as_ref().is_some_and(|it| it.state == BridgeState::Running);
         let n_now = bridge.map_or(0, |bridge| bridge.copied);
         if n_now != n_copied || !is_connected {
             since = Instant::now();
@@ -112,7 +112,7 @@ fn dead_letter(group: u32, event: &EventInfo) -> Option<(u64, HistoryEvent)> {
         offset,
         event: number_of(&event.id)?,
         attempts: header("deadletterattempts")?.parse().ok()?,
-        is_fatal: header("deadletterreason")? != "attempts_exhausted",
+        is_fatal: header("deadletterreason")? != DeadLetterReason::AttemptsExhausted.as_str(),
     };
     Some((offset, seen))
 }

@@ -10,8 +10,8 @@ use tidings::api::routes::{
     ListDeadLettersOfGroup, ListGroups, ListNodes, ReadEvents, ShowStatus, ShowTopic,
 };
 use tidings::api::{
-    DeadLetterInfo, DeadLetterList, DeadLetterQuery, EventInfo, GroupInfo, PageQuery, Request,
-    StatusInfo,
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, GroupInfo,
+    Membership, NodeRole, PageQuery, Request, StatusInfo,
 };
 use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
@@ -105,7 +105,7 @@ impl Inspector {
         let incarnation = self.journal.address(self.node).incarnation;
         let status = self.call(ShowStatus::request()).await?;
         let StatusInfo { term, commit_index: commit, applied_index: applied, .. } = status;
-        let leads = status.role == "leader";
+        let leads = status.role == NodeRole::Leader;
         // The status has no last index; it is at least the commit index.
         let last = commit;
         let node = self.node;
@@ -117,7 +117,11 @@ impl Inspector {
     /// The nodes that vote.
     pub(super) async fn voters(&mut self) -> Result<BTreeSet<String>, NoAnswer> {
         let nodes = self.call(ListNodes::request()).await?;
-        Ok(nodes.into_iter().filter(|node| node.member == "voter").map(|node| node.name).collect())
+        Ok(nodes
+            .into_iter()
+            .filter(|node| node.member == Membership::Voter)
+            .map(|node| node.name)
+            .collect())
     }
 
     /// Waits until every group has settled all events, as long as they make progress: slow handlers
@@ -232,7 +236,7 @@ impl Inspector {
     fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
         // The run has killed three processes during a slow handler. A process that crashes by
         // itself fails the run anyway.
-        if reason == "process_crashed" {
+        if *reason == DeadLetterReason::ProcessCrashed {
             return;
         }
         self.journal.update_group(group, |summary| {
@@ -281,7 +285,7 @@ impl Inspector {
             offset,
             event,
             attempts: dead_letter.attempts,
-            is_fatal: dead_letter.reason != "attempts_exhausted",
+            is_fatal: dead_letter.reason != DeadLetterReason::AttemptsExhausted,
         };
         match self.workload.number_of(id) {
             Some(event) => self.recorder.record(line(event)),

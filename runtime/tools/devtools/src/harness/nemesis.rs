@@ -15,6 +15,7 @@ use std::{fs, io};
 
 use rustix::process::Signal;
 use thiserror::Error;
+use tidings::api::NodeRole;
 use tidings::api::routes::ShowStatus;
 use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
@@ -435,7 +436,7 @@ impl Nemesis {
         for node in self.members_of(self.cell) {
             let Some(port) = self.journal.address(node).port else { continue };
             let status = Connection::local(port).call(ShowStatus::request()).await;
-            if status.is_ok_and(|status| status.role == "leader") {
+            if status.is_ok_and(|status| status.role == NodeRole::Leader) {
                 return Some(node);
             }
         }

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings::api::BridgeInfo;
 use tidings::api::routes::{ListBridges, ListTopics};
+use tidings::api::{BridgeInfo, BridgeState};
 use tidings_checker::program::ProgramFailure;
 use tidings_config::config::OutboxConfig;
 use tokio::time::{Instant, sleep};
@@ -80,7 +80,7 @@ async fn look(
 }
 
 fn is_empty(relay: &BridgeInfo) -> bool {
-    relay.lag == Some(0) && matches!(relay.state.as_str(), "running" | "idle")
+    relay.lag == Some(0) && matches!(relay.state, BridgeState::Running | BridgeState::Idle)
 }
 
 fn failure(relay: &BridgeInfo) -> Option<ProgramFailure> {
@@ -107,14 +107,13 @@ mod tests {
     /// A relay that cannot reach its database may still show the lag of its last round.
     #[test]
     fn only_a_working_relay_without_lag_and_refusals_passes() {
-        let passes = |state: &str, lag, refused| {
-            let state = state.to_owned();
+        let passes = |state, lag, refused| {
             failure(&BridgeInfo { state, lag, refused, ..BridgeInfo::default() }).is_none()
         };
-        assert!(passes("running", Some(0), 0));
-        assert!(!passes("running", Some(1), 0));
-        assert!(!passes("running", None, 0));
-        assert!(!passes("running", Some(0), 1));
-        assert!(!passes("failing", Some(0), 0));
+        assert!(passes(BridgeState::Running, Some(0), 0));
+        assert!(!passes(BridgeState::Running, Some(1), 0));
+        assert!(!passes(BridgeState::Running, None, 0));
+        assert!(!passes(BridgeState::Running, Some(0), 1));
+        assert!(!passes(BridgeState::Failing, Some(0), 0));
     }
 }

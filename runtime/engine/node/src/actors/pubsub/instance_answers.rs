@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use tidings_api::ServiceState;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
@@ -129,7 +130,8 @@ fn served_elsewhere(
         let report = shared.instances.describe(member).and_then(|it| it.report);
         let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
         member != asker
-            && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))
+            && (!member.is_instance()
+                || service.is_some_and(|it| it.state == ServiceState::Running))
     };
     let groups = names.iter().filter_map(|name| state.group(name));
     let served =

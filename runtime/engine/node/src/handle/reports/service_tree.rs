@@ -10,7 +10,7 @@ use tidings_types::seam::millis;
 
 use crate::shared::Shared;
 use crate::shared::service_registry::{ChildState, ChildStatus, ServiceStatus};
-use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
+use tidings_api::{ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, ServiceInfo};
 
 /// Workers that a tree lists. The dashboard asks for the trees again and again.
 const LISTED_WORKERS_MAX: usize = 64;
@@ -39,16 +39,15 @@ impl Shared {
         ServiceInfo {
             group: group.to_string(),
             node: self.name.clone(),
-            state: service.state.as_str().to_owned(),
+            state: service.state.into(),
             since_ms: millis(now.saturating_sub(service.since)),
             workers: service.n_workers,
             reason: service.reason.clone(),
             strategy: match service.strategy {
-                Strategy::OneForOne => "one_for_one",
-                Strategy::OneForAll => "one_for_all",
-                Strategy::RestForOne => "rest_for_one",
-            }
-            .to_owned(),
+                Strategy::OneForOne => RestartStrategy::OneForOne,
+                Strategy::OneForAll => RestartStrategy::OneForAll,
+                Strategy::RestForOne => RestartStrategy::RestForOne,
+            },
             restarts: service.n_restarts,
             busy: workers.iter().filter_map(running_since).count() as u32,
             omitted: (n_children - children.len()) as u32,
@@ -64,12 +63,11 @@ impl Shared {
         ChildInfo {
             name: child.name.clone(),
             restart: match child.restart {
-                Restart::Permanent => "permanent",
-                Restart::Transient => "transient",
-                Restart::Temporary => "temporary",
-            }
-            .to_owned(),
-            state: child.state.as_str().to_owned(),
+                Restart::Permanent => RestartPolicy::Permanent,
+                Restart::Transient => RestartPolicy::Transient,
+                Restart::Temporary => RestartPolicy::Temporary,
+            },
+            state: child.state.into(),
             since_ms: millis(now.saturating_sub(child.since)),
             restarts: child.n_restarts,
             last_reason: child.last_reason.clone(),

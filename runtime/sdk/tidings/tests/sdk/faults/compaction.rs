@@ -1,5 +1,6 @@
 //! A compacted topic on a whole node: its size, its readers, and the groups that replay it.
 
+use tidings::api::ProblemKind;
 use tidings_admin::SeekTo;
 use tidings_types::name::GroupName;
 
@@ -60,7 +61,9 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     assert_eq!(journal.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [199, 199]);
     assert_eq!(node.state::<Lister>("bob").await, Some(vec![199]));
     let problems = node.admin().overview().await.unwrap().problems;
-    let missed = problems.iter().filter(|it| it.kind.starts_with("events_"));
+    let missed = problems
+        .iter()
+        .filter(|it| matches!(it.kind, ProblemKind::EventsLost | ProblemKind::EventsMissed));
     // A group without state wants only the newest event of each key.
     assert_eq!(Vec::from_iter(missed.map(|it| it.group.as_deref())), [Some("lister")]);
 

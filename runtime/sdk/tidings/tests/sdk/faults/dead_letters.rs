@@ -1,5 +1,6 @@
 //! Dead letters on a whole node: edit, redrive, find, discard, seek, and the quota.
 
+use tidings::api::ProblemKind;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -249,7 +250,8 @@ async fn full_quota_blocks_only_failing_keys_and_shows_in_the_status() {
     tokio::time::sleep(60.secs()).await;
     assert_eq!((journal.attempts("ann", 1).len(), journal.attempts("bob", 2).len()), (0, 1));
     let problems = admin.status().await.unwrap().problems;
-    let full = problems.iter().find(|problem| problem.kind == "dead_letters_full").unwrap();
+    let full =
+        problems.iter().find(|problem| problem.kind == ProblemKind::DeadLettersFull).unwrap();
     assert!(full.detail.contains("with 2 dead letters. 1 key waits"), "{full:?}");
 
     assert_eq!(admin.discard(&group, DeadLetterSelection::All).await, Ok(2));

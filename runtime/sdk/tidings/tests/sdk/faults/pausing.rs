@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tidings::api::GroupState;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -152,7 +153,7 @@ async fn seek_moves_the_group_position() {
     let result = seek(&node, SeekTo::Offset(Offset::new(6)), false).await.unwrap();
     assert_eq!((result.redelivers, result.skips), (0, 1));
     let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
-    assert_eq!(node.admin().group(&name).await.unwrap().state, "paused", "still paused");
+    assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Paused, "still paused");
     node.admin().resume(&name).await.unwrap();
     node.wait_until_settled("picky").await;
     assert_eq!(numbers(&journal, 9), [10]);
@@ -194,7 +195,7 @@ async fn seek_waits_for_running_handlers() {
     sleep(1.secs()).await;
     let refused = node.admin().seek(&name, &doses, SeekTo::Start, false).await;
     assert!(matches!(refused, Err(SeekError::HandlersRunning { .. })), "{refused:?}");
-    assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
+    assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Running);
     node.wait_until_settled("slow").await;
     node.publish(dose("ann", 5)).await;
     sleep(1.secs()).await;
@@ -212,7 +213,7 @@ async fn seek_waits_for_running_handlers() {
     assert!(tokio::time::timeout(1.secs(), seek).await.is_err(), "the caller gives up");
     sleep(4.secs()).await;
     let shown = node.admin().group(&name).await.unwrap();
-    assert_eq!((shown.state.as_str(), shown.reason, shown.lag), ("running", None, 2));
+    assert_eq!((shown.state, shown.reason, shown.lag), (GroupState::Running, None, 2));
     node.wait_until_settled("slow").await;
 }
 
@@ -317,7 +318,7 @@ mod slow {
         IS_DOWN.store(false, Ordering::Relaxed);
         node.wait_until_settled("dependent").await;
         assert!(node.dead_letters().await.is_empty());
-        assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
+        assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Running);
         for n in 0..100 {
             let who = format!("u{n}");
             let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);
@@ -339,13 +340,13 @@ mod slow {
         let name = group("picky");
         node.publish(dose("ann", 0)).await;
         node.wait_until_settled("picky").await;
-        assert_eq!(node.admin().pause(&name).await.unwrap().state, "paused");
+        assert_eq!(node.admin().pause(&name).await.unwrap().state, GroupState::Paused);
         node.publish(dose("ann", 2)).await;
         let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
         node.publish(dose("ann", 4)).await;
         sleep(30.mins()).await;
         let shown = node.admin().group(&name).await.unwrap();
-        assert_eq!((shown.state.as_str(), shown.lag, journal.all().len()), ("paused", 2, 1));
+        assert_eq!((shown.state, shown.lag, journal.all().len()), (GroupState::Paused, 2, 1));
         node.admin().resume(&name).await.unwrap();
         node.wait_until_settled("picky").await;
         let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();

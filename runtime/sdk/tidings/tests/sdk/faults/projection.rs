@@ -4,6 +4,7 @@ use std::fs::{create_dir_all, write};
 use std::future::pending;
 use std::path::Path;
 
+use tidings::api::GroupState;
 use tidings::prelude::*;
 use tidings::projection::Error;
 use tidings::redb::{Database, ReadableTable, TableDefinition};
@@ -130,7 +131,7 @@ async fn damaged_projection_keeps_its_events_waiting() {
     sleep(1.mins()).await;
     let group = GroupName::new("counter").expect("the name is valid");
     let group = node.admin().group(&group).await.unwrap();
-    assert_eq!((group.state.as_str(), group.lag, group.dead_letters), ("restarting", 1, 0));
+    assert_eq!((group.state, group.lag, group.dead_letters), (GroupState::Restarting, 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");
 }

@@ -1,5 +1,6 @@
 //! A handler that uses a read model of its process must never see that model while it is behind.
 
+use tidings::api::ProblemKind;
 use tidings::testkit::TestNodeBuilder;
 use tidings_admin::SeekTo;
 use tidings_types::name::GroupName;
@@ -165,7 +166,7 @@ async fn a_replay_that_cannot_finish_is_a_problem() {
     let node = shop.services().start_on(node.stop().await).await;
     let problem = async || {
         let problems = node.admin().overview().await.unwrap().problems;
-        problems.into_iter().find(|it| it.kind == "read_model_behind")
+        problems.into_iter().find(|it| it.kind == ProblemKind::ReadModelBehind)
     };
     sleep(15.secs()).await;
     let shown = problem().await.expect("the replay is stuck");

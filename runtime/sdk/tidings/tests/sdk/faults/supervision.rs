@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tidings::api::{ChildInfo, ServiceInfo};
+use tidings::api::{ChildInfo, ChildState, ServiceInfo, ServiceState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -99,7 +99,7 @@ async fn crashed_task_restarts_the_workers_after_it_without_failed_attempts() {
     let names: Vec<_> = tree.children.iter().map(|child| child.name.as_str()).collect();
     assert_eq!(names, ["task connection", "worker 0", "worker 1"]);
     let task = child(&tree, "task connection");
-    assert_eq!((task.state.as_str(), task.restarts), ("running", 1));
+    assert_eq!((&task.state, task.restarts), (&ChildState::Running, 1));
     assert_eq!(task.last_reason.as_deref(), Some("lost its connection"));
     let worker = child(&tree, "worker 0");
     assert_eq!((worker.restarts, &worker.last_reason), (1, &None), "it stopped on request");
@@ -132,10 +132,12 @@ impl Ending {
 async fn finished_tasks_are_restarted_only_if_their_type_requires_it() {
     let node = TestNode::start(|| Ending).await;
     let are_gone = |tree: &ServiceInfo| {
-        ["task once", "task never"].iter().all(|name| child(tree, name).state == "stopped")
+        ["task once", "task never"]
+            .iter()
+            .all(|name| child(tree, name).state == ChildState::Stopped)
     };
     let tree = tree_when(&node, "ending", are_gone).await;
-    assert_eq!((tree.state.as_str(), tree.restarts), ("running", 0));
+    assert_eq!((&tree.state, tree.restarts), (&ServiceState::Running, 0));
     let reason = child(&tree, "task never").last_reason.clone().expect("the task crashed");
     assert!(reason.contains("meant to happen"), "{reason}");
     node.publish(dose("ann", 1)).await;

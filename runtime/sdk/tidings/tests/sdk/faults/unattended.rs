@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use tidings::api::DeadLetterReason;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -56,8 +57,8 @@ async fn an_operators_dead_letter_unblocks_its_key() {
     };
     let dead_letter = give_up(1).await.unwrap();
     assert_eq!(
-        (dead_letter.reason.as_str(), dead_letter.message.as_str(), dead_letter.event.offset),
-        ("operator", "customer has left", 1)
+        (&dead_letter.reason, dead_letter.message.as_str(), dead_letter.event.offset),
+        (&DeadLetterReason::Operator, "customer has left", 1)
     );
     node.wait_until_settled("stuck").await;
     assert_eq!(journal.attempts("ann", 14), [1]);

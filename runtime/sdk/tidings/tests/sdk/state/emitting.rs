@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidings::api::ProblemInfo;
+use tidings::api::{ProblemInfo, ProblemKind};
 use tidings_admin::ChainOf;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
@@ -67,7 +67,7 @@ async fn ids_of_pongs(node: &TestNode, n_max: usize) -> Vec<String> {
     events.iter().map(|(_, event)| event.id().to_owned()).collect()
 }
 
-async fn problems(node: &TestNode, kind: &str) -> Vec<ProblemInfo> {
+async fn problems(node: &TestNode, kind: ProblemKind) -> Vec<ProblemInfo> {
     let all = node.admin().status().await.expect("the node runs").problems;
     all.into_iter().filter(|problem| problem.kind == kind).collect()
 }
@@ -115,7 +115,7 @@ async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() 
         let duplicates = history.unwrap().groups.remove(0).duplicates;
         assert_eq!(duplicates.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), expected);
     }
-    let [problem] = problems(&node, "emitted_duplicate").await.try_into().unwrap();
+    let [problem] = problems(&node, ProblemKind::EmittedDuplicate).await.try_into().unwrap();
     assert!(problem.title.contains("player") && problem.detail.contains("poll-7"), "{problem:?}");
 }
 
@@ -146,11 +146,11 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     node.publish(ping("timer")).await;
     node.publish(ping("poll")).await;
     sleep(1.mins()).await;
-    assert!(problems(&node, "event_cycle").await.is_empty());
+    assert!(problems(&node, ProblemKind::EventCycle).await.is_empty());
 
     node.publish(ping("rally")).await;
     sleep(1.mins()).await;
-    let cycles = problems(&node, "event_cycle").await;
+    let cycles = problems(&node, ProblemKind::EventCycle).await;
     let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.group.as_deref()).collect();
     assert_eq!(groups, ["player", "wall"].into());
     assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
@@ -159,7 +159,7 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
 
     node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
     sleep(70.secs()).await;
-    assert!(problems(&node, "event_cycle").await.is_empty());
+    assert!(problems(&node, ProblemKind::EventCycle).await.is_empty());
 }
 
 /// Two events of one key set the same timer. Only the second event, which has replaced it, leads to it.

@@ -1,6 +1,8 @@
 //! Arguments that select dead letters: by name, by condition, or all.
 
-use tidings::api::{DeadLetterConditions, DeadLetterQuery, EventRef, SelectionRequest};
+use tidings::api::{
+    DeadLetterConditions, DeadLetterQuery, DeadLetterReason, EventRef, SelectionRequest,
+};
 use tidings_command::error::CliError;
 
 /// Conditions that dead letters must meet.
@@ -15,7 +17,7 @@ pub(crate) struct DeadLetterFilterArgs {
     /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed,
     /// waited_too_long or wrong_topic
     #[arg(long)]
-    reason: Option<String>,
+    reason: Option<DeadLetterReason>,
     /// Only with this text in the last error
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
@@ -73,7 +75,7 @@ mod tests {
 
     fn filter() -> DeadLetterFilterArgs {
         DeadLetterFilterArgs {
-            reason: Some("fatal".to_owned()),
+            reason: Some(DeadLetterReason::Fatal),
             since: Some("10 m".to_owned()),
             ..DeadLetterFilterArgs::default()
         }

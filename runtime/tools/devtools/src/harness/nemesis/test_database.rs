@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings::api::GroupInfo;
 use tidings::api::routes::ShowGroup;
+use tidings::api::{GroupInfo, WorkersState};
 use tidings_client::Connection;
 use tokio::time::Instant;
 
@@ -53,7 +53,8 @@ impl Nemesis {
         while ended.elapsed() < RESUME_TIMEOUT {
             self.idle_until(Instant::now() + POLL_INTERVAL).await?;
             let Some(group) = self.dependent_group().await else { continue };
-            let running = group.workers_by_node.into_iter().filter(|it| it.state == "running");
+            let running =
+                group.workers_by_node.into_iter().filter(|it| it.state == WorkersState::Running);
             complete.extend(running.filter(|it| it.running == it.workers).map(|it| it.node));
             if complete.len() >= hosts.len() && (group.lag == 0 || self.n_succeeded() > n_before) {
                 return Ok(format!(

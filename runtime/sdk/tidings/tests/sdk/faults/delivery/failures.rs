@@ -1,5 +1,6 @@
 //! Failing keys must hold up no other key, and an outage must not turn a backlog into dead letters.
 
+use tidings::api::DeadLetterReason;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
@@ -93,7 +94,7 @@ async fn waiting_uses_no_attempt_until_the_wait_limit() {
     node.wait_until_settled(GROUP).await;
     assert_eq!(calls.of("key").len(), 7);
     assert_eq!(calls.state().reactions, ["waited_too_long"]);
-    assert_eq!(node.dead_letters().await[0].reason, "waited_too_long");
+    assert_eq!(node.dead_letters().await[0].reason, DeadLetterReason::WaitedTooLong);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
+use tidings::api::ProblemKind;
 use tidings::testkit::TestInstance;
 use tokio::time::timeout;
 
@@ -52,7 +53,7 @@ impl Platform {
     }
 
     /// The members that problems of this kind name.
-    async fn named_by(&self, kind: &str) -> Vec<String> {
+    async fn named_by(&self, kind: ProblemKind) -> Vec<String> {
         let problems = self.node().admin().status().await.expect("the node answers").problems;
         problems.into_iter().filter(|it| it.kind == kind).filter_map(|it| it.node).collect()
     }
@@ -93,7 +94,7 @@ async fn one_healthy_instance_of_five_handles_all_batches() {
     }
     publish::<Job>(platform.node(), jobs("key", 120)).await;
     assert_eq!(platform.n_dead_letters().await, 0);
-    assert_eq!(platform.named_by("member_failing").await.len(), 4);
+    assert_eq!(platform.named_by(ProblemKind::MemberFailing).await.len(), 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +114,7 @@ async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
     }
     assert_eq!(platform.n_dead_letters().await, 0);
     assert!(defect.n_passed.load(Relaxed) > 30);
-    assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
+    assert_eq!(platform.named_by(ProblemKind::MemberFailing).await, [broken.name()]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +140,7 @@ async fn bad_events_become_dead_letters_and_healthy_instances_react() {
         (31, 200)
     );
     assert_eq!(platform.calls.state().reactions.len(), 31);
-    assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
+    assert_eq!(platform.named_by(ProblemKind::MemberFailing).await, [broken.name()]);
 }
 
 /// The instance with one worker must not have to handle all events that have failed at the other instance.
@@ -155,7 +156,7 @@ async fn after_an_outage_all_instances_work_and_none_is_blamed() {
     sleep(10.secs()).await;
     platform.calls.state().is_down = false;
     assert!(platform.calls.until_done("key", 300).await < 10.secs());
-    assert!(platform.named_by("member_failing").await.is_empty());
+    assert!(platform.named_by(ProblemKind::MemberFailing).await.is_empty());
 }
 
 /// The healthy instance is busy, so each new process is the first with a free worker.
@@ -190,7 +191,7 @@ async fn an_instance_that_returns_again_and_again_keeps_its_job_and_is_named() {
             instance.reconnect();
         }
         assert_eq!((platform.n_dead_letters().await, platform.calls.of("long").len()), (0, 1));
-        assert_eq!(platform.named_by("member_flapping").await, [instance.name()]);
+        assert_eq!(platform.named_by(ProblemKind::MemberFlapping).await, [instance.name()]);
     }
 }
 
@@ -262,7 +263,7 @@ mod slow {
             "one broken instance of three: {n_dead} dead letters, {ratio:.3} times the rate of two"
         );
         assert!(n_dead == 0 && ratio >= 0.9);
-        assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
+        assert_eq!(platform.named_by(ProblemKind::MemberFailing).await, [broken.name()]);
 
         defect.n_failed.store(0, Relaxed);
         let (_, took) = run("probes", 160).await;
@@ -270,6 +271,6 @@ mod slow {
         defect.is_present.store(false, Relaxed);
         run("mended", 240).await;
         assert!(defect.n_passed.load(Relaxed) > 40, "it gets its share again");
-        assert!(platform.named_by("member_failing").await.is_empty());
+        assert!(platform.named_by(ProblemKind::MemberFailing).await.is_empty());
     }
 }

@@ -1,5 +1,6 @@
 //! A pattern takes later topics within its credential, and a withdrawn canary loses none of its events.
 
+use tidings::api::{DeadLetterReason, ProblemKind};
 use tidings::testkit::TestCluster;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -166,7 +167,11 @@ async fn remedy_after_canary<P: Version, E: Event + From<Task>>() -> String {
         cluster.start_instance(&credential, calls.service::<P>()).await.expect("it starts");
     calls.until_done("blocked", 2).await;
     assert_eq!(calls.keys_out_of_order(), BTreeSet::new());
-    problems.into_iter().find(|it| it.kind == "no_handler").expect("the wait is a problem").command
+    problems
+        .into_iter()
+        .find(|it| it.kind == ProblemKind::NoHandler)
+        .expect("the wait is a problem")
+        .command
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +206,7 @@ async fn a_typed_handler_takes_its_type_only_from_its_pattern() {
     node.wait_until_settled(GROUP).await;
     assert_eq!(done(&calls), ["right"]);
     let reasons: Vec<_> = node.dead_letters().await.into_iter().map(|it| it.reason).collect();
-    assert_eq!(reasons, ["wrong_topic"]);
+    assert_eq!(reasons, [DeadLetterReason::WrongTopic]);
 }
 
 #[tokio::test(start_paused = true)]

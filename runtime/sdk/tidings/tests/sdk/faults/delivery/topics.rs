@@ -1,5 +1,7 @@
 //! A handler runs only for the topic that its type declares, and internal topics are closed.
 
+use tidings::api::DeadLetterReason;
+
 use super::*;
 
 version!(Single, |plan| {
@@ -12,7 +14,7 @@ version!(Ignoring, |plan| {
 
 /// Gives an instance a backlog in which 50 right and 50 misplaced events alternate, so that they share
 /// batches. Returns the reasons of the dead letters.
-async fn dead_reasons<P: Version>() -> Vec<String> {
+async fn dead_reasons<P: Version>() -> Vec<DeadLetterReason> {
     let cluster = TestNode::builder().start_cluster(1).await;
     let calls = Calls::default();
     for number in 0..50 {
@@ -30,12 +32,12 @@ async fn dead_reasons<P: Version>() -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn a_type_in_another_topic_becomes_a_dead_letter() {
-    assert_eq!(dead_reasons::<Single>().await, ["wrong_topic"; 50]);
+    assert_eq!(dead_reasons::<Single>().await, vec![DeadLetterReason::WrongTopic; 50]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_type_in_another_topic_joins_no_batch() {
-    assert_eq!(dead_reasons::<Batched>().await, ["wrong_topic"; 50]);
+    assert_eq!(dead_reasons::<Batched>().await, vec![DeadLetterReason::WrongTopic; 50]);
 }
 
 #[tokio::test(start_paused = true)]
