@@ -48,15 +48,7 @@ open_enum! {
 
 impl From<DeadReason> for DeadLetterReason {
     fn from(reason: DeadReason) -> Self {
-        match reason {
-            DeadReason::Fatal => Self::Fatal,
-            DeadReason::AttemptsExhausted => Self::AttemptsExhausted,
-            DeadReason::Undecodable => Self::Undecodable,
-            DeadReason::Operator => Self::Operator,
-            DeadReason::ProcessCrashed => Self::ProcessCrashed,
-            DeadReason::WaitedTooLong => Self::WaitedTooLong,
-            DeadReason::WrongTopic => Self::WrongTopic,
-        }
+        reason.as_str().into()
     }
 }
 

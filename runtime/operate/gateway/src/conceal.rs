@@ -5,7 +5,6 @@
 //! The type of each response needs one of the two traits here, unless its handler has a
 //! [`Clearance`](crate::identity::Clearance).
 
-use crate::identity::Identity;
 use serde_json::value::{RawValue, to_raw_value};
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
@@ -13,6 +12,8 @@ use tidings_api::{
     ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
 use tidings_node::shared::bridge_status::bridge_group;
+
+use crate::identity::Identity;
 
 const HIDDEN: &str = "(hidden from your role)";
 

@@ -232,7 +232,6 @@ impl Admin {
             EventState::Settled => (DeliveryState::Settled, 0, None),
             EventState::Redriven => (DeliveryState::Redriven, 0, None),
         };
-
         GroupDeliveryInfo {
             service: service_of(&group).0.to_owned(),
             group,

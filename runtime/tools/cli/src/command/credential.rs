@@ -436,7 +436,7 @@ fn cells(credential: &CredentialInfo) -> Vec<String> {
         credential.expires_at.clone().unwrap_or_default(),
         credential.old_secret_expires_at.clone().unwrap_or_default(),
         publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
-        role.clone(),
+        role.to_string(),
     ];
     cells.map(or_dash).into()
 }

@@ -24,7 +24,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let request = StoredRequest { group: from, topic, offset, id };
     let answer = context.client()?.wait_for_reply(&request).await?;
     // Unlike a publish, this command does not know that the event is stored.
-    if answer.outcome == Some(RequestOutcome::Unavailable) {
+    if matches!(answer.outcome, Some(RequestOutcome::Unavailable | RequestOutcome::Other(_))) {
         let StoredRequest { group, topic, offset, id } = &request;
         return Err(CliError::Node {
             exit: 1,

@@ -103,7 +103,14 @@ fn parse_json(text: &str) -> serde_json::Result<Box<RawValue>> {
 
 fn cells(schedule: &ScheduleInfo) -> Vec<String> {
     let ScheduleInfo { name, cron, zone, state, next_at, last_tick, .. } = schedule.clone();
-    vec![name, cron, zone, state, next_at, last_tick.map_or_else(|| "-".to_owned(), |it| it.due_at)]
+    vec![
+        name,
+        cron,
+        zone,
+        state.to_string(),
+        next_at,
+        last_tick.map_or_else(|| "-".to_owned(), |it| it.due_at),
+    ]
 }
 
 fn details(schedule: &ScheduleInfo) -> String {

@@ -435,7 +435,8 @@ async fn read_everything(
 
 fn note_stuck(journal: &Journal, group: GroupInfo) {
     let GroupInfo { name, lag, state, reason, last_error, .. } = group;
-    let words: Vec<_> = [Some(state), reason, last_error].into_iter().flatten().collect();
+    let words: Vec<_> =
+        [Some(state.to_string()), reason, last_error].into_iter().flatten().collect();
     journal.update_group(&name, |summary| {
         summary.n_unsettled = lag;
         summary.last_state = Some(words.join("; "));
