@@ -7,6 +7,10 @@ mod help;
 
 mod command;
 
+#[cfg(all(feature = "devtools", feature = "postgres"))]
+#[cfg(test)]
+mod command_lines_test;
+
 use std::io::{self, Write};
 use std::process::ExitCode;
 

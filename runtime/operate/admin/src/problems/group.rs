@@ -94,8 +94,9 @@ impl GroupProblems<'_> {
         let paused = format!("{service} is paused");
         let (problem, command) = match (state, paused_by) {
             (_, Some(PausedBy::Operator)) => {
-                let detail =
-                    format!("Paused by an operator, whom `tidings audit` names. {pending}");
+                let detail = format!(
+                    "Paused by an operator, whom `tidings credential audit` names. {pending}"
+                );
                 (self.problem(2, ProblemKind::Paused, paused, detail), "group resume")
             }
             (_, Some(_)) => (
@@ -302,7 +303,7 @@ impl GroupProblems<'_> {
             Some(key) if printable(key) == key && !key.starts_with('-') => {
                 format!("tidings state get {name} {}", shell_quote(key))
             }
-            _ => format!("tidings event {event}"),
+            _ => format!("tidings event show {event}"),
         };
         let title = format!("{service} cannot read the state of some keys");
         let problem = self.problem(3, ProblemKind::UnreadableState, title, detail);
