@@ -49,7 +49,7 @@ fn wider_states_know_the_states_that_they_include() {
 #[test]
 fn a_new_role_is_shown_and_not_taken_for_another_role() {
     let caller: CallerInfo =
-        read(&json!({"consume": {}, "publish": [], "role": "auditor", "novelty": 1}));
+        read(&json!({"consume": {}, "publish": [], "own": [], "role": "auditor", "novelty": 1}));
     assert_eq!(caller.permissions.role, CredentialRole::Other("auditor".to_owned()));
     assert_eq!(caller.permissions.parse(), None);
 

@@ -88,7 +88,7 @@ impl Service for Drinker {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.secs()..=10.secs()).attempts(ATTEMPTS);
-        plan.workers(2).on(Self::dose).retry(retry).wait_limit(35.secs())
+        plan.workers(2).on(Self::dose.retry(retry).wait_limit(35.secs()))
     }
 }
 
@@ -180,7 +180,7 @@ impl Service for Clumsy {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=1.secs()).attempts(3);
-        plan.workers(4).on(Self::dose).retry(retry)
+        plan.workers(4).on(Self::dose.retry(retry))
     }
 }
 
@@ -286,7 +286,7 @@ async fn crash_looping_service_harms_no_other() {
     sleep(Duration::from_secs(600)).await;
     let groups = node.admin().groups().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
-    assert_eq!((group.lag, group.state), (100, GroupState::Restarting));
+    assert_eq!((group.lag, &group.state), (100, &GroupState::Restarting));
     assert!(group.reason.as_ref().unwrap().contains("meant to happen"), "{group:?}");
     let n_starts = n_made.load(Ordering::Relaxed);
     assert!((60..=70).contains(&n_starts), "created {n_starts} times");

@@ -81,7 +81,8 @@ mod tests {
         assert_eq!(settled(SettledAs::Skipped), "mail: skipped");
         assert_eq!(settled(SettledAs::Ignored), "mail: ignored (no handler for this type)");
         for forgotten in [SettledAs::ProbablyIgnored, SettledAs::Unknown] {
-            assert!(!settled(forgotten).contains("handled"), "{}", settled(forgotten));
+            let shown = settled(forgotten);
+            assert!(!shown.contains("handled"), "{shown}");
         }
         assert_eq!(line("retrying", None, 1), "mail: retrying, 1 failed attempt");
     }

@@ -42,7 +42,7 @@ async fn a_type_in_another_topic_joins_no_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_type_in_another_topic_can_be_ignored() {
-    assert_eq!(dead_reasons::<Ignoring>().await, [""; 0]);
+    assert_eq!(dead_reasons::<Ignoring>().await, []);
 }
 
 /// The old instance gets the events of a topic that only the withdrawn version has named.
