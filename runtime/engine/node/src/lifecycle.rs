@@ -1,10 +1,652 @@
-//! Starts and stops a process: a [`node`], which has a log, or an [`instance`], which only runs services.
+//! Starts and stops a node.
+//!
+//! ```text
+//!   publishers ─▶ PubSub actor ─▶ log thread       the node's threads
+//!                   │      ▲
+//!          batches  ▼      │  outcomes
+//!                    workers ◀─ supervisors        user's runtime
+//! ```
+//!
+//! Actors are spawned through the handle of the runtime that they belong to, because a task runs
+//! where it was spawned. A node stops in the order of the event path: HTTP intake, delivery, services,
+//! replica, links, log.
 
-pub(crate) mod hosted_instance;
-pub mod instance;
-mod instance_dir;
-pub(crate) mod instance_port;
-pub mod node;
-pub(crate) mod running_instance;
-mod threads;
-pub(crate) mod wiring;
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{fmt, io};
+
+use ractor::ActorRef;
+use thiserror::Error;
+use tidings_core::Input;
+use tidings_link::certs::cluster_id;
+use tidings_link::instances::Refusal;
+use tidings_link::{Carrier, LinkError, LinkOptions, Links};
+use tidings_log::{Disk, OpenedLog, WriterThread};
+use tidings_log::{Identity, LogOptions, OpenError, RealDisk, WriterHandle};
+use tidings_replica::{
+    RecoveredLog, Replica as ReplicaCore, ReplicaOptions, StepTime, TimeoutProfile,
+};
+use tidings_resources::descriptors;
+use tidings_state_machine::StateMachine;
+use tidings_types::cell::{CellConflict, CellSettings};
+use tidings_types::cron::ScheduleRefused;
+use tidings_types::id::{ClusterId, Incarnation, NodeId};
+use tidings_types::layout::command::PoisonEvent;
+use tidings_types::limits::{
+    DRAIN_TIMEOUT, GROUP_WORKERS_MAX, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
+};
+use tidings_types::name::GroupOwner;
+pub use tidings_types::retention::Retention;
+use tidings_types::seam::Clock;
+use tidings_types::version::ClusterVersion;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use crate::actors::pubsub::log_writer::LogWriter;
+use crate::handle::NodeHandle;
+use crate::lifecycle::instance_dir::DataDirError;
+use crate::lifecycle::instance_port;
+use crate::lifecycle::running_instance::InstanceParts;
+use crate::lifecycle::threads::NodeThreads;
+use crate::lifecycle::wiring::{NodeActors, NodeParts, ReplicaStart, wire};
+use crate::messages::to_pubsub::ToPubSub;
+use crate::messages::uplink::ConnectError;
+use crate::monitors::scrub::scrub;
+use crate::monitors::watchdog::hand_over_while_stuck;
+use crate::service::spec::{BoxFuture, ServiceSpec};
+use crate::shared::running_file::RunningFile;
+use crate::shared::topic_store::{TopicStore, stored_here};
+use crate::telemetry::observer::Observer;
+use crate::time::clock::{SkippingClock, SystemClock};
+
+/// Options of a node.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// Data directory; created if it does not exist.
+    pub data: PathBuf,
+    /// The id of this node. A directory of another node is refused.
+    pub node: NodeId,
+    /// How this node finds other nodes; `None` for a lone node, which other nodes cannot join.
+    pub cluster: Option<ClusterOptions>,
+    /// Where this node listens for service instances; `None` if it admits none.
+    pub instances: Option<SocketAddr>,
+    /// Services that this node runs.
+    pub services: Vec<ServiceSpec>,
+    /// Stores some topics in place of the log.
+    pub store: Option<Arc<dyn TopicStore>>,
+    /// The cell to which the cluster belongs, if it shares topics with other clusters.
+    pub cell: Option<CellSettings>,
+    /// Triples the heartbeat and election timeouts, for slow or overloaded machines.
+    pub relaxed: bool,
+    /// The highest cluster version to which this node agrees; at most [`ClusterVersion::NEWEST`].
+    pub version_max: ClusterVersion,
+    /// Allows [`NodeHandle::advance_time`]. Only for a lone node without a port for instances, because other
+    /// processes would not follow.
+    pub can_skip_time: bool,
+    /// How long shutdown waits for running handlers.
+    pub drain_timeout: Duration,
+    /// Bytes of events that this node holds for delivery while it leads.
+    pub payload_bytes: usize,
+    /// When events are deleted.
+    pub retention: Retention,
+    /// The time in which the bytes of an erasure should leave the files.
+    pub wipe_within: Duration,
+    /// How often the node checks all its files.
+    pub scrub_interval: Duration,
+    /// Is told of the activity of the node.
+    pub observer: Arc<dyn Observer>,
+}
+
+/// How a node finds and recognises the other nodes.
+#[derive(Clone, Debug)]
+pub struct ClusterOptions {
+    /// The nodes that start together, with their addresses. If this node is not among them, it
+    /// joins their cluster, and one of them is enough. A new data directory stores the first
+    /// voters; at later starts, only the addresses are used.
+    pub nodes: BTreeMap<NodeId, String>,
+    /// Where this node listens for the other nodes: `host:port`.
+    pub address: String,
+    /// The addresses at which this node dials other nodes instead of their own addresses.
+    pub proxies: BTreeMap<NodeId, String>,
+    /// Directory with the certificates of this node. They identify the cluster: a data directory of
+    /// another cluster is refused.
+    pub certs: PathBuf,
+}
+
+/// Lets other crates of tidings add to a node that an author builds. The crate for service authors
+/// implements this trait and does not export it, so its methods are no part of their API.
+pub trait Extensible: Sized {
+    type Config;
+    type Error;
+
+    /// The settings. An extension takes out the settings that it implements.
+    fn config_mut(&mut self) -> &mut Self::Config;
+
+    /// Changes the options when the node starts, and so when they have all services of the author.
+    #[must_use]
+    fn extend(
+        self,
+        extension: impl FnOnce(&mut NodeOptions) -> Result<(), Self::Error> + Send + 'static,
+    ) -> Self;
+}
+
+impl NodeOptions {
+    /// Options for node 1 with this data directory and no services.
+    pub fn new(data: impl Into<PathBuf>) -> Self {
+        Self {
+            data: data.into(),
+            node: NodeId::new(1),
+            cluster: None,
+            instances: None,
+            services: Vec::new(),
+            store: None,
+            cell: None,
+            relaxed: false,
+            version_max: ClusterVersion::NEWEST,
+            can_skip_time: false,
+            drain_timeout: DRAIN_TIMEOUT,
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            retention: Retention::FOREVER,
+            wipe_within: WIPE_WITHIN,
+            scrub_interval: SCRUB_INTERVAL_DEFAULT,
+            observer: Arc::new(()),
+        }
+    }
+}
+
+/// Why a node or an instance did not start. No event was changed.
+#[derive(Debug, Error)]
+pub enum StartError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The replica's state cannot be used.
+    #[error(transparent)]
+    Replica(#[from] tidings_replica::OpenError),
+    /// The data directory belongs to a member of a cluster, but the options describe a lone node.
+    #[error(
+        "{node} is a member of a cluster{}, but its settings have no [cluster] section; restore \
+         cluster.nodes and cluster.certs. If the other nodes are lost for good, see \
+         `tidings node recover --help`. No event was changed",
+        with_members(others)
+    )]
+    NoClusterSettings {
+        node: NodeId,
+        /// The other members, as far as the data directory knows them.
+        others: Vec<NodeId>,
+    },
+    /// The node cannot connect to the other nodes.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// The node cannot listen for instances.
+    #[error("cannot listen for instances on {address} (instances.listen): {error}")]
+    Listen { address: SocketAddr, error: io::Error },
+    /// No node has admitted the instance.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The instance cannot use its data directory.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The operating system provided no threads or random bytes.
+    #[error("{what} failed: {reason}")]
+    System {
+        /// The failed operation.
+        what: &'static str,
+        /// The system's error text.
+        reason: String,
+    },
+    /// Two services have the same group.
+    #[error("two services of this process have the group {group}; rename one")]
+    SameGroup { group: String },
+    /// The number of workers is out of bounds.
+    #[error("service {group} has {n_workers} workers; it must have 1 to {GROUP_WORKERS_MAX}")]
+    Workers { group: String, n_workers: usize },
+    /// The group's name is too long. The node's name is appended to it for a broadcast service.
+    #[error("group name {group} is too long: there must be room for the node's name")]
+    NameTooLong { group: String },
+    /// The topic had its events here before a broker stored it.
+    #[error("this data directory has events of topic {topic}, which a broker should store now")]
+    StoredHere { topic: String },
+    /// The data directory belongs to another cell, or cannot become a cell.
+    #[error(transparent)]
+    Cell(#[from] CellConflict),
+    /// With a broker each process has its own log, so the state could not follow a partition.
+    #[error(
+        "service {group} is stateful, so with [broker] it needs fixed partitions; set broker.cell, for \
+         example to \"1/2\" (docs/operations/cells.md)"
+    )]
+    StatefulWithBroker { group: String },
+    /// With a broker each process has its own log, and would get its own ticks.
+    #[error("service {group}: {}", ScheduleRefused::WithBroker)]
+    ScheduleWithBroker { group: String },
+}
+
+fn with_members(others: &[NodeId]) -> String {
+    let names: Vec<_> = others.iter().map(ToString::to_string).collect();
+    if names.is_empty() { String::new() } else { format!(" with {}", names.join(", ")) }
+}
+
+/// A running node or instance. Dropping it stops it without waiting for handlers.
+pub struct RunningNode {
+    /// Access to the node.
+    pub handle: NodeHandle,
+    pub(crate) actors: NodeActors,
+    pub(crate) role: Role,
+    pub(crate) drain_timeout: Duration,
+    /// The threads of the process, which must be dropped after its actors.
+    pub(crate) threads: NodeThreads,
+}
+
+/// The parts of a process beside its actors.
+pub(crate) enum Role {
+    Node {
+        writer: WriterHandle,
+        links: Option<Arc<Links>>,
+        /// The task that serves the port for instances.
+        port: Option<AbortHandle>,
+    },
+    Instance(InstanceParts),
+}
+
+/// Starts a node. Its services run on the caller's runtime.
+///
+/// Returns once the log is recovered and the actors run. Services then join their groups in the
+/// background; the [report](crate::handle::reports::Reports::node) of the node shows their state.
+///
+/// # Errors
+/// If the directory cannot be used, or the services have invalid or conflicting options.
+// Every crate that awaits an async function compiles it again, here with all actors and links. A boxed
+// future is compiled only in this crate, and with this crate's optimization.
+#[inline(never)]
+pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<RunningNode, StartError>> {
+    Box::pin(open_and_wire(options))
+}
+
+async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> {
+    check_services(&options.services, options.node.into())?;
+    let test_clock = options.can_skip_time.then(|| Arc::new(SkippingClock::start()));
+    let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
+    let started = clock.now();
+    let drain_timeout = options.drain_timeout;
+    descriptors::fill_reserves();
+    let threads = NodeThreads::of_node(options.cluster.is_some());
+    let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
+    let opened = threads.core().spawn_blocking({
+        let options = options.clone();
+        let clock = Arc::clone(&clock);
+        move || open(&options, &*clock)
+    });
+    let opened = opened.await.map_err(|error| system("opening the log", &error))??;
+    let OpenedNode { identity, disk, replica, outputs, writer, seed, running, poison_events } =
+        opened;
+    check_topic_store(&options, replica.state())?;
+    let links = match link_options(&options, identity, replica.version_max()) {
+        Some(options) => Some(on_links(&threads, Links::bind(options)).await??),
+        None => None,
+    };
+    let port = options.instances.map(|address| listen(address, &threads)).transpose()?;
+
+    let parts = NodeParts {
+        identity,
+        name: identity.node.to_string(),
+        owner: identity.node.into(),
+        data: options.data,
+        services: options.services,
+        store: options.store,
+        observer: options.observer,
+        clock,
+        seed,
+        started,
+        core: threads.core().clone(),
+        pubsub_thread: threads.pubsub().clone(),
+        services_runtime: Handle::current(),
+        reads_inline: false,
+        running,
+        poison_events,
+        payload_bytes: options.payload_bytes,
+        retention: options.retention,
+        wipe_within: options.wipe_within,
+        carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
+        uplink: None,
+        timeout_factor: (links.is_some() || port.is_some())
+            .then(|| timeouts(options.relaxed).factor()),
+    };
+    let pubsub: Arc<OnceLock<ActorRef<ToPubSub>>> = Arc::default();
+    let writer = start_writer(writer, Arc::clone(&pubsub))?;
+    let log_writer = LogWriter::Thread(writer.clone());
+    let actors =
+        wire(parts, Some(ReplicaStart { core: replica, outputs, writer: log_writer, disk })).await;
+    assert!(pubsub.set(actors.pubsub.clone()).is_ok(), "a node is wired once");
+    if let Some(links) = &links
+        && let Err(error) = connect(links, &actors, &threads).await
+    {
+        actors.stop().await;
+        return Err(error);
+    }
+    let handle = actors.handle.clone();
+    if let Some(clock) = test_clock {
+        handle.shared.test_clock.get_or_init(|| clock);
+    }
+    join_cells(&handle, options.cell, seed);
+    start_monitors(&handle, &threads, options.scrub_interval);
+    info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
+    let port = port.map(|(address, listener)| {
+        handle.shared.instances_address.get_or_init(|| address);
+        threads.core().spawn(instance_port::accept(listener, handle.clone())).abort_handle()
+    });
+    let role = Role::Node { writer, links, port };
+    Ok(RunningNode { handle, actors, role, drain_timeout, threads })
+}
+
+/// Begins to record the cell of this node in the log. The command is on its way before a service can have created a
+/// topic and published to it.
+fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
+    handle.shared.cell.send_replace(settings.clone());
+    handle.core().spawn(handle.clone().join_cells(settings, seed));
+}
+
+/// Starts the tasks that watch over the resources, the threads and the files of a real node.
+fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
+    threads.monitor(Arc::clone(&handle.shared.shortages));
+    threads.pubsub().spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
+    threads.core().spawn(scrub(handle.clone(), scrub_interval));
+}
+
+/// Starts the log thread, which tells the PubSub actor of each finished write.
+fn start_writer(
+    writer: tidings_log::Writer,
+    pubsub: Arc<OnceLock<ActorRef<ToPubSub>>>,
+) -> Result<WriterHandle, StartError> {
+    let on_persisted = Box::new(move |persisted| {
+        // Waits only until the actor's handle is set: the actor itself submits the first write.
+        let _ = pubsub.wait().cast(ToPubSub::Input(Input::Written(persisted)));
+    });
+    WriterThread::spawn(writer, on_persisted)
+        .map_err(|error| system("starting the log threads", &error))
+}
+
+/// Opens the port for instances, and returns its address with the port that the system has chosen.
+fn listen(
+    address: SocketAddr,
+    threads: &NodeThreads,
+) -> Result<(SocketAddr, TcpListener), StartError> {
+    let _entered = threads.core().enter();
+    let listening =
+        instance_port::listen(address).and_then(|listener| Ok((listener.local_addr()?, listener)));
+    listening.map_err(|error| StartError::Listen { address, error })
+}
+
+/// Starts to accept and to dial other nodes.
+async fn connect(
+    links: &Arc<Links>,
+    actors: &NodeActors,
+    threads: &NodeThreads,
+) -> Result<(), StartError> {
+    let links = Arc::clone(links);
+    let pubsub = actors.pubsub.clone();
+    // This fails only if the node is stopping.
+    let report = move |event| drop(pubsub.cast(ToPubSub::Link(event)));
+    let pubsub_thread = threads.pubsub().clone();
+    Ok(on_links(threads, async move { links.start(pubsub_thread, report).await }).await??)
+}
+
+/// Runs a future on the thread of the links, and with it the tasks and sockets that it creates.
+async fn on_links<T: Send + 'static>(
+    threads: &NodeThreads,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, StartError> {
+    threads.links().spawn(future).await.map_err(|error| system("connecting", &error))
+}
+
+fn link_options(
+    options: &NodeOptions,
+    identity: Identity,
+    version_max: ClusterVersion,
+) -> Option<LinkOptions> {
+    let ClusterOptions { nodes: peers, address, proxies, certs } = options.cluster.clone()?;
+    let Identity { cluster, node, incarnation } = identity;
+    Some(LinkOptions {
+        node,
+        incarnation,
+        cluster,
+        is_relaxed: options.relaxed,
+        version_max,
+        address,
+        peers,
+        proxies,
+        peers_file: Some(options.data.join("peers")),
+        certs,
+    })
+}
+
+/// The voters of a new cluster. A node that joins one learns them from its log.
+fn first_voters(options: &NodeOptions) -> Vec<NodeId> {
+    match &options.cluster {
+        None => vec![options.node],
+        Some(cluster) if cluster.nodes.contains_key(&options.node) => {
+            cluster.nodes.keys().copied().collect()
+        }
+        Some(_) => Vec::new(),
+    }
+}
+
+const fn timeouts(is_relaxed: bool) -> TimeoutProfile {
+    if is_relaxed { TimeoutProfile::Relaxed } else { TimeoutProfile::Normal }
+}
+
+impl StartError {
+    /// Whether the data is intact, and only needs another release.
+    pub const fn is_of_other_version(&self) -> bool {
+        matches!(
+            self,
+            Self::Open(OpenError::Version(_))
+                | Self::Replica(tidings_replica::OpenError::Version(_))
+        )
+    }
+
+    /// Whether the data directory shows that the node would contradict its cluster. Service managers
+    /// must not start it again, so its process ends with exit code 78.
+    pub const fn contradicts_cluster(&self) -> bool {
+        matches!(
+            self,
+            Self::NoClusterSettings { .. }
+                | Self::Cell(_)
+                | Self::Open(OpenError::MustBeReplaced { .. })
+        )
+    }
+}
+
+impl RunningNode {
+    /// Stops delivery, waits for running handlers, and commits their outcomes.
+    ///
+    /// Events that are unfinished after [`NodeOptions::drain_timeout`] are redelivered at the next
+    /// start.
+    pub async fn finish_handlers(&self) {
+        self.close_intake();
+        let waited = self.drain_timeout;
+        if let Some(store) = &self.handle.shared.store
+            && timeout(waited, store.hand_over()).await.is_err()
+        {
+            warn!(
+                ?waited,
+                "hand-over timed out; another process will repeat the unfinished events"
+            );
+        }
+        tokio::select! {
+            is_drained = self.actors.drain(waited) => if !is_drained {
+                warn!(?waited, "drain timed out; unfinished events will be redelivered");
+            },
+            // No outcome can be committed any more.
+            _ = self.refusal() => {}
+        }
+    }
+
+    /// Stops the node and syncs the log. Handlers that still run are cancelled.
+    ///
+    /// If other nodes or instances are shutting down too, it first waits for their handlers, for the rest of
+    /// [`NodeOptions::drain_timeout`]: without a majority they could not commit their outcomes.
+    pub async fn stop(self) {
+        let (writer, links, port) = match self.role {
+            Role::Node { writer, links, port } => (writer, links, port),
+            Role::Instance(instance) => {
+                instance.stop(&self.actors).await;
+                return info!("instance stopped");
+            }
+        };
+        if links.is_some() || port.is_some() {
+            self.actors.wait_for_peers().await;
+        }
+        port.iter().for_each(AbortHandle::abort);
+        self.actors.stop().await;
+        if let Some(links) = links {
+            // This fails only if the thread has stopped.
+            let _ = self.threads.links().spawn(async move { links.stop().await }).await;
+        }
+        let stopped = self.threads.core().spawn_blocking(move || writer.stop()).await;
+        if let Err(error) = stopped {
+            warn!(%error, "log thread did not stop cleanly");
+        }
+        info!("node stopped");
+    }
+
+    /// Where this node listens for instances.
+    pub fn instances_addr(&self) -> Option<SocketAddr> {
+        self.handle.shared.instances_address.get().copied()
+    }
+
+    /// Waits until the cluster refuses this instance for good. On a node it never ends.
+    pub async fn refusal(&self) -> Refusal {
+        match &self.role {
+            Role::Node { .. } => pending().await,
+            Role::Instance(instance) => instance.uplink.refusal().await,
+        }
+    }
+
+    /// Makes `/readyz` fail, so that load balancers stop sending requests.
+    pub fn close_intake(&self) {
+        self.handle.shared.is_draining.store(true, Ordering::Relaxed);
+    }
+}
+
+impl fmt::Debug for RunningNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RunningNode").field("handle", &self.handle).finish_non_exhaustive()
+    }
+}
+
+/// A data directory that was opened and recovered.
+struct OpenedNode {
+    identity: Identity,
+    disk: Arc<dyn Disk>,
+    replica: Box<ReplicaCore>,
+    outputs: Vec<tidings_replica::Output>,
+    writer: tidings_log::Writer,
+    seed: u64,
+    running: RunningFile,
+    poison_events: Vec<PoisonEvent>,
+}
+
+fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartError> {
+    let seed = getrandom::u64().map_err(|error| system("reading randomness", &error))?;
+    let certs = options.cluster.as_ref().map(|cluster| cluster_id(&cluster.certs));
+    let expect_cluster = certs.transpose().map_err(LinkError::from)?;
+    let mut cluster = [0; 16];
+    getrandom::fill(&mut cluster).map_err(|error| system("reading randomness", &error))?;
+    let cluster = expect_cluster.unwrap_or(ClusterId::new(cluster));
+    let fresh = Identity { cluster, node: options.node, incarnation: Incarnation::default() };
+
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(&options.data)?);
+    let log_options =
+        LogOptions { expect_cluster, first_voters: first_voters(options), ..LogOptions::default() };
+    let opened = tidings_log::open(Arc::clone(&disk), log_options, fresh)?;
+    let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
+
+    let timeouts = timeouts(options.relaxed);
+    let replica_options = ReplicaOptions::new(identity.node, seed);
+    let replica_options = ReplicaOptions {
+        timeouts,
+        retention: options.retention,
+        wipe_within: options.wipe_within,
+        version_max: options.version_max,
+        ..replica_options
+    };
+    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let mut outputs = Vec::new();
+    let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
+    let replica = ReplicaCore::open(replica_options, recovered, now, &mut outputs)?;
+    check_membership(options, &replica)?;
+    let replica = Box::new(replica);
+    let (running, poison_events) = RunningFile::open(&options.data)
+        .map_err(|error| system("opening the file of running events", &error))?;
+    Ok(OpenedNode { identity, disk, replica, outputs, writer, seed, running, poison_events })
+}
+
+/// Compares the options with the stored membership, which wins.
+fn check_membership(options: &NodeOptions, replica: &ReplicaCore) -> Result<(), StartError> {
+    let node = options.node;
+    let members = replica.members().into_keys().collect::<Vec<_>>();
+    let configured = first_voters(options);
+    let others: Vec<_> = members.iter().copied().filter(|member| *member != node).collect();
+    if options.cluster.is_none() && members != configured {
+        return Err(StartError::NoClusterSettings { node, others });
+    }
+    // Nodes that are added or removed leave the settings behind, so this need not be a mistake.
+    if !configured.is_empty() && members != configured {
+        info!(
+            "the data directory knows {node} as a member of a cluster{}; cluster.nodes names other \
+             nodes, and only provides their addresses",
+            with_members(&others)
+        );
+    }
+    Ok(())
+}
+
+/// Checks that the data and the services of this node suit its cell, or its topics at a broker.
+fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), StartError> {
+    state.check_cell(options.cell.as_ref())?;
+    let Some(store) = options.store.as_deref() else { return Ok(()) };
+    if let Some(topic) = stored_here(store, state) {
+        return Err(StartError::StoredHere { topic: topic.into() });
+    }
+    if let Some(service) = options.services.iter().find(|it| !it.declaration.schedules.is_empty()) {
+        return Err(StartError::ScheduleWithBroker { group: service.group.to_string() });
+    }
+    match options.services.iter().find(|service| service.declaration.is_stateful()) {
+        Some(service) => Err(StartError::StatefulWithBroker { group: service.group.to_string() }),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn check_services(
+    services: &[ServiceSpec],
+    owner: GroupOwner,
+) -> Result<(), StartError> {
+    let mut groups = Vec::new();
+    for service in services {
+        let group = service.group.to_string();
+        let n_workers = service.workers;
+        if service.is_subscriber() && !(1..=GROUP_WORKERS_MAX).contains(&n_workers) {
+            return Err(StartError::Workers { group, n_workers });
+        }
+        if service.group.owned_by(owner).is_err() {
+            return Err(StartError::NameTooLong { group });
+        }
+        if groups.contains(&group) {
+            return Err(StartError::SameGroup { group });
+        }
+        groups.push(group);
+    }
+    Ok(())
+}
+
+pub(crate) fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
+    StartError::System { what, reason: error.to_string() }
+}
