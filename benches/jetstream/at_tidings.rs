@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use tidings::node::Running;
 use tidings::prelude::*;
+use tidings_actors::instance::Secret;
 use tidings_admin::NodeInternals;
 use tidings_admin::handler_journal::now_us;
 use tidings_benches::Result;
 use tidings_devtools::bench::counter::sum_counters;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_types::credential::{Credential, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
@@ -157,7 +157,7 @@ async fn create_credential(node: &Running) -> Result<Secret> {
 
 async fn start_when_ready(node: Node) -> Result<Running> {
     let instance = node.start().await?;
-    while !instance.handle().instance_checks().iter().all(|check| check.ok) {
+    while !instance.is_ready() {
         sleep(Duration::from_millis(5)).await;
     }
     Ok(instance)

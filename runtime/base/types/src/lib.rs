@@ -58,6 +58,8 @@ pub mod derived_id;
 
 pub mod rounds;
 
+pub mod answer;
+
 pub mod effect;
 
 pub mod sync;

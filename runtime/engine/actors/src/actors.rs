@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   process                    lifecycle/wiring.rs    a panic of a direct child aborts it
-//!   ├─ PubSubActor             actors/pubsub.rs       one; drives `tidings_core::Process`
+//!   ├─ PubSubActor             actors/pubsub.rs       one; drives the pure core of its role
 //!   └─ SupervisorActor …       actors/supervisor.rs   one for each service; restarts its children
 //!      ├─ TaskActor …          actors/task.rs         runs a background task
 //!      └─ WorkerActor …        actors/worker.rs       runs the handlers
@@ -10,8 +10,8 @@
 //!
 //! The header of each actor names its state, its senders, and the effect of its crash.
 
-pub(crate) mod abort_on_panic;
-pub(crate) mod pubsub;
+pub mod abort_on_panic;
+pub mod pubsub;
 pub(crate) mod supervisor;
 pub(crate) mod task;
 pub(crate) mod worker;

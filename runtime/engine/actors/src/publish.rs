@@ -3,15 +3,14 @@
 //! Each event is added to the open batch of its topic. The PubSub actor gets one message per batch,
 //! and one completion wakes all futures of a batch.
 
-use std::fmt;
 use std::pin::Pin;
-use std::slice;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::{fmt, slice};
 
 use tidings_core::Input;
 use tidings_core::error::{BatchResult, PublishError};
-use tidings_core::producer::refuse;
+use tidings_core::producer::{OpenBatches, refuse};
 use tidings_core::stored::StoredEvent;
 use tidings_types::backoff::Backoff;
 use tidings_types::credential::Forbidden;
@@ -27,14 +26,15 @@ use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
 };
 use tidings_types::name::{CredentialName, TopicName};
-use tidings_types::seam::SplitMix;
+use tidings_types::seam::{Clock, SplitMix};
 use tidings_types::sync::{ByteGate, Permit, Waiting, section_bytes};
 
+use crate::catalog::Catalog;
+use crate::catalog::topic_store::StoreReceipt;
+use crate::cluster::Cluster;
 use crate::error::CommandError;
-use crate::messages::command_client::CommandClient;
+use crate::messages::pubsub_client::PubSubClient;
 use crate::messages::to_pubsub::{CommandResult, ToPubSub};
-use crate::shared::Shared;
-use crate::shared::topic_store::StoreReceipt;
 use crate::telemetry::spans::{self, OpenSpans, PublishSpans};
 
 /// Publishes encoded events to the topics of the cluster.
@@ -50,8 +50,13 @@ pub struct RawPublisher {
 }
 
 struct Inner {
-    shared: Arc<Shared>,
-    commands: CommandClient,
+    pubsub: PubSubClient,
+    cluster: Arc<dyn Cluster>,
+    catalog: Arc<Catalog>,
+    clock: Arc<dyn Clock>,
+    batches: Arc<OpenBatches>,
+    /// The credential of an instance.
+    credential: Option<CredentialName>,
     /// Limits the bytes of events without a result.
     gate: ByteGate,
     ids: Mutex<IdMaker<SplitMix>>,
@@ -59,12 +64,28 @@ struct Inner {
 
 impl RawPublisher {
     pub(crate) fn new(
-        shared: Arc<Shared>,
-        commands: CommandClient,
-        ids: IdMaker<SplitMix>,
+        pubsub: PubSubClient,
+        cluster: Arc<dyn Cluster>,
+        catalog: Arc<Catalog>,
+        clock: Arc<dyn Clock>,
+        batches: Arc<OpenBatches>,
+        credential: Option<CredentialName>,
+        seed: u64,
     ) -> Self {
         let gate = ByteGate::new(NODE_ADMITTED_BYTES_MAX);
-        Self { inner: Arc::new(Inner { shared, commands, gate, ids: Mutex::new(ids) }) }
+        let ids = Mutex::new(IdMaker::new(SplitMix::new(seed)));
+        Self {
+            inner: Arc::new(Inner {
+                pubsub,
+                cluster,
+                catalog,
+                clock,
+                batches,
+                credential,
+                gate,
+                ids,
+            }),
+        }
     }
 
     /// The id of a topic, which is created if it does not exist.
@@ -89,45 +110,42 @@ impl RawPublisher {
             return Ok(topic);
         }
         let create = Command::CreateTopic { name: name.clone() }.on_behalf_of(credential);
-        match self.inner.commands.run(create).await? {
+        match self.inner.pubsub.run(create).await? {
             CommandReply::Topic { topic, .. } => {
-                // A node learns of topics from its log.
-                if self.inner.shared.is_instance() {
-                    self.inner.shared.topics.insert(name.clone(), topic);
-                }
+                self.inner.cluster.learn_topic(name, topic);
                 Ok(topic)
             }
             _ => Err(CommandError::Unknown),
         }
     }
 
-    /// The id of a topic, if this node knows its name.
+    /// The id of a topic, if this process knows its name.
     pub fn known_topic(&self, name: &TopicName) -> Option<TopicId> {
-        self.inner.shared.topics.id(name)
+        self.inner.catalog.topics.id(name)
     }
 
-    /// Whether this node knows of the topic.
+    /// Whether this process knows of the topic.
     pub fn has_topic(&self, topic: TopicId) -> bool {
-        self.inner.shared.topics.contains(topic)
+        self.inner.catalog.topics.contains(topic)
     }
 
-    /// The name of a topic, if this node knows its id.
+    /// The name of a topic, if this process knows its id.
     pub fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
-        self.inner.shared.topics.name(topic)
+        self.inner.catalog.topics.name(topic)
     }
 
     pub(crate) fn group_name(&self, group: GroupId) -> String {
-        self.inner.shared.groups.name_of(group)
+        self.inner.catalog.groups.name_of(group)
     }
 
     /// Records, for operators, that a client publishes to a topic over HTTP.
     pub fn add_client(&self, topic: TopicId, name: Option<&str>) {
-        self.inner.shared.topics.add_client(topic, name);
+        self.inner.catalog.topics.add_client(topic, name);
     }
 
     /// Records, for operators, that a service publishes to a topic.
     pub fn add_publisher(&self, topic: TopicId, publisher: &str) {
-        self.inner.shared.topics.add_publisher(topic, publisher);
+        self.inner.catalog.topics.add_publisher(topic, publisher);
     }
 
     /// Publishes one event and returns its position once it is stored.
@@ -277,8 +295,8 @@ impl RawPublisher {
     /// The headers of each event with the name of this instance's credential, by which it can cancel the event. A node
     /// has no credential, and gets no headers.
     fn headers_with_credential(&self, events: &[NewEvent<'_>]) -> Vec<Vec<u8>> {
-        let Some(uplink) = &self.inner.shared.uplink else { return Vec::new() };
-        events.iter().map(|it| with_publisher(it.headers, uplink.credential.as_str())).collect()
+        let Some(credential) = &self.inner.credential else { return Vec::new() };
+        events.iter().map(|it| with_publisher(it.headers, credential.as_str())).collect()
     }
 
     /// Deletes the scheduled events of a topic that have this id, and returns their number. An instance finds only the
@@ -307,12 +325,12 @@ impl RawPublisher {
         command: Command,
         check: impl Fn() -> Result<(), Refused>,
     ) -> CommandResult {
-        let deadline = self.inner.shared.clock.now() + PUBLISH_TIMEOUT;
+        let deadline = self.inner.clock.now() + PUBLISH_TIMEOUT;
         let mut pauses = Backoff::new(PUBLISH_REFUSED_PAUSE, 16 * PUBLISH_REFUSED_PAUSE);
         loop {
             check()?;
-            match self.inner.commands.run(command.clone()).await {
-                Err(CommandError::NotProposed) if self.inner.shared.clock.now() < deadline => {
+            match self.inner.pubsub.run(command.clone()).await {
+                Err(CommandError::NotProposed) if self.inner.clock.now() < deadline => {
                     tokio::time::sleep(pauses.next_delay()).await;
                 }
                 result => return result,
@@ -325,7 +343,7 @@ impl RawPublisher {
     /// # Errors
     /// If they have used up their quota or their share of the disk.
     pub fn check_room(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
-        self.inner.shared.topics.check_room(topic, timing, None)
+        self.inner.catalog.topics.check_room(topic, timing, None)
     }
 
     /// As [`Self::check_room`], for the events of a handler, which may also use the overdraft of their group.
@@ -338,7 +356,7 @@ impl RawPublisher {
         timing: EventTiming,
         emission: &Emission<'_>,
     ) -> Result<(), Refused> {
-        self.inner.shared.topics.check_room(topic, timing, Some(emission))
+        self.inner.catalog.topics.check_room(topic, timing, Some(emission))
     }
 
     /// Writes a new id for an event of this wall time into the buffer.
@@ -349,7 +367,7 @@ impl RawPublisher {
 
     /// Wall time in milliseconds since 1970.
     pub fn wall_ms(&self) -> u64 {
-        self.inner.shared.clock.wall_ms()
+        self.inner.clock.wall_ms()
     }
 
     /// Bytes of admitted events that have no result yet.
@@ -360,7 +378,7 @@ impl RawPublisher {
     /// Starts the `publish` spans of events. An event that is copied from a broker was published before, and gets no
     /// further span.
     fn start_spans(&self, topic: TopicId, events: &[NewEvent<'_>]) -> PublishSpans {
-        if !spans::is_enabled() || self.inner.shared.topics.is_copy(topic) {
+        if !spans::is_enabled() || self.inner.catalog.topics.is_copy(topic) {
             return PublishSpans::default();
         }
         PublishSpans::start(|| self.topic_name(topic).map(String::from).unwrap_or_default(), events)
@@ -382,19 +400,19 @@ impl RawPublisher {
         checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<Pending, PublishError> {
-        if let Some(store) = &self.inner.shared.store
-            && let Some(name) = self.inner.shared.topics.name(topic)
+        if let Some(store) = &self.inner.catalog.store
+            && let Some(name) = self.inner.catalog.topics.name(topic)
             && store.address_of(&name).is_some()
         {
             return store.publish(&name, events, permit).map(Pending::Store);
         }
         // The state machine would refuse them too, but only after they have taken space in the log.
         self.check_room(topic, EventTiming::Immediate)?;
-        let now = self.inner.shared.clock.now();
-        let batch = self.inner.shared.batches.of(topic);
+        let now = self.inner.clock.now();
+        let batch = self.inner.batches.of(topic);
         let pushed = batch.push_all(events, checks, permit, now);
         let ready = ToPubSub::Input(Input::BatchReady(topic));
-        if pushed.must_kick && self.inner.commands.pubsub.cast(ready).is_err() {
+        if pushed.must_kick && self.inner.pubsub.address.send(ready).is_err() {
             // Without the actor nothing is sent any more. Other callers may have joined the batch
             // and rely on this notification, so the batch is refused for all of them.
             refuse(&batch);

@@ -1,4 +1,4 @@
-//! A service as the node sees it: its description, its policies, and the events that its handlers take.
+//! A service as its process sees it: its description, its policies, and the events that its handlers take.
 
 mod event_source;
 pub mod headers;
@@ -9,7 +9,5 @@ pub(crate) mod worker_events;
 
 pub use event_source::EventSource;
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-pub use spec::{
-    BoxFuture, Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler,
-};
-pub use worker_events::WorkerEvents;
+pub use spec::{Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler};
+pub use worker_events::{WorkerEvents, WorkerParts};

@@ -1,6 +1,6 @@
-//! The signals that the actors give to the outside: metrics, spans, and calls of an observer.
+//! The signals that the actors give to the outside: metrics, spans and incidents.
 
+pub mod incidents;
 pub mod metrics;
-pub mod observer;
 pub mod spans;
 mod traceparent;

@@ -1,7 +1,6 @@
-//! Time in a node: its clocks, the wall time on which the nodes agree, and the timer of an actor.
+//! Time in a process: its clocks, the wall time on which the nodes agree, and the timer of an actor.
 
 pub(crate) mod agreed_clock;
 pub mod clock;
-pub(crate) mod clock_agreement;
-pub(crate) mod cluster_time;
+pub mod clock_agreement;
 pub(crate) mod timer;

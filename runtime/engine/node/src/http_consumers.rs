@@ -9,8 +9,10 @@
 //! The node that gets a client's request hosts an instance for it, and that instance joins the group as an ordinary
 //! member. So order, routing, retries, limits, state and changes of the leader work as for a Rust service.
 
+mod client_stall;
 mod client_worker;
 mod demand;
+mod hosted_instance;
 mod joining;
 mod lease_table;
 mod plan;
@@ -22,27 +24,28 @@ mod service_task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidings_actors::error::CommandError;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_link::instances::Secret;
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName};
-use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{OnceCell, oneshot, watch};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::CommandError;
 use crate::handle::NodeHandle;
+use crate::http_consumers::hosted_instance::HostedInstance;
+use crate::http_consumers::request::{Reply, Request};
+
 pub use crate::http_consumers::demand::WORKERS_MAX;
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
     LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
 };
-use crate::http_consumers::request::{Reply, Request};
-pub use crate::lifecycle::hosted_instance::ClientIdentity;
-use crate::lifecycle::hosted_instance::HostedInstance;
+pub use crate::http_consumers::hosted_instance::ClientIdentity;
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;
@@ -88,10 +91,10 @@ impl Leases {
     ) -> Result<Grant, LeaseError> {
         let group = &consumer.group;
         let until = Instant::now() + terms.wait;
-        if self.node.shared.registry.read(|services| services.contains_key(group)) {
+        if self.node.registry().read(|services| services.contains_key(group)) {
             return Err(LeaseError::GroupOfService { group: group.clone() });
         }
-        while !self.node.shared.is_draining() {
+        while !self.node.condition().is_draining() {
             let terms =
                 LeaseTerms { wait: until.saturating_duration_since(Instant::now()), ..terms };
             let request = |reply| Request::Lease {
@@ -187,7 +190,7 @@ impl Leases {
 
     /// Waits until a draining node has no open lease. Returns at once if the node does not drain.
     pub async fn drained(&self) {
-        if self.node.shared.is_draining() {
+        if self.node.condition().is_draining() {
             // This fails only without a sender, and `self` has one.
             let _ = self.tasks.subscribe().wait_for(BTreeMap::is_empty).await;
         }
@@ -229,7 +232,7 @@ impl Leases {
                 && task
                     .instance
                     .get()
-                    .is_none_or(|it| !it.has_ended() && !it.handle.shared.is_draining())
+                    .is_none_or(|it| !it.has_ended() && !it.handle.condition().is_draining())
                 && of_group.clone().all(|other| !Arc::ptr_eq(&other.instance, &task.instance))
         };
         let shared =

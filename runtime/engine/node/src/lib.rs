@@ -1,29 +1,38 @@
-//! The actors of a node: publish, replicate, deliver, handle, ack.
+//! A node: the process that stores events, leads or follows, and serves instances and clients.
 //!
-//! Decisions are made in the crates below; the actors move messages. `actors.rs` draws their supervision tree.
-//! [`lifecycle`] starts a node or an instance, [`handle::NodeHandle`] gives access to it, and
-//! [`service::ServiceSpec`] describes a service.
+//! It runs the actors of `tidings-actors`, with a PubSub actor that also drives a replica. Decisions are made in
+//! `tidings-node-core`. [`lifecycle`] starts a node, and [`handle::NodeHandle`] gives access to it.
 //!
 //! The `README.md` of this crate explains threads, links, instances and shares.
 
 // Each module uses only the modules before it.
 pub mod error;
 
-pub mod time;
+pub mod observer;
 
-pub mod telemetry;
+mod metrics;
 
-mod messages;
+mod machine;
 
-pub mod shared;
+pub mod test_mode;
+
+pub mod credentials;
+
+pub mod schemas;
+
+mod bridges;
+
+pub mod replica;
+
+pub mod storage;
+
+pub mod peers;
+
+pub mod instances;
 
 pub mod handle;
 
-pub mod service;
-
-mod monitors;
-
-mod actors;
+mod pubsub;
 
 pub mod http_consumers;
 

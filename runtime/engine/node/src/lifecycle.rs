@@ -11,61 +11,60 @@
 //! where it was spawned. A node stops in the order of the event path: HTTP intake, delivery, services,
 //! replica, links, log.
 
+pub(crate) mod wiring;
+
+use std::{fmt, io};
 use std::collections::BTreeMap;
-use std::future::pending;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{fmt, io};
 
-use ractor::ActorRef;
 use thiserror::Error;
-use tidings_core::Input;
-use tidings_link::certs::cluster_id;
-use tidings_link::instances::Refusal;
+use tidings_actors::catalog::topic_store::TopicStore;
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::delivery::running_file::RunningFile;
+use tidings_actors::lifecycle::{ServicesError, check_services};
+use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
+use tidings_actors::messages::address::Address;
+use tidings_actors::messages::to_pubsub::ToPubSub;
+use tidings_actors::process::Profile;
+use tidings_actors::service::ServiceSpec;
+use tidings_actors::status::bridge::bridge_name;
+use tidings_actors::time::clock::SystemClock;
+use tidings_core::Output;
 use tidings_link::{Carrier, LinkError, LinkOptions, Links};
-use tidings_log::{Disk, OpenedLog, WriterThread};
-use tidings_log::{Identity, LogOptions, OpenError, RealDisk, WriterHandle};
-use tidings_replica::{
-    RecoveredLog, Replica as ReplicaCore, ReplicaOptions, StepTime, TimeoutProfile,
-};
+use tidings_link::certs::cluster_id;
+use tidings_log::{Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle, WriterThread};
+use tidings_node_core::NodeInput;
+use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions, TimeoutProfile};
 use tidings_resources::descriptors;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellConflict, CellSettings};
 use tidings_types::cron::ScheduleRefused;
-use tidings_types::id::{ClusterId, Incarnation, NodeId};
+use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::limits::{
-    DRAIN_TIMEOUT, GROUP_WORKERS_MAX, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
-};
-use tidings_types::name::GroupOwner;
-pub use tidings_types::retention::Retention;
-use tidings_types::seam::Clock;
+use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN};
+use tidings_types::name::TopicName;
+use tidings_types::retention::Retention;
+use tidings_types::seam::{Clock, StepTime};
 use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
-use crate::actors::pubsub::log_writer::LogWriter;
 use crate::handle::NodeHandle;
-use crate::lifecycle::instance_dir::DataDirError;
-use crate::lifecycle::instance_port;
-use crate::lifecycle::running_instance::InstanceParts;
-use crate::lifecycle::threads::NodeThreads;
-use crate::lifecycle::wiring::{NodeActors, NodeParts, ReplicaStart, wire};
-use crate::messages::to_pubsub::ToPubSub;
-use crate::messages::uplink::ConnectError;
-use crate::monitors::scrub::scrub;
-use crate::monitors::watchdog::hand_over_while_stuck;
-use crate::service::spec::{BoxFuture, ServiceSpec};
-use crate::shared::running_file::RunningFile;
-use crate::shared::topic_store::{TopicStore, stored_here};
-use crate::telemetry::observer::Observer;
-use crate::time::clock::{SkippingClock, SystemClock};
+use crate::handle::parts::ServerParts;
+use crate::instances::port;
+use crate::lifecycle::wiring::{NodeSetup, OpenReplica, wait_for_leaving, wire};
+use crate::machine::threads::NodeThreads;
+use crate::observer::Observer;
+use crate::peers::watchdog::hand_over_while_stuck;
+use crate::replica::ToReplica;
+use crate::storage::log_writer::LogWriter;
+use crate::storage::scrub::{Files, scrub};
+use crate::test_mode::SkippingClock;
 
 /// Options of a node.
 #[derive(Clone, Debug)]
@@ -162,7 +161,7 @@ impl NodeOptions {
     }
 }
 
-/// Why a node or an instance did not start. No event was changed.
+/// Why a node did not start. No event was changed.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The data directory cannot be used.
@@ -189,12 +188,7 @@ pub enum StartError {
     /// The node cannot listen for instances.
     #[error("cannot listen for instances on {address} (instances.listen): {error}")]
     Listen { address: SocketAddr, error: io::Error },
-    /// No node has admitted the instance.
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    /// The instance cannot use its data directory.
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
+    
     /// The operating system provided no threads or random bytes.
     #[error("{what} failed: {reason}")]
     System {
@@ -203,15 +197,9 @@ pub enum StartError {
         /// The system's error text.
         reason: String,
     },
-    /// Two services have the same group.
-    #[error("two services of this process have the group {group}; rename one")]
-    SameGroup { group: String },
-    /// The number of workers is out of bounds.
-    #[error("service {group} has {n_workers} workers; it must have 1 to {GROUP_WORKERS_MAX}")]
-    Workers { group: String, n_workers: usize },
-    /// The group's name is too long. The node's name is appended to it for a broadcast service.
-    #[error("group name {group} is too long: there must be room for the node's name")]
-    NameTooLong { group: String },
+    /// The services have invalid or conflicting options.
+#[error(transparent)]
+Services(#[from] ServicesError),
     /// The topic had its events here before a broker stored it.
     #[error("this data directory has events of topic {topic}, which a broker should store now")]
     StoredHere { topic: String },
@@ -234,27 +222,19 @@ fn with_members(others: &[NodeId]) -> String {
     if names.is_empty() { String::new() } else { format!(" with {}", names.join(", ")) }
 }
 
-/// A running node or instance. Dropping it stops it without waiting for handlers.
+/// A running node. Dropping it stops it without waiting for handlers.
 pub struct RunningNode {
-    /// Access to the node.
-    pub handle: NodeHandle,
-    pub(crate) actors: NodeActors,
-    pub(crate) role: Role,
-    pub(crate) drain_timeout: Duration,
-    /// The threads of the process, which must be dropped after its actors.
-    pub(crate) threads: NodeThreads,
+/// Access to the node.
+pub handle: NodeHandle,
+actors: ProcessActors, writer: WriterHandle, links: Option<Arc<Links>>,
+/// The task that serves the port for instances.
+port: Option<AbortHandle>,
+drain_timeout: Duration,
+/// The threads of the node, which must be dropped after its actors.
+threads: NodeThreads,
 }
 
-/// The parts of a process beside its actors.
-pub(crate) enum Role {
-    Node {
-        writer: WriterHandle,
-        links: Option<Arc<Links>>,
-        /// The task that serves the port for instances.
-        port: Option<AbortHandle>,
-    },
-    Instance(InstanceParts),
-}
+
 
 /// Starts a node. Its services run on the caller's runtime.
 ///
@@ -277,7 +257,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let started = clock.now();
     let drain_timeout = options.drain_timeout;
     descriptors::fill_reserves();
-    let threads = NodeThreads::of_node(options.cluster.is_some());
+    let threads = NodeThreads::start(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
     let opened = threads.core().spawn_blocking({
         let options = options.clone();
@@ -294,80 +274,54 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     };
     let port = options.instances.map(|address| listen(address, &threads)).transpose()?;
 
-    let parts = NodeParts {
-        identity,
-        name: identity.node.to_string(),
-        owner: identity.node.into(),
-        data: options.data,
-        services: options.services,
-        store: options.store,
-        observer: options.observer,
-        clock,
-        seed,
-        started,
-        core: threads.core().clone(),
-        pubsub_thread: threads.pubsub().clone(),
-        services_runtime: Handle::current(),
-        reads_inline: false,
-        running,
-        poison_events,
-        payload_bytes: options.payload_bytes,
-        retention: options.retention,
-        wipe_within: options.wipe_within,
-        carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
-        uplink: None,
-        timeout_factor: (links.is_some() || port.is_some())
-            .then(|| timeouts(options.relaxed).factor()),
-    };
-    let pubsub: Arc<OnceLock<ActorRef<ToPubSub>>> = Arc::default();
-    let writer = start_writer(writer, Arc::clone(&pubsub))?;
-    let log_writer = LogWriter::Thread(writer.clone());
-    let actors =
-        wire(parts, Some(ReplicaStart { core: replica, outputs, writer: log_writer, disk })).await;
-    assert!(pubsub.set(actors.pubsub.clone()).is_ok(), "a node is wired once");
+    let profile = Profile { cluster: identity.cluster, id: ProcessId { node: identity.node, incarnation: identity.incarnation }, owner: identity.node.into(), data_dir: options.data, credential: None, started,
+timeout_factor: (links.is_some() || port.is_some()).then(|| timeouts(options.relaxed).factor()) };
+let process = ProcessOptions { running, poison_events, store: options.store, ..ProcessOptions::new(profile, threads.runtimes(), clock, seed) };
+let setup = NodeSetup { observer: options.observer, reads_inline: false, payload_bytes: options.payload_bytes, retention: options.retention, wipe_within: options.wipe_within,
+carrier: links.clone().map(|links| links as Arc<dyn Carrier>), instances_address: port.as_ref().map(|&(address, _)| address), test_clock };
+let address = Arc::<OnceLock<_>>::default();
+let writer = start_writer(writer, Arc::clone(&address))?;
+let opened = OpenReplica { replica, outputs, writer: LogWriter::Thread(writer.clone()), disk };
+let (actors, handle) = wire(process, setup, opened, options.services).await;
+assert!(address.set(handle.parts.replica.address.clone()).is_ok(), "a node is wired once");
     if let Some(links) = &links
-        && let Err(error) = connect(links, &actors, &threads).await
+        && let Err(error) = connect(links, &handle, &threads).await
     {
         actors.stop().await;
         return Err(error);
     }
-    let handle = actors.handle.clone();
-    if let Some(clock) = test_clock {
-        handle.shared.test_clock.get_or_init(|| clock);
-    }
+    
     join_cells(&handle, options.cell, seed);
     start_monitors(&handle, &threads, options.scrub_interval);
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
-    let port = port.map(|(address, listener)| {
-        handle.shared.instances_address.get_or_init(|| address);
-        threads.core().spawn(instance_port::accept(listener, handle.clone())).abort_handle()
-    });
-    let role = Role::Node { writer, links, port };
-    Ok(RunningNode { handle, actors, role, drain_timeout, threads })
+    let port = port.map(|(_, listener)| threads.core().spawn(port::accept(listener, handle.port())).abort_handle());
+Ok(RunningNode { handle, actors, writer, links, port, drain_timeout, threads })
 }
 
 /// Begins to record the cell of this node in the log. The command is on its way before a service can have created a
 /// topic and published to it.
 fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
-    handle.shared.cell.send_replace(settings.clone());
+    handle.catalog().cell.send_replace(settings.clone());
     handle.core().spawn(handle.clone().join_cells(settings, seed));
 }
 
 /// Starts the tasks that watch over the resources, the threads and the files of a real node.
 fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
-    threads.monitor(Arc::clone(&handle.shared.shortages));
-    threads.pubsub().spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
-    threads.core().spawn(scrub(handle.clone(), scrub_interval));
+    let ServerParts { shortages, replica, storage, metrics, .. } = &*handle.parts;
+threads.monitor(Arc::clone(shortages));
+    threads.pubsub().spawn(hand_over_while_stuck(Arc::clone(replica), threads.core().clone()));
+    let files = Files { storage: Arc::clone(storage), replica: Arc::clone(replica), scrubbed_at: metrics.scrubbed_at.clone() };
+threads.core().spawn(scrub(files, scrub_interval));
 }
 
 /// Starts the log thread, which tells the PubSub actor of each finished write.
 fn start_writer(
     writer: tidings_log::Writer,
-    pubsub: Arc<OnceLock<ActorRef<ToPubSub>>>,
+    address: Arc<OnceLock<Address<ToReplica>>>,
 ) -> Result<WriterHandle, StartError> {
     let on_persisted = Box::new(move |persisted| {
-        // Waits only until the actor's handle is set: the actor itself submits the first write.
-        let _ = pubsub.wait().cast(ToPubSub::Input(Input::Written(persisted)));
+        // Waits only until the actor's address is set: the actor itself submits the first write.
+        address.wait().tell(ToReplica::Input(NodeInput::Written(persisted)));
     });
     WriterThread::spawn(writer, on_persisted)
         .map_err(|error| system("starting the log threads", &error))
@@ -380,20 +334,19 @@ fn listen(
 ) -> Result<(SocketAddr, TcpListener), StartError> {
     let _entered = threads.core().enter();
     let listening =
-        instance_port::listen(address).and_then(|listener| Ok((listener.local_addr()?, listener)));
+        port::listen(address).and_then(|listener| Ok((listener.local_addr()?, listener)));
     listening.map_err(|error| StartError::Listen { address, error })
 }
 
 /// Starts to accept and to dial other nodes.
 async fn connect(
     links: &Arc<Links>,
-    actors: &NodeActors,
+    handle: &NodeHandle,
     threads: &NodeThreads,
 ) -> Result<(), StartError> {
     let links = Arc::clone(links);
-    let pubsub = actors.pubsub.clone();
-    // This fails only if the node is stopping.
-    let report = move |event| drop(pubsub.cast(ToPubSub::Link(event)));
+    let pubsub = handle.pubsub().address.clone();
+let report = move |event| pubsub.tell(ToPubSub::Link(event));
     let pubsub_thread = threads.pubsub().clone();
     Ok(on_links(threads, async move { links.start(pubsub_thread, report).await }).await??)
 }
@@ -472,7 +425,7 @@ impl RunningNode {
     pub async fn finish_handlers(&self) {
         self.close_intake();
         let waited = self.drain_timeout;
-        if let Some(store) = &self.handle.shared.store
+        if let Some(store) = self.handle.topic_store()
             && timeout(waited, store.hand_over()).await.is_err()
         {
             warn!(
@@ -480,13 +433,7 @@ impl RunningNode {
                 "hand-over timed out; another process will repeat the unfinished events"
             );
         }
-        tokio::select! {
-            is_drained = self.actors.drain(waited) => if !is_drained {
-                warn!(?waited, "drain timed out; unfinished events will be redelivered");
-            },
-            // No outcome can be committed any more.
-            _ = self.refusal() => {}
-        }
+        self.actors.finish_handlers(waited).await;
     }
 
     /// Stops the node and syncs the log. Handlers that still run are cancelled.
@@ -494,15 +441,9 @@ impl RunningNode {
     /// If other nodes or instances are shutting down too, it first waits for their handlers, for the rest of
     /// [`NodeOptions::drain_timeout`]: without a majority they could not commit their outcomes.
     pub async fn stop(self) {
-        let (writer, links, port) = match self.role {
-            Role::Node { writer, links, port } => (writer, links, port),
-            Role::Instance(instance) => {
-                instance.stop(&self.actors).await;
-                return info!("instance stopped");
-            }
-        };
+        let Self { writer, links, port, .. } = self;
         if links.is_some() || port.is_some() {
-            self.actors.wait_for_peers().await;
+            wait_for_leaving(&self.handle.parts.peers, self.actors.drain_time_left()).await;
         }
         port.iter().for_each(AbortHandle::abort);
         self.actors.stop().await;
@@ -519,20 +460,14 @@ impl RunningNode {
 
     /// Where this node listens for instances.
     pub fn instances_addr(&self) -> Option<SocketAddr> {
-        self.handle.shared.instances_address.get().copied()
+        self.handle.parts.instances.listens_on
     }
 
-    /// Waits until the cluster refuses this instance for good. On a node it never ends.
-    pub async fn refusal(&self) -> Refusal {
-        match &self.role {
-            Role::Node { .. } => pending().await,
-            Role::Instance(instance) => instance.uplink.refusal().await,
-        }
-    }
+
 
     /// Makes `/readyz` fail, so that load balancers stop sending requests.
     pub fn close_intake(&self) {
-        self.handle.shared.is_draining.store(true, Ordering::Relaxed);
+        self.handle.condition().set_draining();
     }
 }
 
@@ -625,28 +560,18 @@ fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), 
     }
 }
 
-pub(crate) fn check_services(
-    services: &[ServiceSpec],
-    owner: GroupOwner,
-) -> Result<(), StartError> {
-    let mut groups = Vec::new();
-    for service in services {
-        let group = service.group.to_string();
-        let n_workers = service.workers;
-        if service.is_subscriber() && !(1..=GROUP_WORKERS_MAX).contains(&n_workers) {
-            return Err(StartError::Workers { group, n_workers });
-        }
-        if service.group.owned_by(owner).is_err() {
-            return Err(StartError::NameTooLong { group });
-        }
-        if groups.contains(&group) {
-            return Err(StartError::SameGroup { group });
-        }
-        groups.push(group);
-    }
-    Ok(())
-}
 
-pub(crate) fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
+
+fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
     StartError::System { what, reason: error.to_string() }
 }
+
+/// A topic of the store that services have read from the log before. All of its events would go to the
+/// store, and its services would get the emitted events twice.
+fn stored_here(store: &dyn TopicStore, state: &StateMachine) -> Option<TopicName> {
+    let groups = state.groups().filter(|group| bridge_name(group.name.as_str()).is_none());
+    let read = groups.flat_map(|group| group.subscriptions).filter_map(|it| state.topic(it.topic));
+    read.map(|topic| topic.name).find(|name| store.address_of(name).is_some())
+}
+
+

@@ -1,15 +1,15 @@
 //! The rules by which this node checks events, and the mistakes that the checks have found.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tidings_actors::catalog::Catalog;
 use tidings_schema::{CompiledSchemas, TopicRules, UnhandledType};
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::TopicId;
-use tidings_types::schema::SchemaOwner;
 
-/// Mistaken types, and refused registrations, that are remembered.
+/// The most mistaken types that are remembered, and the most invalid schemas that are reported.
 const FINDINGS_MAX: usize = 32;
 /// For how long a mistaken type is reported after its last event.
 const MISTAKE_SHOWN_FOR: Duration = Duration::from_secs(3_600);
@@ -30,9 +30,7 @@ struct Inner {
     generation: u64,
     /// The mistaken types, each with the time of its last event.
     mistakes: BTreeMap<(TopicId, UnhandledType), Duration>,
-    /// The schemas of publishers that this process has begun to register.
-    offered: BTreeSet<(TopicId, &'static str, SchemaOwner)>,
-    refusals: BTreeSet<String>,
+    
 }
 
 /// The mistakes with types and schemas that a node has seen.
@@ -83,27 +81,14 @@ impl SchemaTable {
         }
     }
 
-    /// Whether this is the first call for this schema.
-    pub(crate) fn offer(
-        &self,
-        topic: TopicId,
-        event_type: &'static str,
-        owner: SchemaOwner,
-    ) -> bool {
-        self.lock().offered.insert((topic, event_type, owner))
-    }
 
-    pub(crate) fn note_refusal(&self, message: String) {
-        let refusals = &mut self.lock().refusals;
-        if refusals.len() < FINDINGS_MAX {
-            refusals.insert(message);
-        }
-    }
+
+
 
     pub(crate) fn report(
         &self,
         now: Duration,
-        topic_text: impl Fn(TopicId) -> String,
+        catalog: &Catalog,
     ) -> SchemaReport {
         let inner = self.lock();
         let recent = inner.mistakes.iter().filter(|(_, seen)| now < **seen + MISTAKE_SHOWN_FOR);
@@ -112,11 +97,11 @@ impl SchemaTable {
             invalid.map(|(it, error)| format!("{} of the {}: {error}", it.event_type, it.owner));
         SchemaReport {
             mistaken_types: recent
-                .map(|((topic, it), _)| (topic_text(*topic), it.clone()))
+                .map(|((topic, it), _)| (catalog.topic_text(*topic), it.clone()))
                 .collect(),
             unusable_schemas: invalid
                 .take(FINDINGS_MAX)
-                .chain(inner.refusals.iter().cloned())
+                .chain(catalog.schemas.refusals())
                 .collect(),
         }
     }

@@ -12,27 +12,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
+use tidings_actors::lifecycle::check_services;
+use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
+use tidings_actors::process::{Profile, Runtimes};
+use tidings_actors::service::ServiceSpec;
+use tidings_actors::time::clock::RuntimeClock;
+use tidings_actors::time::clock_agreement::difference_ms;
 use tidings_log::{Disk, Identity, LogOptions, MemoryDisk, OpenedLog};
-use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions, StepTime};
+use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions};
 use tidings_types::effect::CommandReply;
-use tidings_types::id::{ClusterId, Incarnation, NodeId};
+use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
-use tidings_types::seam::Clock;
+use tidings_types::seam::{Clock, StepTime};
 use tokio::runtime::Handle;
 
-use crate::actors::pubsub::log_writer::LogWriter;
-use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::lifecycle::node::{StartError, check_services};
-use crate::lifecycle::wiring::{NodeActors, NodeParts, ReplicaStart, wire};
-use crate::service::spec::ServiceSpec;
-use crate::shared::running_file::RunningFile;
-use crate::telemetry::observer::Observer;
-use crate::time::clock::RuntimeClock;
-use crate::time::clock_agreement::difference_ms;
+use crate::lifecycle::StartError;
+use crate::lifecycle::wiring::{NodeSetup, OpenReplica, wire};
+use crate::observer::Observer;
+use crate::storage::log_writer::LogWriter;
 
 pub use instance::TestInstanceCore;
 pub use network::TestNetwork;
@@ -85,7 +87,7 @@ pub struct TestCore {
     /// The node's disk, which survives [`TestCore::crash`].
     pub disk: Arc<MemoryDisk>,
     clock: Arc<RuntimeClock>,
-    actors: NodeActors,
+    actors: ProcessActors,
     data: PathBuf,
     node: NodeId,
     network: Option<TestNetwork>,
@@ -132,40 +134,19 @@ impl TestCore {
         let mut outputs = Vec::new();
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let core = Box::new(ReplicaCore::open(options, recovered, now, &mut outputs)?);
-        let runtime = Handle::current();
-        let parts = NodeParts {
-            store: None,
-            identity,
-            name: node.to_string(),
-            owner: node.into(),
-            uplink: None,
-            data: data.clone(),
-            services,
-            observer,
-            clock: Arc::<RuntimeClock>::clone(&clock),
-            // Each start needs other producer ids, as on a real node.
-            seed: identity.incarnation.get() << 32 | u64::from(node.get()),
-            started: Duration::ZERO,
-            core: runtime.clone(),
-            services_runtime: services_runtime.unwrap_or_else(|| runtime.clone()),
-            pubsub_thread: runtime,
-            reads_inline: true,
-            running: RunningFile::default(),
-            poison_events: Vec::new(),
-            payload_bytes: PAYLOAD_BYTES_DEFAULT,
-            retention: Retention::FOREVER,
-            wipe_within: WIPE_WITHIN,
-            carrier: network.as_ref().map(|network| network.carrier(node)),
-            timeout_factor: network.is_some().then_some(timeout_factor),
-        };
-        let log_writer = LogWriter::Inline(Box::new(writer));
-        let actors =
-            wire(parts, Some(ReplicaStart { core, outputs, writer: log_writer, disk: shared }))
-                .await;
+        let profile = Profile { cluster: identity.cluster, id: ProcessId { node, incarnation: identity.incarnation }, owner: node.into(), data_dir: data.clone(), credential: None, started: Duration::ZERO, timeout_factor: network.is_some().then_some(timeout_factor) };
+let runtimes = Runtimes { services: services_runtime.unwrap_or_else(Handle::current), ..Runtimes::all_on(&Handle::current()) };
+// Each start needs other producer ids, as on a real node.
+let seed = identity.incarnation.get() << 32 | u64::from(node.get());
+let process = ProcessOptions::new(profile, runtimes, Arc::<RuntimeClock>::clone(&clock), seed);
+let setup = NodeSetup { observer, reads_inline: true, payload_bytes: PAYLOAD_BYTES_DEFAULT, retention: Retention::FOREVER, wipe_within: WIPE_WITHIN, carrier: network.as_ref().map(|network| network.carrier(node)), instances_address: None, test_clock: None };
+let writer = LogWriter::Inline(Box::new(writer));
+let opened = OpenReplica { replica: core, outputs, writer, disk: shared };
+let (actors, handle) = wire(process, setup, opened, services).await;
         if let Some(network) = &network {
-            network.join(actors.handle.clone());
+            network.join(handle.clone());
         }
-        Ok(Self { handle: actors.handle.clone(), disk, clock, actors, data, node, network })
+        Ok(Self { handle, disk, clock, actors, data, node, network })
     }
 
     /// Moves the node's wall clock by `by_ms`. Its monotonic clock is not affected.
@@ -183,7 +164,7 @@ impl TestCore {
     /// # Errors
     /// If the command is refused, or the node does not reply.
     pub async fn command(&self, command: Command) -> Result<CommandReply, CommandError> {
-        self.handle.commands.run(command).await
+        self.handle.pubsub().run(command).await
     }
 
     /// Log indexes up to which the log can be purged, oldest first.

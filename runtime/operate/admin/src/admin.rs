@@ -10,8 +10,8 @@ use tidings_api::time_text;
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::control::Control;
-use tidings_node::handle::reader::EventReader;
 use tidings_node::handle::reports::{NodeReport, Reports};
+use tidings_node::storage::reader::EventReader;
 use tidings_types::id::NodeId;
 
 use crate::erasure_jobs::Jobs;
@@ -56,7 +56,7 @@ impl Admin {
     /// Starts the admin of a node. Until the node stops, the admin answers the admins of other nodes,
     /// records the history, and logs problems. Call it once for each node, right after its start: other
     /// nodes show a node without an admin as not responding. `recorder` must be the node's
-    /// [observer](tidings_node::lifecycle::node::NodeOptions::observer).
+    /// [observer](tidings_node::lifecycle::NodeOptions::observer).
     pub fn start(node: &NodeHandle, recorder: Arc<Recorder>) -> Arc<Self> {
         let NodeReport { data_dir, .. } = node.reports().node();
         let admin = Arc::new(Self {

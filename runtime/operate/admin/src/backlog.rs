@@ -6,7 +6,7 @@ use tidings_api::{
 };
 use tidings_core::backlog;
 use tidings_core::backlog::Backlog;
-use tidings_node::handle::reader::EventReader;
+use tidings_node::storage::reader::EventReader;
 use tidings_types::offset::Offset;
 
 /// A backlog as the API shows it.

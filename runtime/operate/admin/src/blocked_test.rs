@@ -4,9 +4,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use tidings_actors::service::{Handler, ServiceSpec, WorkerEvents};
 use tidings_api::{GroupInfo, OverviewInfo, ProblemInfo};
 use tidings_core::worker_batches::DeliveryResult;
-use tidings_node::service::{Handler, ServiceSpec, WorkerEvents};
 use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;

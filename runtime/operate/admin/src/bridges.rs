@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidings_actors::error::CallError;
+use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{BridgeInfo, CellInfo, CheckInfo, GroupInfo};
-use tidings_node::error::CallError;
 use tidings_node::handle::reports::Scope;
-use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 use tidings_types::cell::{Cell, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::name::GroupName;
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{InstanceInfo, NodeInfo, time_text};
 use tidings_link::LinkInfo;
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::{NodeReport, Scope};
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
 use tidings_types::id::{GroupId, NodeId};

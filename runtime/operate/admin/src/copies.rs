@@ -1,4 +1,4 @@
-//! Shows operators the topics of a [store](tidings_node::shared::topic_store), of which the log has only copies.
+//! Shows operators the topics of a [store](tidings_actors::catalog::topic_store), of which the log has only copies.
 //!
 //! Operators know neither these copies nor their offsets. Each method translates between the log and the
 //! operator's view, and changes nothing for other topics.
@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::status::bridge::bridge_name;
 use tidings_core::error::PublishError;
-use tidings_node::error::{CallError, CommandError};
-use tidings_node::handle::reader::StoredEvent;
-use tidings_node::shared::bridge_status::bridge_name;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::TopicView;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::{GroupId, TopicId};

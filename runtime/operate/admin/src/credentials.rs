@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::instance::Secret;
 use tidings_api::{CredentialInfo, IssuedCredential, time_text};
-use tidings_node::error::{CallError, CommandError};
-use tidings_node::lifecycle::instance::Secret;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Credential, Expiry, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};

@@ -10,8 +10,8 @@ pub(crate) mod bulk;
 
 use std::collections::BTreeSet;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{DeadLetterInfo, EventInfo, time_text};
-use tidings_node::error::{CallError, CommandError};
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_actors::error::{CallError, CommandError};
+use tidings_node::error::ReadError;
 use tidings_replica::RemovalRefused;
 use tidings_types::cell::ForeignKey;
 use tidings_types::erasure::ERASURE_KEYS_MAX;

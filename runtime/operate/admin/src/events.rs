@@ -5,7 +5,7 @@ use std::ops::Bound::{Included, Unbounded};
 
 use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
 use tidings_node::error::ReadError;
-use tidings_node::handle::reader::StoredEvent;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::scheduled::ScheduledRef;

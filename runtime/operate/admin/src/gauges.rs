@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{BridgeInfo, OverviewInfo};
 use tidings_node::handle::reports::NodeReport;
-use tidings_node::shared::bridge_status::bridge_name;
 use tidings_state_machine::StateMachine;
 use tidings_types::name::{GroupName, TopicSource};
 use tokio::time::timeout;

@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
     BacklogInfo, GroupInfo, HandlerMsInfo, KeyedStateInfo, PatternScopeInfo, SubscriptionInfo,
     UnreadableStateInfo, time_text,
 };
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;

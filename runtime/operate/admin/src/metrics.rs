@@ -18,8 +18,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use tidings_actors::telemetry::metrics::duration_histogram;
 use tidings_api::{BacklogInfo, GroupInfo, WaitInfo, WaitingCountInfo, printable};
-use tidings_node::telemetry::metrics::duration_histogram;
 
 use crate::lock::lock;
 

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings_actors::service::{
+    Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
+};
+use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::{BridgeInfo, OverviewInfo};
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_log::MemoryDisk;
-use tidings_node::service::{
-    Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
-};
-use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_node::testkit::{TestCore, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
@@ -132,7 +132,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
         start: GroupStart::Earliest,
         is_broadcast: false,
         workers,
-        new_handler: tidings_node::service::new_handler(new_handler),
+        new_handler: tidings_actors::service::new_handler(new_handler),
         bridge: None,
         declaration: Declaration::default(),
         schemas: Vec::new(),

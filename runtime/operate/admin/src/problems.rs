@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{
     BacklogInfo, BridgeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo,
 };
-use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 
 use crate::problems::failed_events::{PAUSED_KEYS, RETRYING};
 use crate::problems::group::GroupProblems;

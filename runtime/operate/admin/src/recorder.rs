@@ -5,9 +5,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tidings_actors::telemetry::incidents::{IncidentKind, IncidentSink};
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_core::{Note, Notice, PauseReason};
-use tidings_node::telemetry::observer::{IncidentKind, Observer};
+use tidings_node::observer::Observer;
 use tidings_types::effect::Effect;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
@@ -46,6 +47,16 @@ pub struct Recorder {
     pub(crate) metrics: AttemptMetrics,
 }
 
+impl IncidentSink for Recorder {
+    fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
+        self.incidents.add(at_ms, kind, group, message);
+    }
+
+    fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
+        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), message, key_hashes);
+    }
+}
+
 impl Observer for Recorder {
     fn note(&self, note: &Note, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
         match note {
@@ -71,14 +82,6 @@ impl Observer for Recorder {
 
     fn relayed(&self, group: GroupId, event: &NewEvent<'_>, now: Duration) {
         lock(&self.deliveries).of(group).cycles.note(event, now);
-    }
-
-    fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
-        self.incidents.add(at_ms, kind, group, message);
-    }
-
-    fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
-        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), message, key_hashes);
     }
 
     /// Forgets the recorded texts that may quote erased keys. The recent attempts stay, because they are shown only

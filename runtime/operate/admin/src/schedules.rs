@@ -3,9 +3,9 @@
 use std::iter::successors;
 
 use serde_json::value::RawValue;
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{ScheduleInfo, TickInfo, time_text};
 use tidings_core::cron::Cron;
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};

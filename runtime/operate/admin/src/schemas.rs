@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::reports::Scope;
-use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, TopicName};

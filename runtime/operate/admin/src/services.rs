@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tidings_actors::error::CallError;
 use tidings_api::{InstanceState, RestartInfo, ServiceInfo};
-use tidings_node::error::CallError;
 use tidings_node::handle::reports::Scope;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};

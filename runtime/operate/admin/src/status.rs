@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::error::CallError;
+use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{
     CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo,
     StatusInfo, time_text,
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
-use tidings_node::error::CallError;
 use tidings_node::handle::reports::{BlockedThreads, NodeReport};
-use tidings_node::telemetry::observer::IncidentKind;
 use tidings_replica::Replica;
 use tidings_state_machine::{GroupView, LossRecord, StateMachine, TopicView};
 use tidings_types::seam::millis;

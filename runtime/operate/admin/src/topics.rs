@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::credential::Forbidden;

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_actors::status::summary::ServiceSummary;
 use tidings_api::{
     BacklogInfo, BridgeInfo, EventTypeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo,
     NodeWorkersInfo, time_text,
 };
 use tidings_log::DiskSpace;
-use tidings_node::handle::reports::{Scope, ServiceSummary};
+use tidings_node::handle::reports::Scope;
 use tidings_replica::{MemberStatus, Role};
 use tidings_state_machine::GroupView;
 use tidings_types::filter::EventFilter;

@@ -12,10 +12,10 @@ use std::net::IpAddr;
 
 use axum::http::{HeaderMap, Uri, header};
 use subtle::ConstantTimeEq;
+use tidings_actors::instance::Secret;
 use tidings_api::Permission;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_types::credential::Role;
 
 use crate::caller::{Action, Caller, invalid_secret};

@@ -4,7 +4,7 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::MethodRouter;
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tidings_node::http_consumers::{LeaseError, LeaseId};
 
 use crate::api::Api;

@@ -8,11 +8,11 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use serde::de::DeserializeOwned;
+use tidings_actors::publish::RawPublisher;
 use tidings_admin::Admin;
 use tidings_api::routes::Route;
 use tidings_api::{Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::publish::RawPublisher;
 use tidings_node::http_consumers::Leases;
 use tidings_types::share::Share;
 

@@ -1,11 +1,11 @@
 //! The caller of a request, the actions that its credential allows, and the work that it may cause.
 
 use axum::http::{Extensions, HeaderMap, header};
+use tidings_actors::error::CommandError;
+use tidings_actors::instance::Secret;
 use tidings_api::time_text;
 use tidings_core::error::PublishError;
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_types::credential::Forbidden;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::share::{Share, ShareExceeded};
@@ -82,7 +82,7 @@ impl Caller {
         }
     }
 
-    /// Cancels work that takes [turns](tidings_node::shared::turns) with the caller's credential, or after [`CHECK_TIMEOUT`].
+    /// Cancels work that takes [turns](tidings_node::credentials::turns) with the caller's credential, or after [`CHECK_TIMEOUT`].
     pub(crate) async fn within_time_limit<T>(
         &self,
         node: &NodeHandle,

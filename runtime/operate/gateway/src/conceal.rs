@@ -6,13 +6,13 @@
 //! [`Clearance`](crate::identity::Clearance).
 
 use serde_json::value::{RawValue, to_raw_value};
+use tidings_actors::status::bridge::bridge_group;
+use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
     RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
-use tidings_node::shared::bridge_status::bridge_group;
-use tidings_node::telemetry::observer::IncidentKind;
 
 use crate::identity::Identity;
 

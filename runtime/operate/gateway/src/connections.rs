@@ -16,9 +16,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tidings_actors::instance::Secret;
+use tidings_node::credentials::shares::{Reservation, Shares};
 use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::instance::Secret;
-use tidings_node::shared::shares::{Reservation, Shares};
 use tidings_resources::descriptors::{self, HTTP, Refill};
 use tidings_resources::shortage::Resource;
 use tidings_types::share::{Share, ShareExceeded};

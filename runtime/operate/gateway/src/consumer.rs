@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use tidings_actors::instance::question::Program;
+use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_api::{
     ClientRequest, HandlerRequest, LastResort, LeaseRequest, PlanRequest, RetryPolicyRequest,
     StartPosition,
@@ -14,8 +16,6 @@ use tidings_core::retry::RetryPolicy;
 use tidings_node::http_consumers::{
     ClientIdentity, Consumer, LeaseError, LeaseTerms, Plan, PlannedHandler, WORKERS_MAX,
 };
-use tidings_node::lifecycle::instance::Program;
-use tidings_node::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::effect::Refused;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
+use tidings_actors::publish::RawPublisher;
+use tidings_actors::service::headers::of_emitted;
+use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_api::EmittedEvent;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::publish::RawPublisher;
 use tidings_node::http_consumers::{Consumer, LeasedEvent};
-use tidings_node::service::headers::of_emitted;
-use tidings_node::telemetry::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};

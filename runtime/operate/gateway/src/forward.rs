@@ -14,8 +14,8 @@ use http_body_util::{BodyExt, Limited};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
+use tidings_actors::instance::Secret;
 use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_types::codec::{decode, encode};
 use tidings_types::id::NodeId;
 

@@ -5,8 +5,8 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
+use tidings_actors::instance::handle::InstanceHandle;
 use tidings_api::routes::Route;
-use tidings_node::handle::NodeHandle;
 
 use crate::api::ApiResult;
 use crate::api::probes::{liveness, metrics_response, readiness};
@@ -14,7 +14,7 @@ use crate::error_codes;
 use crate::params::query;
 use crate::problem::Problem;
 
-pub(crate) fn router(instance: NodeHandle) -> Router {
+pub(crate) fn router(instance: InstanceHandle) -> Router {
     let not_found = async || {
         let detail =
             "this process is a service instance; the API and the dashboard are on the nodes";
@@ -29,14 +29,14 @@ pub(crate) fn router(instance: NodeHandle) -> Router {
         .with_state(instance)
 }
 
-async fn live(State(instance): State<NodeHandle>) -> ApiResult {
-    liveness(&instance)
+async fn live(State(instance): State<InstanceHandle>) -> ApiResult {
+    liveness(instance.not_live())
 }
 
-async fn ready(State(instance): State<NodeHandle>, uri: Uri) -> ApiResult {
-    readiness(instance.instance_checks(), &query(&uri)?)
+async fn ready(State(instance): State<InstanceHandle>, uri: Uri) -> ApiResult {
+    readiness(instance.checks(), &query(&uri)?)
 }
 
-async fn metrics(State(instance): State<NodeHandle>) -> Response {
-    metrics_response(instance.reports().metrics() + "# EOF\n")
+async fn metrics(State(instance): State<InstanceHandle>) -> Response {
+    metrics_response(instance.encode_metrics() + "# EOF\n")
 }

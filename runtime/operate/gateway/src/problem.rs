@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use tidings_actors::error::{CallError, CommandError};
 use tidings_admin::error::{
     EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
     StateError,
@@ -11,7 +12,7 @@ use tidings_admin::error::{
 use tidings_api::FieldError;
 use tidings_api::routes::ExplainCode;
 use tidings_core::error::PublishError;
-use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_node::error::ReadError;
 use tidings_node::http_consumers::LeaseError;
 use tidings_schema::{InvalidSchema, Refusal};
 use tidings_types::cron::ScheduleRefused;

@@ -17,9 +17,10 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use tidings_actors::instance::handle::InstanceHandle;
+use tidings_actors::process::ProcessHandle;
 use tidings_admin::Admin;
 use tidings_api::routes::Route;
-use tidings_node::handle::NodeHandle;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
@@ -105,11 +106,11 @@ impl RequestHandler {
         Self { api: Some(parts), ..Self::with(router(api), &node, users) }
     }
 
-    pub(crate) fn of_instance(instance: &NodeHandle, users: Router) -> Self {
+    pub(crate) fn of_instance(instance: &InstanceHandle, users: Router) -> Self {
         Self::with(instance::router(instance.clone()), instance, users)
     }
 
-    fn with(ours: Router, process: &NodeHandle, users: Router) -> Self {
+    fn with(ours: Router, process: &ProcessHandle, users: Router) -> Self {
         let users = UserRoutes::new(users, process.services_runtime().clone());
         Self { api: None, ours: TowerToHyperService::new(ours), users }
     }

@@ -25,9 +25,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
+use tidings_actors::instance::handle::InstanceHandle;
+use tidings_actors::process::ProcessHandle;
 use tidings_admin::Admin;
 use tidings_link::bind_socket;
-use tidings_node::handle::NodeHandle;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -182,7 +183,7 @@ pub fn serve(
 /// If the address cannot be listened on.
 pub fn serve_instance(
     options: &GatewayOptions,
-    instance: &NodeHandle,
+    instance: &InstanceHandle,
     user_routes: Router,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<RunningGateway, BindError> {
@@ -191,7 +192,7 @@ pub fn serve_instance(
 
 fn start(
     options: &GatewayOptions,
-    process: &NodeHandle,
+    process: &ProcessHandle,
     handler: Arc<RequestHandler>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<RunningGateway, BindError> {

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
+use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::BridgeInfo;
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
-use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::cell::{Cell, READER_PREFIX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;

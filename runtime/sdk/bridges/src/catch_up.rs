@@ -2,7 +2,7 @@
 //!
 //! A leader that is too busy to answer is asked again and again. With a request from each worker, it would stay too busy.
 
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

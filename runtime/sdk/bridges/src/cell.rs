@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings::{Error, Node, Result};
+use tidings_actors::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_actors::status::bridge::bridge_name;
 use tidings_config::config::{BridgeConfig, BrokerConfig};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::node::{Extensible, NodeOptions};
-use tidings_node::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
-use tidings_node::shared::bridge_status::bridge_name;
+use tidings_node::lifecycle::{Extensible, NodeOptions};
 use tidings_types::cell::{Cell, CellSettings, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::event::EventTiming;
 use tidings_types::name::TopicName;

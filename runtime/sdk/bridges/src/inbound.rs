@@ -17,10 +17,10 @@ pub(crate) mod publishing;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tidings_actors::error::CommandError;
+use tidings_actors::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_types::effect::Refused;
 use tracing::info;
 

@@ -101,9 +101,9 @@ use std::mem;
 use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
+use tidings_actors::service::ServiceSpec;
 use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookConfig};
-use tidings_node::lifecycle::node::Extensible;
-use tidings_node::service::ServiceSpec;
+use tidings_node::lifecycle::Extensible;
 
 #[doc(hidden)]
 pub use crate::properties::BrokerProperties;

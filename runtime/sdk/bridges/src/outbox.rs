@@ -29,10 +29,11 @@ mod sweep;
 
 use std::sync::Arc;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::{ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_config::config::OutboxConfig;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::{BoxFuture, ServiceEnv, ServiceSpec, TaskSpec};
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::outbox::relay::{PARKED_WARNING, Relay};

@@ -27,9 +27,9 @@ use lapin::{
     BasicProperties, Channel, Connection, ConnectionProperties, Consumer, Error, ErrorKind,
     ExchangeKind,
 };
+use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
-use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use tidings_actors::error::CommandError;
 use tidings_core::worker_batches::Delivery;
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_state_machine::{EventState, Lineage, StateMachine};
 use tidings_types::cell::{Cell, FROM_BROKER};

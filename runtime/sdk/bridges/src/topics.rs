@@ -14,9 +14,9 @@ use std::mem;
 use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
+use tidings_actors::service::ServiceSpec;
 use tidings_config::config::{BridgeConfig, BrokerConfig};
-use tidings_node::lifecycle::node::{Extensible, NodeOptions};
-use tidings_node::service::ServiceSpec;
+use tidings_node::lifecycle::{Extensible, NodeOptions};
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::broker::{Bridge, Writer};
@@ -158,7 +158,7 @@ fn bridge_name(topic: &str) -> String {
 
 /// The group that sends the events that handlers emit to a topic.
 fn bridge_of(topic: &str) -> GroupName {
-    let group = tidings_node::shared::bridge_status::bridge_group(&bridge_name(topic));
+    let group = tidings_actors::status::bridge::bridge_group(&bridge_name(topic));
     GroupName::new(group).expect("a topic has room for this")
 }
 

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use tidings_actors::status::bridge::BridgeStatus;
 use tidings_node::handle::NodeHandle;
-use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::time::sleep;
 
 use crate::backoff::wall_ms;

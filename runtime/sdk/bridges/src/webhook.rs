@@ -25,13 +25,13 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::service::{Handler, HandlerPolicy, ServiceSpec};
+use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::BridgeInfo;
 use tidings_config::config::{WebhookConfig, WebhookStart};
 use tidings_core::declaration::{Declaration, Limit};
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
-use tidings_node::service::{Handler, HandlerPolicy, ServiceSpec};
-use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use tidings_node::service;
+use tidings_actors::service;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 

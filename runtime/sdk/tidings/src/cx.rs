@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
-use tidings_node::service::row_edits::{RowEdit, RowEdits};
+use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;

@@ -20,8 +20,8 @@ use crate::failure::Failure;
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
 use crate::publish::{EncodedEvent, Publisher};
-use tidings_node::service::headers;
-use tidings_node::telemetry::spans::PublishSpans;
+use tidings_actors::service::headers;
+use tidings_actors::telemetry::spans::PublishSpans;
 
 /// Encoded events of one handler call. Allocates nothing while it is empty.
 #[derive(Debug, Default)]

@@ -5,14 +5,14 @@ use std::io;
 use std::path::PathBuf;
 
 use thiserror::Error;
+use tidings_actors::instance::handle::InstanceHandle;
+use tidings_actors::instance::{BadSecret, Refusal};
 use tidings_config::error::ConfigError;
-use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::instance::{BadSecret, Refusal};
 use tidings_types::retry::RetryClass;
 
 use crate::service::PlanError;
 
-pub use tidings_node::shared::service_failure::ServiceFailure;
+pub use tidings_actors::status::failure::ServiceFailure;
 
 /// Result of starting or running a node; the return type of `main`.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -29,7 +29,10 @@ pub enum Error {
     Plan(#[from] PlanError),
     /// The node could not start.
     #[error(transparent)]
-    Start(#[from] tidings_node::lifecycle::node::StartError),
+    Start(#[from] tidings_node::lifecycle::StartError),
+    /// The instance could not start.
+    #[error(transparent)]
+    Instance(#[from] tidings_actors::instance::StartError),
     /// The setting `credential` is invalid.
     #[error("TIDINGS_CREDENTIAL: {0}")]
     Credential(#[source] BadSecret),
@@ -82,14 +85,11 @@ pub enum Error {
 }
 
 impl Error {
-    /// Waits until the cluster refuses the process for good, or one of its services fails.
-    pub(crate) async fn wait_for_fatal(
-        process: &NodeHandle,
-        refusal: impl Future<Output = Refusal>,
-    ) -> Self {
+    /// Waits until the cluster refuses an instance for good, or one of its services fails.
+    pub(crate) async fn wait_for_fatal(instance: &InstanceHandle) -> Self {
         tokio::select! {
-            refusal = refusal => Self::Refused(refusal),
-            failure = process.service_failure() => Self::Service(failure),
+            refusal = instance.refusal() => Self::Refused(refusal),
+            failure = instance.service_failure() => Self::Service(failure),
         }
     }
 

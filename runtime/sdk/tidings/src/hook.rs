@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tidings_node::service::BoxFuture;
+use tidings_actors::cluster::BoxFuture;
 
 use crate::context::ServiceContext;
 use crate::failure::Handled;

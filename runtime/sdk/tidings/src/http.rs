@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
+use tidings_actors::instance::handle::InstanceHandle;
+use tidings_actors::process::ProcessHandle;
 use tidings_admin::Admin;
 use tidings_config::config::Config;
 use tidings_gateway::error_codes;
 use tidings_gateway::problem::Problem;
 use tidings_gateway::serve::{GatewayOptions, RunningGateway, TlsFiles, serve, serve_instance};
-use tidings_node::handle::NodeHandle;
 use tokio::sync::oneshot;
 
 use crate::error::Result;
@@ -38,8 +39,8 @@ impl Routes {
         self.makers.push(RoutesMaker { source, make: Box::new(routes) });
     }
 
-    fn make(self, node: &NodeHandle) -> Router {
-        let make = |RoutesMaker { source, make }| make(Publisher::new(node.clone(), &source));
+    fn make(self, process: &ProcessHandle) -> Router {
+        let make = |RoutesMaker { source, make }| make(Publisher::new(process.clone(), &source));
         self.makers.into_iter().map(make).fold(Router::new(), Router::merge)
     }
 }
@@ -58,33 +59,42 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Starts the gateway. An instance has no admin.
-    pub(crate) fn start(
+    /// Serves the API of a node, and the routes of its services.
+    pub(crate) fn of_node(config: &Config, admin: &Arc<Admin>, routes: Routes) -> Result<Self> {
+        let (stop, shutdown) = stop_signal();
+        let routes = routes.make(admin.node());
+        Ok(Self {
+            gateway: serve(Self::options(config), Arc::clone(admin), routes, shutdown)?,
+            stop,
+        })
+    }
+
+    /// Serves the probes of an instance, and the routes of its services.
+    pub(crate) fn of_instance(
         config: &Config,
-        process: &NodeHandle,
-        admin: Option<&Arc<Admin>>,
+        instance: &InstanceHandle,
         routes: Routes,
     ) -> Result<Self> {
+        let (stop, shutdown) = stop_signal();
+        let routes = routes.make(instance);
+        Ok(Self {
+            gateway: serve_instance(&Self::options(config), instance, routes, shutdown)?,
+            stop,
+        })
+    }
+
+    fn options(config: &Config) -> GatewayOptions {
         let token = &config.http.token;
         let token = (!token.is_empty()).then(|| token.expose().to_owned());
         let certificate = config.http.tls_cert.clone();
         let key = config.http.tls_key.clone();
-        let options = GatewayOptions {
+        GatewayOptions {
             listen: config.http_address(),
             token,
             tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
-        };
-        let routes = routes.make(process);
-        let (stop, stopped) = oneshot::channel();
-        // Dropping the sender also stops the gateway.
-        let shutdown = async move { drop(stopped.await) };
-        let gateway = match admin {
-            Some(admin) => serve(options, Arc::clone(admin), routes, shutdown)?,
-            None => serve_instance(&options, process, routes, shutdown)?,
-        };
-        Ok(Self { gateway, stop })
+        }
     }
 
     pub(crate) const fn addr(&self) -> SocketAddr {
@@ -104,6 +114,12 @@ impl Http {
         let _ = self.stop.send(());
         self.gateway.ended().await;
     }
+}
+
+/// A sender, and a future that ends once that sender is used or dropped.
+fn stop_signal() -> (oneshot::Sender<()>, impl Future<Output = ()>) {
+    let (stop, stopped) = oneshot::channel();
+    (stop, async move { drop(stopped.await) })
 }
 
 /// The same status codes as on the node's own routes: with 4xx, 429 and 503 the event is not
@@ -136,8 +152,8 @@ impl IntoResponse for PublishError {
 #[cfg(test)]
 mod tests {
     use axum::response::IntoResponse;
+    use tidings_actors::error::CommandError;
     use tidings_core::error::PublishError as NodeError;
-    use tidings_node::error::CommandError;
     use tidings_types::retry::RetryClass;
 
     use crate::codec::EncodeError;

@@ -3,9 +3,12 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::{env, fs, process};
 
+use tidings_actors::instance::InstanceOptions;
+use tidings_actors::instance::directory::DataDir;
+use tidings_actors::instance::question::Program;
+use tidings_actors::instance::uplink::SecretSource;
+use tidings_actors::service::ServiceSpec;
 use tidings_config::config::Config;
-use tidings_node::lifecycle::instance::{DataDir, InstanceOptions, Program, SecretSource};
-use tidings_node::service::ServiceSpec;
 
 use crate::error::{Error, Result};
 

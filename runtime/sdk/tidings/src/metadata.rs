@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use tidings_actors::service::headers;
 use tidings_core::worker_batches::Delivery;
-use tidings_node::service::headers;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::offset::Offset;
 

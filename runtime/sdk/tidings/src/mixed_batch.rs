@@ -14,8 +14,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidings_actors::service::WorkerEvents;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::WorkerEvents;
 
 use crate::plan::{HandlerMatch, Plan};
 use crate::run::BatchFn;

@@ -8,15 +8,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::instance::RunningInstance;
+use tidings_actors::instance::directory::DataDir;
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::service::ServiceSpec;
 use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
 use tidings_config::error::ConfigError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::instance::DataDir;
-use tidings_node::lifecycle::node::{
-    ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start,
-};
-use tidings_node::service::ServiceSpec;
+use tidings_node::lifecycle::{ClusterOptions, Extensible, NodeOptions, RunningNode, start};
+use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
@@ -263,11 +264,11 @@ impl Node {
         let started = "started";
         // A node works without a log, for example on a full disk.
         let _ = if is_instance {
-            writeln!(io::stderr(), "{started}   instance: {}", running.node.handle.id())
+            writeln!(io::stderr(), "{started}   instance: {}", running.process.handle().id())
         } else {
             writeln!(io::stderr(), "{started}   data: {}", data.display())
         };
-        running.node.handle.core().spawn(exit_if_hanging(running.node.handle.clone()));
+        running.process.handle().core().spawn(exit_if_hanging(running.process.handle().clone()));
         let ended = tokio::select! {
             () = signal.wait() => Ok(()),
             error = running.failed() => Err(error),
@@ -280,8 +281,9 @@ impl Node {
     ///
     /// # Errors
     /// - [`Error::Plan`] if the plan of a service is invalid.
-    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used. For an instance,
-    ///   also if its credential is refused, or if no node admits it within 30 s.
+    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used.
+    /// - [`Error::Instance`] if an instance cannot use its data directory, if its credential is refused, or if no node
+    ///   admits it within 30 s.
     /// - [`Error::Credential`] if the credential of an instance is malformed.
     /// - [`Error::Tracing`] if the variables of OpenTelemetry are invalid.
     /// - `Error::Http` if the HTTP address cannot be used.
@@ -303,24 +305,23 @@ impl Node {
         for service in &mut services {
             service.escalate_after = service.escalate_after.or(self.escalate_after);
         }
-        let (node, admin) = if self.config.is_instance() {
+        let process = if self.config.is_instance() {
             let options = instance::options(&self.config, self.data, services)?;
-            (tidings_node::lifecycle::instance::start(options).await?, None)
+            Process::Instance(tidings_actors::instance::start(options).await?)
         } else {
-            let (node, admin) = start_node(&self.config, services, self.extensions).await?;
-            (node, Some(admin))
+            start_node(&self.config, services, self.extensions).await?
         };
         #[cfg(feature = "http")]
-        let http = match Http::start(&self.config, &node.handle, admin.as_ref(), self.routes) {
+        let http = match process.serve(&self.config, self.routes) {
             Ok(http) => http,
             Err(error) => {
-                node.stop().await;
+                process.stop().await;
                 return Err(error);
             }
         };
         Ok(Running {
-            node,
-            admin,
+            process,
+
             #[cfg(feature = "http")]
             http,
         })
@@ -328,7 +329,7 @@ impl Node {
 }
 
 /// Ends the process if a service hangs. A runtime with a blocked thread cannot be shut down, so `main` would never end.
-async fn exit_if_hanging(process: NodeHandle) {
+async fn exit_if_hanging(process: ProcessHandle) {
     if let failure @ ServiceFailure::Hangs { .. } = process.service_failure().await {
         // The exit code says the same, if nothing can be written.
         let _ = writeln!(io::stderr(), "Error: {failure}");
@@ -340,7 +341,7 @@ async fn start_node(
     config: &Config,
     services: Vec<ServiceSpec>,
     extensions: Vec<Extension>,
-) -> Result<(RunningNode, Arc<Admin>)> {
+) -> Result<Process> {
     let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within, .. } =
         config.retention;
     let node = config.node.id;
@@ -375,7 +376,7 @@ async fn start_node(
     }
     let node = start(options).await?;
     let admin = Admin::start(&node.handle, recorder);
-    Ok((node, admin))
+    Ok(Process::Node { node, admin })
 }
 
 #[doc(hidden)]
@@ -405,12 +406,55 @@ impl fmt::Debug for Node {
     }
 }
 
+/// The process that the settings have asked for.
+#[derive(Debug)]
+enum Process {
+    Node { node: RunningNode, admin: Arc<Admin> },
+    Instance(RunningInstance),
+}
+
+impl Process {
+    const fn handle(&self) -> &ProcessHandle {
+        match self {
+            Self::Node { node, .. } => node.handle.process(),
+            Self::Instance(instance) => instance.handle.process(),
+        }
+    }
+
+    #[cfg(feature = "http")]
+    fn serve(&self, config: &Config, routes: Routes) -> Result<Http> {
+        match self {
+            Self::Node { admin, .. } => Http::of_node(config, admin, routes),
+            Self::Instance(instance) => Http::of_instance(config, &instance.handle, routes),
+        }
+    }
+
+    fn close_intake(&self) {
+        match self {
+            Self::Node { node, .. } => node.close_intake(),
+            Self::Instance(instance) => instance.close_intake(),
+        }
+    }
+
+    async fn finish_handlers(&self) {
+        match self {
+            Self::Node { node, .. } => node.finish_handlers().await,
+            Self::Instance(instance) => instance.finish_handlers().await,
+        }
+    }
+
+    async fn stop(self) {
+        match self {
+            Self::Node { node, .. } => node.stop().await,
+            Self::Instance(instance) => instance.stop().await,
+        }
+    }
+}
+
 /// A running node or instance.
 #[derive(Debug)]
 pub struct Running {
-    node: RunningNode,
-    /// The admin of the node; `None` in an instance.
-    admin: Option<Arc<Admin>>,
+    process: Process,
     #[cfg(feature = "http")]
     http: Http,
 }
@@ -436,31 +480,46 @@ impl Running {
 
     /// Address on which this node admits instances, if `instances.listen` is set.
     pub fn instances_addr(&self) -> Option<SocketAddr> {
-        self.node.instances_addr()
+        match &self.process {
+            Process::Node { node, .. } => node.instances_addr(),
+            Process::Instance(_) => None,
+        }
+    }
+
+    /// Whether `/readyz` succeeds.
+    pub fn is_ready(&self) -> bool {
+        let checks = match &self.process {
+            Process::Node { admin, .. } => admin.checks(),
+            Process::Instance(instance) => instance.handle.checks(),
+        };
+        checks.iter().all(|check| check.ok)
     }
 
     /// Waits until only a new process can go on: the cluster refuses this instance for good ([`Error::Refused`]),
     /// or a service has failed ([`Error::Service`]). The program should then [stop](Self::stop) the node and end with
     /// the error, as [`Node::run`] does. Until then, `/livez` fails.
     pub async fn failed(&self) -> Error {
-        Error::wait_for_fatal(&self.node.handle, self.node.refusal()).await
+        match &self.process {
+            Process::Node { node, .. } => Error::Service(node.handle.service_failure().await),
+            Process::Instance(instance) => Error::wait_for_fatal(&instance.handle).await,
+        }
     }
 
     /// Returns a publisher.
     pub fn publisher(&self) -> Publisher {
-        Publisher::new(self.node.handle.clone(), "program")
+        Publisher::new(self.process.handle().clone(), "program")
     }
 
     /// Shuts the node down gracefully: refuses new requests, waits for running requests and
     /// handlers, and commits their outcomes.
     pub async fn stop(self) {
-        self.node.close_intake();
+        self.process.close_intake();
         // Both at once, because they share the time that a shutdown may take.
         #[cfg(feature = "http")]
-        tokio::join!(self.http.stop(), self.node.finish_handlers());
+        tokio::join!(self.http.stop(), self.process.finish_handlers());
         #[cfg(not(feature = "http"))]
-        self.node.finish_handlers().await;
-        self.node.stop().await;
+        self.process.finish_handlers().await;
+        self.process.stop().await;
         #[cfg(feature = "otel")]
         crate::otel::flush().await;
     }
@@ -468,10 +527,13 @@ impl Running {
 
 impl NodeInternals for Running {
     fn admin(&self) -> &Arc<Admin> {
-        self.admin.as_ref().expect("the tools of tidings start nodes, not instances")
+        match &self.process {
+            Process::Node { admin, .. } => admin,
+            Process::Instance(_) => unreachable!("the tools of tidings start nodes"),
+        }
     }
 
     fn handle(&self) -> &NodeHandle {
-        &self.node.handle
+        self.admin().node()
     }
 }

@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::{HandlerPolicy, TaskSpec};
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
-use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, Timing, ZONE_DEFAULT};
 use tidings_types::event::kind_without_version;
@@ -27,8 +28,8 @@ use crate::retry::Retry;
 use crate::run::{BatchFn, EachFn, ReactionFn, Runner, reaction_fn};
 use crate::tick::Tick;
 
+pub use tidings_actors::service::OnMaxAttempts;
 pub use tidings_core::supervision::{Restart, Strategy};
-pub use tidings_node::service::OnMaxAttempts;
 
 /// Default number of workers per process.
 pub const WORKERS_DEFAULT: usize = 8;
@@ -655,7 +656,7 @@ pub(crate) fn task_spec<F>(
 where
     F: Future<Output = Handled> + Send + 'static,
 {
-    let run = move |context: &tidings_node::service::ServiceEnv| {
+    let run = move |context: &tidings_actors::service::ServiceEnv| {
         let running = run(ServiceContext::new(context, Probes::default()));
         let result = async { running.await.map_err(|failure| failure.to_string()) };
         Box::pin(result) as BoxFuture<'static, _>

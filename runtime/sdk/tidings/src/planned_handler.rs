@@ -1,6 +1,6 @@
 //! A handler in a plan: a method of any allowed signature, with its types erased.
 
-use tidings_node::service::HandlerPolicy;
+use tidings_actors::service::HandlerPolicy;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, tick_type};
 use tidings_types::limits::GROUP_TYPES_MAX;

@@ -10,10 +10,10 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
+use tidings_actors::error::CommandError;
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::publish;
 use tidings_core::stored::StoredEvent;
-use tidings_node::error::CommandError;
-use tidings_node::handle::NodeHandle;
-use tidings_node::handle::publish;
 use tidings_types::disk_share::Emission;
 use tidings_types::effect::Refused;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
@@ -118,7 +118,7 @@ pub struct RawEvent<'a> {
 #[derive(Clone, Debug)]
 pub struct Publisher {
     node: publish::RawPublisher,
-    pub(crate) handle: NodeHandle,
+    pub(crate) handle: ProcessHandle,
     /// The topic of each type. It has a read-write lock, because each publish reads it and only the first event of a
     /// type writes it.
     topics: Arc<RwLock<BTreeMap<TypeId, TopicId>>>,
@@ -136,7 +136,7 @@ tokio::task_local! {
 }
 
 impl Publisher {
-    pub(crate) fn new(handle: NodeHandle, source: &str) -> Self {
+    pub(crate) fn new(handle: ProcessHandle, source: &str) -> Self {
         Self {
             node: handle.publisher(),
             handle,

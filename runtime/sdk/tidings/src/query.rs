@@ -12,7 +12,7 @@ use crate::publish::{PublishError, Published, Publisher, WaitError};
 use crate::service::Service;
 use crate::state::{Loaded, Stateful, UnreadableState};
 
-pub use tidings_node::handle::keyed_state::ReadStateError;
+pub use tidings_actors::cluster::ReadStateError;
 pub use tidings_types::cell::ForeignKey;
 
 /// Why [`Publisher::state`] or [`Publisher::ask_state`] has no state to return.

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::WorkerEvents;
+use tidings_actors::service::row_edits::RowEdits;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::row_edits::RowEdits;
-use tidings_node::service::{BoxFuture, WorkerEvents};
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
 use crate::cx::Cx;

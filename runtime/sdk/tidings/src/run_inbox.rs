@@ -4,8 +4,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::WorkerEvents;
 use tidings_core::worker_batches::DeliveryResult;
-use tidings_node::service::{BoxFuture, WorkerEvents};
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 

@@ -3,9 +3,9 @@
 //! A worker keeps no state between events, so a failed call has nothing to roll back.
 
 use bytes::Bytes;
+use tidings_actors::service::WorkerEvents;
+use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::WorkerEvents;
-use tidings_node::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;

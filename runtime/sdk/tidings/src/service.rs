@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::{
+    Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec,
+    WorkerEvents,
+};
 use tidings_core::cron;
 use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::{
-    BoxFuture, Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec,
-    TaskSpec, WorkerEvents,
-};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused};
 use tidings_types::filter::ANY_TYPE;
@@ -32,7 +33,7 @@ use crate::planned_handler::{PlannedHandler, default_policy};
 use crate::publish::IN_WORKER;
 use crate::tick::Tick;
 use crate::worker_context::WorkerContext;
-use tidings_node::service::headers;
+use tidings_actors::service::headers;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
 ///

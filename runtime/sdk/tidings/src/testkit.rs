@@ -18,12 +18,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tidings_actors::service::ServiceSpec;
 use tidings_admin::error::FindError;
 use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_api::{DeadLetterInfo, GroupInfo};
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
 use tidings_types::backoff::Backoff;
 use tidings_types::id::NodeId;
@@ -217,7 +217,7 @@ impl TestNodeBuilder {
         };
         let core = TestCore::start(options).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
-        let publisher = Publisher::new(core.handle.clone(), "test");
+        let publisher = Publisher::new(core.handle.process().clone(), "test");
         let admin = Admin::start(&core.handle, recorder);
         TestNode { core, admin, publisher, n_attempts: self.n_attempts, data }
     }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::service::WorkerEvents;
+use tidings_actors::telemetry::spans::Parent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::WorkerEvents;
-use tidings_node::telemetry::spans::Parent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;

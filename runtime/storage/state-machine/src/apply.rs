@@ -36,6 +36,7 @@ mod sources;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::answer::Answer;
 use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Holder;
 use tidings_types::duplicate::Duplicate;
@@ -61,7 +62,6 @@ use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{Run, runs};
-use crate::request_table::Answer;
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 

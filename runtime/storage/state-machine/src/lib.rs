@@ -172,8 +172,7 @@ pub use instances::{Credentials, Instance};
 pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;
-pub use request_table::Answer;
-pub use requests::IdHash;
+
 pub use retention::{Expired, HeldBack};
 pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::answer::Answer;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
@@ -21,19 +22,6 @@ use crate::id_table::{Fingerprint, FingerprintIndex};
 pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
 /// The memory of a request without its texts, which is more than its size in a checkpoint.
 const FIXED_BYTES: usize = 224;
-
-/// How a request has ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// The handler has succeeded, and has replied with this JSON.
-    Replied(Arc<str>),
-    /// The event was settled without a reply.
-    NoReply,
-    /// The event became a dead letter with this error.
-    DeadLetter(Arc<str>),
-    /// The cluster has no request of this caller for the event. It was forgotten or erased, or somebody else has published it.
-    Unavailable,
-}
 
 /// The name of a credential.
 type Caller = Option<Arc<str>>;

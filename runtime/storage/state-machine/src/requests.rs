@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use tidings_types::answer::{Answer, IdHash};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Records;
@@ -21,25 +21,13 @@ use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::Fingerprint;
-use crate::request_table::{Answer, Request};
+use crate::request_table::Request;
 use crate::state::StateMachine;
 
 /// Old requests that one entry looks at, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
-
-/// The hash of the id of a request. A position alone does not identify a request, because a restored cluster, a
-/// topic that was created again, and another cell use the same offsets for other events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdHash(u64);
-
-impl IdHash {
-    pub fn of(id: &str) -> Self {
-        Self(xxh3_64(id.as_bytes()))
-    }
-}
 
 impl StateMachine {
     /// The ids of a group and a topic, if that group reads that topic.

@@ -1,6 +1,7 @@
 //! A request gets one answer, which only its caller can read, and which is kept within bounds.
 
 use bytes::Bytes;
+use tidings_types::answer::{Answer, IdHash};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
@@ -20,7 +21,7 @@ use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
     with_events,
 };
-use crate::{Answer, EventState, IdHash, StateMachine};
+use crate::{EventState, StateMachine};
 
 const EVENT: NewEvent<'static> =
     NewEvent { id: "id", kind: "t.v1", key: b"k", time_ms: 1, headers: b"", payload: b"1" };

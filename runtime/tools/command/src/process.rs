@@ -11,7 +11,7 @@ use tidings_config::error::{ConfigError, ConfigProblem};
 use tidings_config::load::Loaded;
 use tidings_link::LinkError;
 use tidings_log::OpenError;
-use tidings_node::lifecycle::node::StartError;
+use tidings_node::lifecycle::StartError;
 
 use crate::error::CliError;
 

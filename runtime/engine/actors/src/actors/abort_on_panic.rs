@@ -1,4 +1,4 @@
-//! Aborts the process when an actor of the node itself panics.
+//! Aborts the process when an actor of tidings itself panics.
 //!
 //! A panic can leave an actor's state half-changed, so the state is recovered from disk at the next
 //! start. The workers and tasks of a service are different: its supervisor restarts them.
@@ -8,8 +8,8 @@ use std::thread;
 use tracing::error;
 
 /// A guard that aborts the process after a panic. It is held while such an actor handles a message.
-pub(crate) struct AbortOnPanic {
-    pub(crate) actor: &'static str,
+pub struct AbortOnPanic {
+    pub actor: &'static str,
 }
 
 impl Drop for AbortOnPanic {

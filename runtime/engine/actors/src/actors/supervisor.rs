@@ -3,8 +3,8 @@
 //! The children are the service's tasks, followed by its workers.
 //!
 //! - Owns: the children; [`Supervision`] decides which of them to start and stop.
-//! - Receives from: the node, its own timers, and ractor when a child ends.
-//! - Supervised by: nothing. The node stops it on shutdown, and a panic aborts the process.
+//! - Receives from: its process, its own timers, and ractor when a child ends.
+//! - Supervised by: nothing. Its process stops it on shutdown, and a panic aborts the process.
 //! - Loses when it dies: its children, which ractor kills with it. Their unfinished events are
 //!   redelivered.
 //!
@@ -27,16 +27,16 @@ use tokio::sync::Mutex;
 use tracing::{debug, error, info, warn};
 
 use crate::actors::abort_on_panic::AbortOnPanic;
-use crate::actors::supervisor::child::{Child, ChildExit, notify};
+use crate::actors::supervisor::child::{Child, ChildExit};
 use crate::actors::supervisor::context::{SupervisorContext, join_group};
 use crate::error::CommandError;
-use crate::messages::call::send_reply;
-use crate::messages::to_pubsub::ToPubSub;
+use crate::messages::address::send_reply;
+use crate::process::ProcessHandle;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
-use crate::shared::service_failure::ServiceFailure;
-use crate::shared::service_registry::{ChildState, ChildStatus, ServiceState, ServiceStatus};
+use crate::status::failure::ServiceFailure;
+use crate::status::registry::{ChildState, ChildStatus, ServiceState, ServiceStatus};
+use crate::telemetry::incidents::IncidentKind;
 use crate::telemetry::metrics::GroupLabel;
-use crate::telemetry::observer::IncidentKind;
 
 #[derive(Debug)]
 pub(crate) enum Msg {
@@ -101,18 +101,18 @@ impl Actor for SupervisorActor {
     type Arguments = ();
 
     async fn pre_start(&self, myself: ActorRef<Msg>, (): ()) -> Result<State, ActorProcessingErr> {
-        let name = self.spec.group_on(self.context.shared.owner);
+        let name = self.spec.group_on(self.process().profile().owner);
         let n_workers = u32::try_from(self.spec.workers).unwrap_or(u32::MAX);
-        let now = self.context.shared.clock.now();
+        let now = self.process().now();
         let status = ServiceStatus {
             handled: self.spec.declaration.handled.clone(),
             ignored: self.spec.declaration.ignored.clone(),
             ..ServiceStatus::starting(n_workers, self.spec.strategy, now)
         };
         let supervisor = myself.clone();
-        // This fails only if the node is stopping.
+        // This fails only if the process is stopping.
         let request_restart = move || drop(supervisor.cast(Msg::Restart));
-        self.context.shared.registry.add(name.clone(), status, request_restart);
+        self.process().registry().add(name.clone(), status, request_restart);
         let (join_lock, shut_down_ports) = Default::default();
         let state = State { name, joined: None, join_lock, must_restart: false, shut_down_ports };
         self.join(&myself, &state);
@@ -180,12 +180,16 @@ impl Actor for SupervisorActor {
 }
 
 impl SupervisorActor {
+    const fn process(&self) -> &ProcessHandle {
+        &self.context.env.handle
+    }
+
     /// Creates and joins the group in the background: an actor must not wait for a commit.
     fn join(&self, myself: &ActorRef<Msg>, state: &State) {
-        let node = self.context.env.handle.clone();
+        let process = self.process().clone();
         let myself = myself.clone();
         if !self.spec.has_group() {
-            // This fails only if the node is stopping.
+            // This fails only if the process is stopping.
             let _ = myself.cast(Msg::Joined(None));
             return;
         }
@@ -194,9 +198,9 @@ impl SupervisorActor {
         let lock = Arc::clone(&state.join_lock);
         tokio::runtime::Handle::current().spawn(async move {
             let _joining = lock.lock().await;
-            let joined = join_group(&node, name, spec);
+            let joined = join_group(&process, name, spec);
             let msg = joined.await.map_or_else(Msg::NotJoined, Msg::Joined);
-            // This fails only if the node is stopping, and then the result is not needed.
+            // This fails only if the process is stopping, and then the result is not needed.
             let _ = myself.cast(msg);
         });
     }
@@ -210,7 +214,8 @@ impl SupervisorActor {
         if is_refused {
             self.show(state, |status| status.reason = Some(error.to_string()));
         }
-        if !is_refused || self.context.shared.note_error(format!("{}: {error}", state.name)) {
+        if !is_refused || self.process().condition().note_error(format!("{}: {error}", state.name))
+        {
             warn!(group = %state.name, %error, "joining the group failed; retrying");
         }
         myself.send_after(if is_refused { REFUSED_RETRY_DELAY } else { JOIN_RETRY_DELAY }, || {
@@ -234,7 +239,7 @@ impl SupervisorActor {
         info!(group = %state.name, n_workers, "service started");
         if let Some(group) = group.filter(|_| self.spec.uses_read_models()) {
             let input = member::Input::UsesReadModels { group };
-            notify(&self.context.pubsub, ToPubSub::Input(Input::Member(input)));
+            self.process().pubsub().tell(Input::Member(input));
         }
         let tasks = self.spec.tasks.iter().cloned().map(Child::task);
         let workers =
@@ -261,7 +266,7 @@ impl SupervisorActor {
         self.run_actions(myself, state, actions).await;
         // A service with workers counts as started once one of them has constructed its handler.
         if group.is_none() || n_workers == 0 {
-            let now = self.context.shared.clock.now();
+            let now = self.process().now();
             self.show(state, |status| status.set_started(now));
         }
     }
@@ -323,11 +328,11 @@ impl SupervisorActor {
         if health == Health::Healthy && before != health {
             info!(group = %state.name, "service has recovered");
         }
-        let now = self.context.shared.clock.now();
+        let now = self.process().now();
         self.show(state, |status| status.set_health(health, now));
         // `before` does not tell whether this is a change: a service begins as healthy in each new group.
         let is_down = matches!(health, Health::Down(_));
-        self.context.shared.read_models.set_down(&state.name, is_down, now);
+        self.process().read_models().set_down(&state.name, is_down, now);
         let Some(source) = self.spec.source.as_ref().filter(|_| !self.spec.is_broadcast) else {
             return;
         };
@@ -350,27 +355,27 @@ impl SupervisorActor {
         else {
             return;
         };
-        if !supervision.starts(idx, ticket, self.context.shared.clock.now()) {
+        if !supervision.starts(idx, ticket, self.process().now()) {
             return;
         }
         let child = children.get_mut(idx).expect("supervision knows only these children");
         let context = ServiceEnv { group: state.name.clone(), ..self.context.env.clone() };
-        let pubsub = &self.context.pubsub;
+
         let supervisor = myself.clone();
-        // This fails only if the node is stopping.
+        // This fails only if the process is stopping.
         let on_up = move |actor| drop(supervisor.cast(Msg::ChildUp(actor)));
-        match child.start(context, myself.get_cell(), pubsub, on_up).await {
+        match child.start(context, myself.get_cell(), on_up).await {
             Ok(actor) => {
                 idx_by_actor.insert(actor, idx);
                 if idx < self.spec.tasks.len() {
                     myself.send_after(supervision.probation(idx), move || Msg::ChildUp(actor));
                 }
                 let inbox = child.inbox();
-                let since = self.context.shared.clock.now();
+                let since = self.process().now();
                 let n_restarts = child.n_restarts();
                 if n_restarts > 0 {
                     let label = GroupLabel { group: state.name.to_string() };
-                    self.context.shared.metrics.child_restarts.get_or_create(&label).inc();
+                    self.process().metrics().child_restarts.get_or_create(&label).inc();
                 }
                 self.show(state, |status| {
                     status.n_restarts += u64::from(n_restarts > 0);
@@ -394,14 +399,14 @@ impl SupervisorActor {
         reason: &str,
         actions: &mut Vec<SupervisorAction>,
     ) {
-        let now = self.context.shared.clock.now();
+        let now = self.process().now();
         let Some(JoinedService { supervision, children, health, .. }) = &mut state.joined else {
             return;
         };
         let child = children.get_mut(idx).expect("supervision knows only these children");
         let was_requested = supervision.is_ending(idx);
         let ChildExit { exit_reason, culprit, key_hashes } =
-            child.on_exit(has_crashed, reason, now, &self.context.pubsub);
+            child.on_exit(has_crashed, reason, now, self.process().pubsub());
         supervision.ended(idx, exit_reason, now, actions);
         let group = &state.name;
         let child = child.name();
@@ -420,7 +425,7 @@ impl SupervisorActor {
         } else if has_crashed {
             warn!(%group, child, event_id, attempt, reason, is_gone, "child crashed");
             let message = format!("{group}: {child} crashed: {reason}");
-            self.context.shared.note_crash(group.as_str(), message, &key_hashes);
+            self.process().note_crash(group.as_str(), message, &key_hashes);
         } else {
             info!(%group, child, is_gone, "child finished");
         }
@@ -445,7 +450,7 @@ impl SupervisorActor {
 
     fn escalate(&self, state: &State, idx: usize) {
         let Some(JoinedService { group, .. }) = &state.joined else { return };
-        let now = self.context.shared.clock.now();
+        let now = self.process().now();
         let mut reason = String::new();
         self.show(state, |status| {
             reason = status.failure_of(idx).unwrap_or_default();
@@ -456,20 +461,20 @@ impl SupervisorActor {
         let failure = ServiceFailure::Escalated { group: state.name.to_string(), limit, reason };
         error!(%failure, "service has escalated; the process must end");
         self.note_incident(state, IncidentKind::ServiceStopped, failure.to_string());
-        self.context.shared.fail(failure);
+        self.process().condition().fail(failure);
         if let Some(source) = &self.spec.source {
             // Other processes can handle its events.
             source.stop();
         }
         if let &Some(group) = group {
             let draining = member::Input::ServiceDraining { group };
-            notify(&self.context.pubsub, ToPubSub::Input(Input::Member(draining)));
+            self.process().pubsub().tell(Input::Member(draining));
         }
     }
 
     async fn shut_down(&self, myself: &ActorRef<Msg>, state: &mut State, port: RpcReplyPort<()>) {
         state.shut_down_ports.push(port);
-        let now = self.context.shared.clock.now();
+        let now = self.process().now();
         self.show(state, |status| status.set_state(ServiceState::Draining, now));
         let mut actions = Vec::new();
         if let Some(joined) = &mut state.joined {
@@ -479,11 +484,11 @@ impl SupervisorActor {
     }
 
     fn show(&self, state: &State, change: impl FnOnce(&mut ServiceStatus)) {
-        self.context.shared.registry.change(&state.name, change);
+        self.process().registry().change(&state.name, change);
     }
 
     fn note_incident(&self, state: &State, kind: IncidentKind, message: String) {
-        self.context.shared.note_incident(kind, Some(state.name.as_str()), message);
+        self.process().note_incident(kind, Some(state.name.as_str()), message);
     }
 
     fn show_child(&self, state: &State, idx: usize, change: impl FnOnce(&mut ChildStatus)) {

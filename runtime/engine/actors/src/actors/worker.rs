@@ -16,10 +16,10 @@ use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIME
 use tidings_types::seam::Clock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{error, warn};
 
+use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
 use crate::messages::to_pubsub::ToPubSub;
-use crate::messages::worker_inbox::{InboxReady, WorkerInbox};
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
 use crate::service::worker_events::{WorkerEvents, WorkerParts};
 
@@ -27,7 +27,7 @@ pub(crate) struct WorkerActor {
     pub(crate) new_handler: NewHandler,
     pub(crate) context: ServiceEnv,
     pub(crate) parts: WorkerParts,
-    pub(crate) pubsub: ActorRef<ToPubSub>,
+
     /// Ends the construction of the handler, because the worker has to stop.
     pub(crate) cancel_start: Arc<Notify>,
     /// Tells the supervisor that the handler is constructed.
@@ -72,9 +72,9 @@ impl Actor for WorkerActor {
         let worker = *worker;
         let inbox = Arc::clone(inbox);
         // If the PubSub actor has stopped, nothing is delivered any more.
-        let _ = self.pubsub.cast(ToPubSub::WorkerUp { group, worker, inbox });
+        self.context.handle.pubsub().address.tell(ToPubSub::WorkerUp { group, worker, inbox });
         let ServiceEnv { group, handle, .. } = &self.context;
-        handle.shared.registry.change(group, |status| status.set_started(self.parts.clock.now()));
+        handle.registry().change(group, |status| status.set_started(self.parts.clock.now()));
         Ok(())
     }
 

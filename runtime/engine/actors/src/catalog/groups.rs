@@ -6,7 +6,7 @@ use std::sync::{PoisonError, RwLock};
 use tidings_types::id::GroupId;
 use tidings_types::name::GroupName;
 
-/// The names of the groups that this node knows.
+/// The names of the groups that this process knows.
 #[derive(Debug, Default)]
 pub(crate) struct GroupTable {
     names: RwLock<BTreeMap<GroupId, GroupName>>,
@@ -14,14 +14,14 @@ pub(crate) struct GroupTable {
 }
 
 impl GroupTable {
-    pub(crate) fn insert(&self, group: GroupId, name: &GroupName) {
+    pub fn insert(&self, group: GroupId, name: &GroupName) {
         // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         names.entry(group).or_insert_with(|| name.clone());
     }
 
     /// Forgets a group that was removed.
-    pub(crate) fn remove(&self, group: GroupId) {
+    pub fn remove(&self, group: GroupId) {
         self.names.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
         self.n_removals.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
@@ -36,7 +36,7 @@ impl GroupTable {
             .or_default() += 1;
     }
 
-    pub(crate) fn n_removals(&self, group: GroupId) -> u64 {
+    pub fn n_removals(&self, group: GroupId) -> u64 {
         self.n_removals
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -45,21 +45,21 @@ impl GroupTable {
             .unwrap_or_default()
     }
 
-    pub(crate) fn ids(&self) -> Vec<GroupId> {
+    pub fn ids(&self) -> Vec<GroupId> {
         self.names.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
-    pub(crate) fn id_of(&self, name: &GroupName) -> Option<GroupId> {
+    pub fn id_of(&self, name: &GroupName) -> Option<GroupId> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         names.iter().find_map(|(&group, known)| (known == name).then_some(group))
     }
 
-    pub(crate) fn name(&self, group: GroupId) -> Option<GroupName> {
+    pub fn name(&self, group: GroupId) -> Option<GroupName> {
         self.names.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 
     /// The group's name, or its id if the name is unknown.
-    pub(crate) fn name_of(&self, group: GroupId) -> String {
+    pub fn name_of(&self, group: GroupId) -> String {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         names.get(&group).map_or_else(|| group.to_string(), ToString::to_string)
     }

@@ -12,8 +12,8 @@
 use std::fmt;
 use std::pin::Pin;
 
+use tidings_core::Output;
 use tidings_core::error::PublishError;
-use tidings_state_machine::StateMachine;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::headers::Origin;
@@ -21,8 +21,6 @@ use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 use tidings_types::sync::Permit;
-
-use crate::shared::bridge_status::bridge_name;
 
 /// The result of publishing a batch: a position for each event, in order.
 pub type Published = Result<Vec<EventPosition>, PublishError>;
@@ -59,12 +57,4 @@ pub trait TopicStore: fmt::Debug + Send + Sync {
 
     /// Finishes the events that have started, and leaves all others to other processes.
     fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
-}
-
-/// A topic of the store that services have read from the log before. All of its events would go to the
-/// store, and its services would get the emitted events twice.
-pub(crate) fn stored_here(store: &dyn TopicStore, state: &StateMachine) -> Option<TopicName> {
-    let groups = state.groups().filter(|group| bridge_name(group.name.as_str()).is_none());
-    let read = groups.flat_map(|group| group.subscriptions).filter_map(|it| state.topic(it.topic));
-    read.map(|topic| topic.name).find(|name| store.address_of(name).is_some())
 }

@@ -6,20 +6,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
+use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::name::{TopicName, TopicSource};
 
-use crate::messages::instance_question::VisibleTopic;
-
 /// Stands for the clients over HTTP whose names are not recorded.
 const UNNAMED_CLIENTS: &str = "http";
 /// The number of publishers at which a topic records no further client by name, because clients can invent names.
 const NAMED_PUBLISHERS_MAX: usize = 32;
 
-/// Topic names and ids that this node knows.
+/// A topic that an instance may use.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VisibleTopic {
+    pub name: TopicName,
+    pub id: TopicId,
+    pub may_publish: bool,
+}
+
+/// Topic names and ids that this process knows.
 #[derive(Debug, Default)]
 pub(crate) struct TopicTable {
     inner: RwLock<Inner>,
@@ -48,11 +55,11 @@ struct Inner {
 }
 
 impl TopicTable {
-    pub(crate) fn id(&self, name: &TopicName) -> Option<TopicId> {
+    pub fn id(&self, name: &TopicName) -> Option<TopicId> {
         self.read(|inner| inner.ids.get(name).copied())
     }
 
-    pub(crate) fn contains(&self, id: TopicId) -> bool {
+    pub fn contains(&self, id: TopicId) -> bool {
         self.read(|inner| inner.names.contains_key(&id))
     }
 
@@ -62,12 +69,12 @@ impl TopicTable {
         self.read(|inner| inner.names.get(&id).is_some_and(is_copy))
     }
 
-    pub(crate) fn name(&self, id: TopicId) -> Option<TopicName> {
+    pub fn name(&self, id: TopicId) -> Option<TopicName> {
         self.read(|inner| inner.names.get(&id).or_else(|| inner.read_only.get(&id)).cloned())
     }
 
     /// The topics that publishers find.
-    pub(crate) fn names(&self) -> Vec<TopicName> {
+    pub fn names(&self) -> Vec<TopicName> {
         self.read(|inner| inner.names.values().cloned().collect())
     }
 
@@ -86,7 +93,7 @@ impl TopicTable {
         }
     }
 
-    pub(crate) fn insert(&self, name: TopicName, id: TopicId) {
+    pub fn insert(&self, name: TopicName, id: TopicId) {
         // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
         let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
         inner.names.insert(id, name.clone());
@@ -99,7 +106,7 @@ impl TopicTable {
 
     /// Replaces the known topics with those of the replica. The topics of delivered events stay, because they can be
     /// newer than this replica.
-    pub(crate) fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
+    pub fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
         let ids: BTreeMap<_, _> = topics.collect();
         let names = ids.iter().map(|(name, &id)| (id, name.clone())).collect();
         let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
@@ -107,7 +114,7 @@ impl TopicTable {
         inner.names = names;
     }
 
-    pub(crate) fn remove(&self, id: TopicId) {
+    pub fn remove(&self, id: TopicId) {
         let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(name) = inner.names.remove(&id) {
             inner.ids.remove(&name);
@@ -118,7 +125,7 @@ impl TopicTable {
     }
 
     /// Checks that a topic takes further events, or further scheduled events. `emission` is `None` for a publisher.
-    pub(crate) fn check_room(
+    pub fn check_room(
         &self,
         topic: TopicId,
         timing: EventTiming,
@@ -139,7 +146,7 @@ impl TopicTable {
     }
 
     /// Takes the newest limits. This is cheap if nothing has changed.
-    pub(crate) fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
+    pub fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
         let known = self.limits.read().unwrap_or_else(PoisonError::into_inner);
         if known.full_schedules != *full_schedules || known.shares != *shares {
             drop(known);
@@ -150,7 +157,7 @@ impl TopicTable {
     }
 
     /// Records a publisher of a topic. This is cheap if the publisher is already known.
-    pub(crate) fn add_publisher(&self, topic: TopicId, publisher: &str) {
+    pub fn add_publisher(&self, topic: TopicId, publisher: &str) {
         let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
         if known.get(&topic).is_some_and(|publishers| publishers.contains(publisher)) {
             return;
@@ -169,13 +176,13 @@ impl TopicTable {
         self.add_publisher(topic, name.filter(has_room).unwrap_or(UNNAMED_CLIENTS));
     }
 
-    pub(crate) fn publishers_of(&self, name: &TopicName) -> Option<BTreeSet<String>> {
+    pub fn publishers_of(&self, name: &TopicName) -> Option<BTreeSet<String>> {
         let topic = self.id(name)?;
         self.publishers.read().unwrap_or_else(PoisonError::into_inner).get(&topic).cloned()
     }
 
     /// The publishers of each topic that still exists.
-    pub(crate) fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
+    pub fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
         let publishers = self.publishers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let named = publishers.into_iter();
         named.filter_map(|(topic, of)| Some((self.name(topic)?.to_string(), of))).collect()

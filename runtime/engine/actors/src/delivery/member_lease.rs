@@ -16,11 +16,11 @@ pub(crate) struct MemberLease {
 
 impl MemberLease {
     /// Whether a worker may start an event now.
-    pub(crate) fn is_valid(&self, now: Duration) -> bool {
+    pub fn is_valid(&self, now: Duration) -> bool {
         now < self.end()
     }
 
-    pub(crate) fn end(&self) -> Duration {
+    pub fn end(&self) -> Duration {
         Duration::from_micros(self.end_us.load(Ordering::SeqCst))
     }
 

@@ -40,7 +40,7 @@ const _: () = assert!(
 
 /// The running events of all workers of this process.
 #[derive(Debug, Default)]
-pub(crate) struct RunningFile {
+pub struct RunningFile {
     /// The open file; `None` if the events are not written, as in tests in memory.
     file: Option<File>,
     /// Size of all slots.
@@ -50,7 +50,7 @@ pub(crate) struct RunningFile {
 
 impl RunningFile {
     /// Opens the file. Returns the events that the last process was handling when it crashed.
-    pub(crate) fn open(data: &Path) -> io::Result<(Self, Vec<PoisonEvent>)> {
+    pub fn open(data: &Path) -> io::Result<(Self, Vec<PoisonEvent>)> {
         let options = File::options().create(true).truncate(false).read(true).write(true).clone();
         let file = options.open(data.join(NAME))?;
         let mut bytes = Vec::new();
@@ -86,7 +86,7 @@ impl RunningFile {
     }
 
     /// The slot of a worker.
-    pub(crate) fn slot(self: &Arc<Self>, group: GroupId) -> RunningSlot {
+    pub fn slot(self: &Arc<Self>, group: GroupId) -> RunningSlot {
         RunningSlot { file: Arc::clone(self), group, extent: Mutex::default() }
     }
 
@@ -112,7 +112,7 @@ impl RunningFile {
 #[derive(Debug)]
 pub(crate) struct RunningSlot {
     file: Arc<RunningFile>,
-    pub(crate) group: GroupId,
+    pub group: GroupId,
     extent: Mutex<Extent>,
 }
 
@@ -126,7 +126,7 @@ struct Extent {
 
 impl RunningSlot {
     /// Writes the [encoded](encode) events of a batch that starts.
-    pub(crate) fn write(&self, note: &[u8]) {
+    pub fn write(&self, note: &[u8]) {
         let mut extent = self.extent.lock().unwrap_or_else(PoisonError::into_inner);
         if note.len() > extent.capacity {
             self.file.clear(&mut extent, 0);
@@ -138,7 +138,7 @@ impl RunningSlot {
     }
 
     /// Empties the slot, because none of its events can crash the process any more.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         self.file.clear(&mut self.extent.lock().unwrap_or_else(PoisonError::into_inner), 0);
     }
 
@@ -159,7 +159,7 @@ impl Drop for ClearOnDrop<'_> {
 }
 
 /// Encodes the events of one batch.
-pub(crate) fn encode(events: impl Iterator<Item = PoisonEvent>, note: &mut Vec<u8>) {
+pub fn encode(events: impl Iterator<Item = PoisonEvent>, note: &mut Vec<u8>) {
     note.clear();
     for PoisonEvent { group, topic, offset, n_crashes } in events {
         note.put_u32_le(group.get());

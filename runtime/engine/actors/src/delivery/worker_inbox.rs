@@ -24,7 +24,7 @@ pub(crate) struct InboxReady;
 impl ractor::Message for InboxReady {}
 
 /// The worker that takes the batches of an inbox.
-pub(crate) trait InboxOwner: Debug + Send + Sync + 'static {
+pub trait InboxOwner: Debug + Send + Sync + 'static {
     /// Says that the inbox has work.
     fn notify(&self);
 }
@@ -38,14 +38,14 @@ impl InboxOwner for ActorRef<InboxReady> {
 
 /// The batches of one incarnation of a worker.
 #[derive(Debug)]
-pub(crate) struct WorkerInbox {
+pub struct WorkerInbox {
     shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
 }
 
 impl WorkerInbox {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
         Self { shared, polled_since_us: AtomicU64::new(0) }
     }
@@ -57,7 +57,7 @@ impl WorkerInbox {
     }
 
     /// Notifies the worker of the batches that it has.
-    pub(crate) fn notify(&self) {
+    pub fn notify(&self) {
         let owner = self.shared.post(|_| ());
         owner.iter().for_each(|owner| owner.notify());
     }
@@ -74,13 +74,13 @@ impl WorkerInbox {
     }
 
     /// Makes the worker start no further event.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let owner = self.shared.post(WorkerBatches::close);
         owner.iter().for_each(|owner| owner.notify());
     }
 
     /// Reads or changes the worker's batches under the lock.
-    pub(crate) fn with_batches<R>(&self, change: impl FnOnce(&mut WorkerBatches) -> R) -> R {
+    pub fn with_batches<R>(&self, change: impl FnOnce(&mut WorkerBatches) -> R) -> R {
         self.shared.record(change)
     }
 
@@ -108,13 +108,13 @@ impl WorkerInbox {
     }
 
     /// Makes the inbox accept batches for this worker.
-    pub(crate) fn worker_started(&self, owner: impl InboxOwner) {
+    pub fn worker_started(&self, owner: impl InboxOwner) {
         self.shared.occupy(Arc::new(owner));
     }
 
     /// Takes back all events of a worker that has ended. Only the running event has failed, with
     /// the result of `fail`.
-    pub(crate) fn worker_ended(
+    pub fn worker_ended(
         &self,
         now: Duration,
         fail: impl Fn(&Delivery, FailureClass) -> DeliveryResult,
@@ -140,7 +140,7 @@ pub(crate) struct ReturnedWork {
     pub(crate) culprit: Option<Delivery>,
     /// The keys of all events that were running.
     pub(crate) key_hashes: Vec<u64>,
-    pub(crate) report: Option<BatchReport>,
+    pub report: Option<BatchReport>,
 }
 
 #[cfg(test)]

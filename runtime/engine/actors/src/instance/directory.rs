@@ -3,10 +3,11 @@
 //! A read model and the position of its group must survive together, or not at all. So a durable directory
 //! has an id that names its groups, and the groups of a temporary directory end with the instance.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, Write};
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use thiserror::Error;
 use tidings_types::id::{ClusterId, NodeId};

@@ -1,76 +1,69 @@
-//! The handle of an instance: its questions to the leader, and its readiness.
+//! The handle of an instance, which answers its probes.
 
-use std::sync::atomic::Ordering;
+use std::ops::Deref;
+use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
 use tidings_api::CheckInfo;
 use tidings_core::Leader;
-use tidings_types::limits::{LEADER_WAIT_MAX, SERVICES_SILENT_MAX};
-use tokio::time::{Instant, sleep};
+use tidings_link::instances::Refusal;
+use tidings_types::limits::SERVICES_SILENT_MAX;
 
-use crate::error::CommandError;
-use crate::handle::{NodeHandle, RETRY_INTERVAL};
-use crate::messages::instance_question::{ClusterView, QUESTION_BYTES_MAX, Question};
-use crate::messages::peer_message::{PeerReply, PeerRequest};
-use crate::shared::service_registry::{ServiceState, ServiceStatus};
+use crate::instance::metrics::InstanceMetrics;
+use crate::instance::uplink::Uplink;
+use crate::process::ProcessHandle;
+use crate::status::registry::{ServiceState, ServiceStatus};
 
-impl NodeHandle {
-    /// Renews the ids of the topics that the instance knows, and learns the topics that its groups read.
-    pub(crate) async fn refresh_view(&self) -> Result<(), CommandError> {
-        let shared = &self.shared;
-        let topics = shared.topics.names().into_iter().collect();
-        let groups = shared.groups.ids().into_iter().collect();
-        let question = Question::View { topics: Clone::clone(&topics), groups };
-        let view: ClusterView = self.ask(&question).await?;
-        shared.topics.renew(&topics, view.topics);
-        shared.cell.send_replace(view.cell);
-        shared.has_view.store(true, Ordering::Release);
-        shared.topics.set_limits(&view.full_schedules, &view.disk_shares);
-        shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));
-        shared.uplink.iter().for_each(|uplink| uplink.set_nodes(view.nodes.clone()));
-        Ok(())
+/// Access to a running instance: all that a [`ProcessHandle`] has, and its probes. It is cheap to clone.
+#[derive(Clone)]
+pub struct InstanceHandle {
+    process: ProcessHandle,
+    pub(crate) uplink: Arc<Uplink>,
+    metrics: Arc<InstanceMetrics>,
+}
+
+impl InstanceHandle {
+    pub(crate) const fn new(
+        process: ProcessHandle,
+        uplink: Arc<Uplink>,
+        metrics: Arc<InstanceMetrics>,
+    ) -> Self {
+        Self { process, uplink, metrics }
     }
 
-    /// Asks the leader.
-    ///
-    /// # Errors
-    /// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`], or the question is too large.
-    pub(crate) async fn ask<T: DeserializeOwned>(
-        &self,
-        question: &Question,
-    ) -> Result<T, CommandError> {
-        let question = serde_json::to_vec(question).expect("questions are plain data");
-        if question.len() > QUESTION_BYTES_MAX {
-            return Err(CommandError::NotProposed);
-        }
-        let request = PeerRequest::Instance(question.into());
-        let deadline = Instant::now() + LEADER_WAIT_MAX;
-        loop {
-            match self.ask_leader(request.clone()).await {
-                Ok(PeerReply::Part { part, .. }) => {
-                    return serde_json::from_slice(&part).map_err(|_| CommandError::Unknown);
-                }
-                Err(error @ CommandError::Call(_)) => return Err(error),
-                _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
-                _ => sleep(RETRY_INTERVAL).await,
-            }
-        }
+    pub const fn process(&self) -> &ProcessHandle {
+        &self.process
     }
 
-    /// The checks of `/readyz`; none on a node, whose admin has its own. It only reads memory.
+    /// Waits until the cluster refuses this instance for good.
+    pub async fn refusal(&self) -> Refusal {
+        self.uplink.refusal().await
+    }
+
+    /// Why `/livez` fails; `None` unless only a new process can help. It only reads memory.
+    pub fn not_live(&self) -> Option<String> {
+        self.process.not_live().or_else(|| Some(self.uplink.final_refusal()?.to_string()))
+    }
+
+    /// The metrics, as OpenMetrics text without the line that ends it.
+    pub fn encode_metrics(&self) -> String {
+        self.metrics.links.set(self.uplink.n_links() as i64);
+        self.metrics.has_leader.set(i64::from(self.condition().leader() != Leader::Unknown));
+        self.process.encode_metrics() + &self.metrics.encode()
+    }
+
+    /// The checks of `/readyz`. It only reads memory.
     ///
     /// Losing the leader only degrades an instance. Otherwise one election would take all instances of all
     /// services out of their load balancers at once.
-    pub fn instance_checks(&self) -> Vec<CheckInfo> {
-        let shared = &self.shared;
-        let Some(uplink) = &shared.uplink else { return Vec::new() };
+    pub fn checks(&self) -> Vec<CheckInfo> {
+        let uplink = &self.uplink;
         let check = |name: &str, problem: Option<String>, fine: &str| CheckInfo {
             check: name.to_owned(),
             ok: problem.is_none(),
             is_degraded: false,
             detail: problem.unwrap_or_else(|| fine.to_owned()),
         };
-        let leader = match shared.leader() {
+        let leader = match self.condition().leader() {
             Leader::Peer(leader) => check("leader", None, &format!("{leader} leads")),
             Leader::This | Leader::Unknown => {
                 let problem = Some(format!("no leader is reachable. {}", uplink.problems()));
@@ -79,7 +72,7 @@ impl NodeHandle {
             }
         };
         let first = |describe: fn(&ServiceStatus) -> Option<String>| {
-            shared.registry.read(|services| {
+            self.registry().read(|services| {
                 services.iter().find_map(|(group, it)| Some(format!("{group} {}", describe(it)?)))
             })
         };
@@ -87,7 +80,7 @@ impl NodeHandle {
             (ServiceState::Starting, _) => Some("is starting".to_owned()),
             _ => None,
         });
-        let behind = shared.read_models.first_behind();
+        let behind = self.read_models().first_behind();
         let starting = starting.or_else(|| Some(format!("{} is building its read model", behind?)));
         // A refusal lasts until an operator acts, so a launcher need not wait for its end.
         let refused = first(|service| match service.shown() {
@@ -103,10 +96,11 @@ impl NodeHandle {
             }
             _ => None,
         });
-        let blockage = shared.lock_blockage().clone();
+        let blockage = self.condition().blockage();
         let blocked = (blockage.silent >= SERVICES_SILENT_MAX)
             .then(|| format!("handlers block all threads: {}", blockage.culprits()));
-        let draining = shared.is_draining().then(|| "the instance is stopping".to_owned());
+        let draining =
+            self.condition().is_draining().then(|| "the instance is stopping".to_owned());
         vec![
             leader,
             check("groups", refused, "no group is refused"),
@@ -114,5 +108,19 @@ impl NodeHandle {
             check("threads", blocked, "the threads of the services run"),
             check("intake", draining, "the instance takes work"),
         ]
+    }
+}
+
+impl Deref for InstanceHandle {
+    type Target = ProcessHandle;
+
+    fn deref(&self) -> &ProcessHandle {
+        &self.process
+    }
+}
+
+impl fmt::Debug for InstanceHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InstanceHandle").field("id", &self.id()).finish_non_exhaustive()
     }
 }

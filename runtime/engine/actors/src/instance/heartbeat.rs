@@ -1,76 +1,83 @@
 //! The tasks that keep an instance in touch with the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::ActorStatus;
 use tidings_types::seam::millis;
 use tokio::join;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+use crate::actors::pubsub::links::ask;
 use crate::error::CommandError;
-use crate::handle::NodeHandle;
-use crate::messages::instance_question::{InstanceReport, Program, Question, ReportAnswer};
+use crate::instance::handle::InstanceHandle;
+use crate::instance::leader_view::LeaderView;
+use crate::instance::question::{InstanceReport, Program, Question, ReportAnswer};
+use crate::process::ProcessHandle;
 
-pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two reports of an instance that is not ready yet. Until the instance is ready, it reports more
 /// often, so that operators see it soon.
-pub(crate) const STARTING_INTERVAL: Duration = Duration::from_millis(200);
+const STARTING_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The pause after a report.
+pub const fn interval(is_ready: bool) -> Duration {
+    if is_ready { INTERVAL } else { STARTING_INTERVAL }
+}
 
 /// Sends reports to the leader until the instance stops.
-pub(crate) async fn run(instance: NodeHandle, program: Program) {
+pub(crate) async fn run(instance: InstanceHandle, view: Arc<LeaderView>, program: Program) {
     let mut has_warned = false;
-    while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
+    while instance.is_running() {
         has_warned = has_warned || warn_of_unreached_nodes(&instance);
-        let report = report(&instance, program.clone());
-        let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
+        let is_ready = instance.checks().iter().all(|check| check.ok);
+        let report = report(&instance, program.clone(), is_ready);
         // Both questions leave together, so that they wake the leader only once.
-        let (reported, refreshed) = join!(send(&instance, report), instance.refresh_view());
+        let (reported, refreshed) = join!(send(&instance, report), view.refresh());
+        let refreshed = refreshed.map(|nodes| instance.uplink.set_nodes(nodes));
         if let Err(error) = reported.and(refreshed) {
             debug!(%error, "heartbeat failed");
         }
-        sleep(interval).await;
+        sleep(interval(is_ready)).await;
     }
 }
 
 /// Sends a report to the leader, and follows its answer.
-pub(crate) async fn send(
-    instance: &NodeHandle,
-    report: InstanceReport,
-) -> Result<(), CommandError> {
-    let answer: ReportAnswer = instance.ask(&Question::Report(Box::new(report))).await?;
+///
+/// # Errors
+/// If no leader answers.
+pub async fn send(instance: &ProcessHandle, report: InstanceReport) -> Result<(), CommandError> {
+    let answer: ReportAnswer = ask(instance.pubsub(), &Question::Report(Box::new(report))).await?;
     for group in &answer.restarts {
-        instance.shared.registry.restart(group, instance.id());
+        instance.registry().restart(group, instance.id());
     }
     if let Some(at_ms) = answer.erased_at_ms {
         // An instance must not learn the keys of other teams.
-        instance.shared.forget_erased(at_ms, &|_| true);
+        instance.forget_erased(at_ms, &|_| true);
     }
     Ok(())
 }
 
 /// Warns of nodes that the addresses of the instance seem to leave out, and returns whether there are such nodes.
 /// Operators see the warning as the last error of the instance.
-fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
-    let uplink = instance.shared.uplink.as_ref();
-    let uptime = instance.reports().uptime();
-    let Some(warning) = uplink.and_then(|it| it.unreached_nodes(uptime)) else { return false };
+fn warn_of_unreached_nodes(instance: &InstanceHandle) -> bool {
+    let Some(warning) = instance.uplink.unreached_nodes(instance.uptime()) else { return false };
     warn!("{warning}");
-    instance.shared.note_error(warning);
+    instance.condition().note_error(warning);
     true
 }
 
-pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport {
-    let shared = &instance.shared;
-    let reports = instance.reports();
+/// Describes an instance for operators.
+pub fn report(instance: &ProcessHandle, program: Program, is_ready: bool) -> InstanceReport {
+    let condition = instance.condition();
     InstanceReport {
         program,
-        started_ms: instance.wall_ms().saturating_sub(millis(reports.uptime())),
-        is_ready: instance.instance_checks().iter().all(|check| check.ok),
-        is_draining: shared.is_draining(),
-        services: reports.services(),
-        publishers: shared.topics.publishers(),
-        last_error: shared.last_error(),
-        erased_at_ms: shared.erased_at_ms(),
+        started_ms: instance.wall_ms().saturating_sub(millis(instance.uptime())),
+        is_ready,
+        is_draining: condition.is_draining(),
+        services: instance.service_summaries(),
+        publishers: instance.catalog().topics.publishers(),
+        last_error: condition.last_error(),
+        erased_at_ms: condition.erased_at_ms(),
     }
 }

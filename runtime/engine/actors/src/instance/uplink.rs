@@ -14,15 +14,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use bytes::Bytes;
-use ractor::ActorRef;
 use thiserror::Error;
+use tidings_core::{Leader, Output};
 use tidings_link::instances::{
     Admission, Connection, HandshakeError, Refusal, Secret, Sender, apply, channel, dial,
     read_greeting,
 };
 use tidings_link::log_limit::LogLimit;
-use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
+use tidings_link::{Body, Carrier, LinkEvent};
 use tidings_types::id::{ClusterId, InstanceNonce, NodeId};
 use tidings_types::limits::{
     CALL_TIMEOUT, INSTANCE_START_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX,
@@ -36,7 +35,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use crate::messages::address::Address;
 use crate::messages::to_pubsub::ToPubSub;
+use crate::messages::transport::Transport;
+use crate::status::condition::wait_for_value;
 
 /// The pause between two rounds of dialling while no leader is known, at least. Its jitter is as long again.
 const REDIAL_SOON: Duration = Duration::from_millis(50);
@@ -88,10 +90,11 @@ pub enum ConnectError {
     Timeout { problems: String },
 }
 
-pub(crate) type IoFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
+/// The result of a lookup or a dial.
+pub type IoFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
 /// Opens connections. Tests connect in memory.
-pub(crate) trait Dialer: Send + Sync + 'static {
+pub trait Dialer: Send + Sync + 'static {
     fn resolve(&self, name: String) -> IoFuture<Vec<SocketAddr>>;
 
     fn dial(&self, address: SocketAddr) -> IoFuture<Connection>;
@@ -109,7 +112,7 @@ impl Dialer for TlsDialer {
     }
 }
 
-/// The carrier of an instance.
+/// The transport of an instance.
 pub(crate) struct Uplink {
     /// The entries of `TIDINGS_CONNECT`: `host:port`.
     names: Vec<String>,
@@ -122,7 +125,7 @@ pub(crate) struct Uplink {
     /// The first admission, with the cluster that has given it.
     admitted: watch::Sender<Option<(ClusterId, Admission)>>,
     /// The PubSub actor. Links wait for it, because it can only be created with the id of the instance.
-    actor: watch::Sender<Option<ActorRef<ToPubSub>>>,
+    actor: watch::Sender<Option<Address<ToPubSub>>>,
     /// The refusal that has ended the instance.
     refused: watch::Sender<Option<Refusal>>,
     has_leader: AtomicBool,
@@ -173,7 +176,7 @@ struct AdmittedConnection<'a> {
 }
 
 impl Uplink {
-    /// Creates the carrier of an instance, without links.
+    /// Creates the transport of an instance, without links.
     ///
     /// # Errors
     /// If the secret cannot be read.
@@ -222,17 +225,17 @@ impl Uplink {
         self.refused.borrow().is_some()
     }
 
-    pub(crate) fn attach(&self, actor: ActorRef<ToPubSub>) {
+    pub(crate) fn attach(&self, actor: Address<ToPubSub>) {
         self.actor.send_replace(Some(actor));
-    }
-
-    pub(crate) fn set_has_leader(&self, has_leader: bool) {
-        self.has_leader.store(has_leader, Ordering::Relaxed);
-        self.has_had_leader.fetch_or(has_leader, Ordering::Relaxed);
     }
 
     pub(crate) fn has_had_leader(&self) -> bool {
         self.has_had_leader.load(Ordering::Relaxed)
+    }
+
+    /// The number of nodes to which the instance has a link.
+    pub(crate) fn n_links(&self) -> usize {
+        self.lock().up.len()
     }
 
     pub(crate) fn set_nodes(&self, nodes: Vec<NodeId>) {
@@ -445,8 +448,7 @@ impl Uplink {
             links.versions.insert(node, connection.version);
             links.problems.remove(&address.to_string());
         }
-        // This fails only if the instance is stopping.
-        let report = |event| drop(actor.cast(ToPubSub::Link(event)));
+        let report = |event| actor.tell(ToPubSub::Link(event));
         info!(%node, %address, "linked to a node");
         report(LinkEvent::Up(node));
         let receive = |body| {
@@ -477,13 +479,7 @@ impl Uplink {
     }
 }
 
-pub(crate) async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) -> T {
-    let mut changes = cell.subscribe();
-    let value = changes.wait_for(Option::is_some).await.expect("the sender is borrowed");
-    value.clone().expect("it was waited for")
-}
-
-impl Carrier for Uplink {
+impl Transport for Uplink {
     fn send(&self, to: NodeId, body: Body) {
         if let Some((_, sender)) = self.lock().up.get(&to) {
             sender.send(body);
@@ -496,38 +492,13 @@ impl Carrier for Uplink {
         }
     }
 
-    /// Does nothing, because the leader tells an instance which nodes there are.
-    fn forget(&self, _: NodeId) {}
-
-    /// Does nothing, because no frame reaches an instance through ractor_cluster.
-    fn receive(&self, _: Bytes) -> Option<LinkEvent> {
-        None
+    fn version_of(&self, peer: NodeId) -> ClusterVersion {
+        self.lock().versions.get(&peer).copied().unwrap_or(ClusterVersion::FIRST)
     }
 
-    /// An instance does not listen.
-    fn address(&self) -> String {
-        String::new()
-    }
-
-    fn links(&self) -> Vec<LinkInfo> {
-        let links = self.lock();
-        let describe = |&peer: &NodeId| {
-            let link = links.up.get(&peer);
-            LinkInfo {
-                peer,
-                address: link.map(|(address, _)| address.to_string()).unwrap_or_default(),
-                version: links.versions.get(&peer).copied(),
-                is_up: link.is_some(),
-                down_for: None,
-                round_trip: None,
-                bytes_in_flight: link.map_or(0, |(_, sender)| sender.queued_bytes() as u64),
-                last_error: None,
-            }
-        };
-        links.nodes.iter().map(describe).collect()
-    }
-
-    fn certificates(&self) -> Option<CertificateStatus> {
-        None
+    fn leader_changed(&self, leader: Leader) {
+        let has_leader = leader != Leader::Unknown;
+        self.has_leader.store(has_leader, Ordering::Relaxed);
+        self.has_had_leader.fetch_or(has_leader, Ordering::Relaxed);
     }
 }

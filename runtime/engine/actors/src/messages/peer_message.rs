@@ -1,20 +1,18 @@
-//! Messages between the PubSub actors of two nodes. An instance may send only a few of them.
+//! Messages between the PubSub actors of two processes. An instance may send only a few of them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
-use tidings_replica::CommitMark;
-use tidings_types::codec::shared_bytes;
 use tidings_types::id::ProcessId;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{CommitMark, LogIndex};
 
 use crate::time::clock_agreement::ClockReading;
 
 /// A message between two processes of a cluster. It is encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerMessage {
+pub enum PeerMessage {
     /// A message from one process to another process.
     Process(Message),
     Request {
@@ -47,17 +45,17 @@ pub(crate) enum PeerMessage {
     RelayReceived { n_bytes: u64 },
 }
 
-/// Identifies a [relayed](crate::messages::relay) link. Events of an earlier link are dropped.
+/// Identifies a link that a node relays for an instance. Events of an earlier link are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RelayedLink {
+pub struct RelayedLink {
     /// The hosted instance.
-    pub(crate) process: ProcessId,
-    pub(crate) number: u64,
+    pub process: ProcessId,
+    pub number: u64,
 }
 
 /// The news of a relayed link. Only the host opens a link, and it answers the leader's `Close` with its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RelayedEvent {
+pub enum RelayedEvent {
     Open,
     /// An encoded [`PeerMessage`].
     Message(#[serde(deserialize_with = "shared_bytes")] Bytes),
@@ -66,7 +64,7 @@ pub(crate) enum RelayedEvent {
 
 impl RelayedEvent {
     /// The bytes that count towards the window.
-    pub(crate) const fn n_bytes(&self) -> usize {
+    pub const fn n_bytes(&self) -> usize {
         match self {
             Self::Message(body) => size_of::<RelayedLink>() + body.len(),
             Self::Open | Self::Close => size_of::<RelayedLink>(),
@@ -76,7 +74,7 @@ impl RelayedEvent {
 
 /// A request from one node to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerRequest {
+pub enum PeerRequest {
     /// The last committed log entry. Only the leader knows it, and tells it only to a node whose
     /// committed entries it has. Otherwise that node would answer reads from another history.
     CommitIndex(CommitMark),
@@ -86,7 +84,7 @@ pub(crate) enum PeerRequest {
     Admin(Bytes),
     /// The groups of which the node could take more events. The reply is a list of names in JSON.
     ServedGroups,
-    /// A [question](crate::messages::instance_question) of an instance for the leader.
+    /// A [question](crate::instance::question) of an instance for the leader.
     Instance(Bytes),
     /// An HTTP request that only the receiver can answer, in the layout of the gateway.
     HttpForPeer(Bytes),
@@ -95,7 +93,7 @@ pub(crate) enum PeerRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerReply {
+pub enum PeerReply {
     CommitIndex(LogIndex),
     /// A part of an HTTP response, or of JSON.
     Part {

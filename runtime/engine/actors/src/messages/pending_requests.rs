@@ -1,78 +1,17 @@
-//! A node's knowledge of the other nodes, and the callers that wait for these nodes.
+//! The requests of a process to the nodes that have no reply yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use ractor::RpcReplyPort;
 use tidings_types::id::{Incarnation, NodeId};
-use tidings_types::offset::LogIndex;
 
 use crate::error::CommandError;
-use crate::messages::call::send_reply;
+use crate::messages::address::send_reply;
 use crate::messages::peer_message::PeerReply;
 
-pub(crate) type PeerResult = Result<PeerReply, CommandError>;
-
-pub(crate) struct Peers {
-    pub(crate) linked: BTreeSet<NodeId>,
-    /// How many nodes were removed from the cluster when that was last looked at.
-    pub(crate) n_removed: usize,
-    pub(crate) requests: PendingRequests,
-    /// Callers that wait until this node has applied a log entry.
-    until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
-    /// Linked nodes and instances that need a majority to shut down.
-    pub(crate) leaving: BTreeSet<NodeId>,
-    until_drained: Vec<RpcReplyPort<()>>,
-    /// Whether this node is drained; `None` unless it is shutting down.
-    pub(crate) is_drained: Option<bool>,
-}
-
-impl Peers {
-    pub(crate) fn new(incarnation: Incarnation) -> Self {
-        Self {
-            linked: BTreeSet::new(),
-            n_removed: 0,
-            // A late reply to the last process of this node must match no request of this node.
-            requests: PendingRequests {
-                n_sent: incarnation.get() << 32,
-                requests: BTreeMap::new(),
-            },
-            until_applied: Vec::new(),
-            leaving: BTreeSet::new(),
-            until_drained: Vec::new(),
-            is_drained: None,
-        }
-    }
-
-    pub(crate) fn wait_until_applied(&mut self, index: LogIndex, port: RpcReplyPort<()>) {
-        // Callers that have stopped waiting.
-        self.until_applied.retain(|(_, port)| !port.is_closed());
-        self.until_applied.push((index, port));
-    }
-
-    /// Notes whether a process that is shutting down still needs a majority.
-    pub(crate) fn set_drained(&mut self, process: NodeId, is_drained: bool) {
-        if is_drained {
-            self.leaving.remove(&process);
-        } else {
-            self.leaving.insert(process);
-        }
-    }
-
-    pub(crate) fn wait_until_drained(&mut self, port: RpcReplyPort<()>) {
-        self.until_drained.push(port);
-    }
-
-    /// Replies to callers whose condition is met.
-    pub(crate) fn reply_to_waiting(&mut self, applied: LogIndex) {
-        for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) {
-            send_reply(port, ());
-        }
-        if self.leaving.is_empty() {
-            self.until_drained.drain(..).for_each(|port| send_reply(port, ()));
-        }
-    }
-}
+/// The reply of a node, or why there is none.
+pub type PeerResult = Result<PeerReply, CommandError>;
 
 /// Requests to other nodes that have no reply yet.
 pub(crate) struct PendingRequests {
@@ -88,6 +27,11 @@ struct PendingRequest {
 }
 
 impl PendingRequests {
+    pub(crate) fn new(incarnation: Incarnation) -> Self {
+        // A late reply to the last process of this node must match no request of this process.
+        Self { n_sent: incarnation.get() << 32, requests: BTreeMap::new() }
+    }
+
     /// Adds a request, and returns its id.
     pub(crate) fn add(&mut self, peer: NodeId, port: RpcReplyPort<PeerResult>) -> u64 {
         // Callers that have stopped waiting.

@@ -1,35 +1,35 @@
-//! Requests to the PubSub actor: commands for the replicated log, and reads of its state.
+//! Requests to the PubSub actor of any process: inputs, commands for the replicated log, and questions for the leader.
 
-use ractor::{ActorRef, RpcReplyPort};
+use std::time::Duration;
+
+use tidings_core::Input;
 use tidings_core::declaration::Declaration;
-use tidings_core::{Input, Process};
-use tidings_replica::Replica;
 use tidings_types::cron::ScheduleRequest;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
-use crate::error::CallError;
-use crate::messages::call::{call, send_reply};
-use crate::messages::to_pubsub::{CommandResult, ToPubSub};
+use crate::messages::address::Address;
+use crate::messages::peer_message::PeerRequest;
+use crate::messages::pending_requests::PeerResult;
+use crate::messages::to_pubsub::{CommandPort, CommandResult, ToPubSub};
 
-/// The way to the PubSub actor, for callers that are no actors.
+/// The pause before a request is repeated that has found no leader.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The way to the PubSub actor. It is cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct CommandClient {
-    pub(crate) pubsub: ActorRef<ToPubSub>,
+pub struct PubSubClient {
+    pub address: Address<ToPubSub>,
 }
 
-impl CommandClient {
+impl PubSubClient {
     /// Runs a command and waits until it is committed and applied.
-    pub(crate) async fn run(&self, command: Command) -> CommandResult {
+    pub async fn run(&self, command: Command) -> CommandResult {
         self.submit(|reply| Input::Command { command, reply }).await
     }
 
     /// Makes this process a member of a group, with the event types, limits and schedules of its service.
-    pub(crate) async fn join_group(
-        &self,
-        group: GroupId,
-        declaration: Declaration,
-    ) -> CommandResult {
+    pub async fn join_group(&self, group: GroupId, declaration: Declaration) -> CommandResult {
         // The leader would also learn them from the declaration, but could not tell the service of a refusal.
         if !declaration.schedules.is_empty() {
             let schedules = declaration.schedules.clone();
@@ -39,36 +39,17 @@ impl CommandClient {
     }
 
     /// Gives the process an input that has no result.
-    pub(crate) fn tell(&self, input: Input<RpcReplyPort<CommandResult>>) {
-        // This fails only if the node is stopping, and then the input is not needed.
-        let _ = self.pubsub.cast(ToPubSub::Input(input));
+    pub fn tell(&self, input: Input<CommandPort>) {
+        self.address.tell(ToPubSub::Input(input));
     }
 
-    /// Runs a closure on the replica, between two steps of the actor.
-    pub(crate) async fn inspect_replica<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&Replica) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        self.inspect(|process| query(process.replica().expect("a node has a replica"))).await
-    }
-
-    /// Runs a closure on the process, between two steps of the actor.
-    pub(crate) async fn inspect<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&Process<RpcReplyPort<CommandResult>>) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        let inspect = |port| {
-            let inspection = move |process: &Process<_>| send_reply(port, query(process));
-            ToPubSub::Inspect(Box::new(inspection))
-        };
-        call(&self.pubsub, inspect).await
+    /// Sends a request to the leader, if that is another process, and waits this long for its reply.
+    pub async fn ask_leader(&self, request: PeerRequest, waited_max: Duration) -> PeerResult {
+        self.address.call_within(waited_max, |port| ToPubSub::AskLeader(request, port)).await?
     }
 
     /// Gives the process an input, and waits until the log has its result.
-    pub(crate) async fn submit(
-        &self,
-        input: impl FnOnce(RpcReplyPort<CommandResult>) -> Input<RpcReplyPort<CommandResult>>,
-    ) -> CommandResult {
-        call(&self.pubsub, |reply| ToPubSub::Input(input(reply))).await?
+    async fn submit(&self, input: impl FnOnce(CommandPort) -> Input<CommandPort>) -> CommandResult {
+        self.address.call(|reply| ToPubSub::Input(input(reply))).await?
     }
 }

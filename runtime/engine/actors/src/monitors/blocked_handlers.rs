@@ -3,9 +3,10 @@
 //! The check runs on the core's threads, so blocked handlers cannot stop it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_api::{BlockedHandlerInfo, time_text};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
@@ -13,19 +14,18 @@ use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 use tracing::warn;
 
-use crate::messages::worker_inbox::WorkerInbox;
+use crate::delivery::worker_inbox::WorkerInbox;
+use crate::process::ProcessHandle;
 use crate::service::policy::PolicyLookup;
-use crate::shared::Shared;
-use crate::shared::blocked_services::{Blockage, BlockedWorkers};
-use crate::shared::service_registry::ServiceStatus;
+use crate::status::blockage::{Blockage, BlockedWorkers};
+use crate::status::registry::ServiceStatus;
 use crate::telemetry::metrics::GroupLabel;
-use tidings_api::{BlockedHandlerInfo, time_text};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks all workers of this process once a second.
 pub(crate) struct BlockedHandlerMonitor {
-    shared: Weak<Shared>,
+    process: ProcessHandle,
     /// The policies, which give the timeouts of handlers.
     policies: BTreeMap<GroupName, PolicyLookup>,
     /// The workers that were reported already, with the time since when they are blocked.
@@ -44,34 +44,37 @@ struct Poll {
 }
 
 impl BlockedHandlerMonitor {
-    pub(crate) fn new(shared: &Arc<Shared>, policies: BTreeMap<GroupName, PolicyLookup>) -> Self {
-        Self { shared: Arc::downgrade(shared), policies, reported: BTreeMap::new() }
+    pub(crate) const fn new(
+        process: ProcessHandle,
+        policies: BTreeMap<GroupName, PolicyLookup>,
+    ) -> Self {
+        Self { process, policies, reported: BTreeMap::new() }
     }
 
-    /// Checks the workers until the node is dropped. Each blocked handler is reported once.
+    /// Checks the workers until the process stops. Each blocked handler is reported once.
     pub(crate) async fn run(mut self) {
         let mut probe = None;
         let mut unanswered = Duration::ZERO;
-        while let Some(shared) = self.shared.upgrade() {
+        while self.process.is_running() {
             // The monitor counts checks instead of reading the clock, because a process that was
             // suspended has no blocked handlers.
             if probe.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
-                probe = Some(shared.services_runtime.spawn(async {}));
+                probe = Some(self.process.services_runtime().spawn(async {}));
                 unanswered = Duration::ZERO;
             } else {
                 unanswered += POLL_INTERVAL;
             }
-            let blockage = self.check(&shared, unanswered);
-            *shared.lock_blockage() = blockage;
-            drop(shared);
+            let blockage = self.check(unanswered);
+            self.process.condition().set_blockage(blockage);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Finds the blocked handlers. `unanswered` is the time for which a task has waited for a thread of the services.
-    fn check(&mut self, shared: &Shared, unanswered: Duration) -> Blockage {
-        let now = shared.clock.now();
-        let mut polls = shared.registry.read(|services| polls(services, now));
+    fn check(&mut self, unanswered: Duration) -> Blockage {
+        let process = &self.process;
+        let now = process.now();
+        let mut polls = process.registry().read(|services| polls(services, now));
         // Threads that start handlers are busy, and not blocked.
         let silent = polls.iter().map(|poll| poll.duration).fold(unanswered, Duration::min);
         polls.retain(|poll| poll.duration >= HANDLER_BLOCKED_AFTER);
@@ -91,7 +94,7 @@ impl BlockedHandlerMonitor {
                     "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
                 );
                 let label = GroupLabel { group: group.to_string() };
-                shared.metrics.handlers_blocked.get_or_create(&label).inc();
+                process.metrics().handlers_blocked.get_or_create(&label).inc();
             }
             self.reported.insert(id, since);
             let Some((running, policy)) = running.zip(self.policies.get(&group)) else { continue };
@@ -99,13 +102,13 @@ impl BlockedHandlerMonitor {
             let event = &running.delivery.event;
             let overdue = now
                 .saturating_sub(running.since)
-                .saturating_sub(policy(&shared.topic_text(topic), event.kind()).timeout);
+                .saturating_sub(policy(&process.catalog().topic_text(topic), event.kind()).timeout);
             let position = running.delivery.position();
             let workers = groups.entry(group).or_insert_with(|| BlockedWorkers {
                 longest: BlockedHandlerInfo {
                     worker,
-                    event: format!("{}@{position}", shared.topic_text(topic)),
-                    since: time_text(shared.clock.wall_ms().saturating_sub(millis(duration))),
+                    event: format!("{}@{position}", process.catalog().topic_text(topic)),
+                    since: time_text(process.wall_ms().saturating_sub(millis(duration))),
                 },
                 events: Vec::new(),
                 n_blocked: 0,

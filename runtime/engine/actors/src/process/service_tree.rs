@@ -3,34 +3,34 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
-use crate::shared::Shared;
-use crate::shared::service_registry::{ChildState, ChildStatus, ServiceStatus};
-use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
+use crate::process::ProcessHandle;
+use crate::status::registry::{ChildState, ChildStatus, ServiceStatus};
 
 /// Workers that a tree lists. The dashboard asks for the trees again and again.
 const LISTED_WORKERS_MAX: usize = 64;
 
-impl Shared {
+impl ProcessHandle {
     /// The trees of all services of this process.
-    pub(crate) fn service_trees(&self) -> Vec<ServiceInfo> {
-        let services = self.registry.all();
+    pub fn service_trees(&self) -> Vec<ServiceInfo> {
+        let services = self.registry().all();
         services.iter().map(|(group, service)| self.service_info(group, service)).collect()
     }
 
     /// The tree of the service with this name or group; `None` if it does not run in this process.
-    pub(crate) fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
-        let group = self.registry.find(name, self.identity.node)?;
-        let service = self.registry.read(|services| services.get(&group).cloned())?;
+    pub fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
+        let group = self.registry().find(name, self.id())?;
+        let service = self.registry().read(|services| services.get(&group).cloned())?;
         Some(self.service_info(&group, &service))
     }
 
     fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
-        let now = self.clock.now();
+        let now = self.now();
         let n_children = service.children.len();
         let n_workers = service.n_workers as usize;
         let (tasks, workers) = service.children.split_at(n_children.saturating_sub(n_workers));
@@ -38,7 +38,7 @@ impl Shared {
         let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
         ServiceInfo {
             group: group.to_string(),
-            node: self.name.clone(),
+            node: self.id().to_string(),
             state: service.state.as_str().to_owned(),
             since_ms: millis(now.saturating_sub(service.since)),
             workers: service.n_workers,
@@ -78,7 +78,7 @@ impl Shared {
             running: running.map(|running| {
                 let position = running.delivery.position();
                 RunningInfo {
-                    topic: self.topic_text(running.delivery.topic),
+                    topic: self.catalog().topic_text(running.delivery.topic),
                     partition: position.partition,
                     offset: position.offset.get(),
                     id: running.delivery.event.id().to_owned(),

@@ -2,12 +2,13 @@
 
 use std::pin::Pin;
 
+use tidings_core::Output;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::GroupId;
 
 use crate::error::CommandError;
-use crate::handle::NodeHandle;
-use crate::handle::publish::RawPublisher;
+use crate::process::ProcessHandle;
+use crate::publish::RawPublisher;
 
 /// The source of a service's events, if they come from outside the log.
 pub trait EventSource: Send + Sync {
@@ -15,7 +16,7 @@ pub trait EventSource: Send + Sync {
     /// calls never overlap.
     fn start<'a>(
         &'a self,
-        node: &'a NodeHandle,
+        process: &'a ProcessHandle,
         group: GroupId,
     ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
 
@@ -23,7 +24,7 @@ pub trait EventSource: Send + Sync {
     /// in the log yet. Runs after [`start`](Self::start), and may be cancelled.
     fn wait_for_backlog<'a>(
         &'a self,
-        node: &'a NodeHandle,
+        process: &'a ProcessHandle,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
     /// The service handles no events until the next [`start`](Self::start), so other processes should get them.

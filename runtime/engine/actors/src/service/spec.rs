@@ -3,7 +3,6 @@
 use std::fmt;
 use std::future::ready;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +13,13 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
-use crate::handle::NodeHandle;
-use crate::handle::publish::RawPublisher;
+use crate::cluster::BoxFuture;
+use crate::process::ProcessHandle;
+use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, PolicyLookup};
 use crate::service::worker_events::WorkerEvents;
-use crate::shared::bridge_status::BridgeStatus;
+use crate::status::bridge::BridgeStatus;
 
 /// User code behind one worker. Each incarnation of a worker gets a new one.
 pub trait Handler: Send + 'static {
@@ -34,9 +34,6 @@ pub trait Handler: Send + 'static {
         Box::pin(async {})
     }
 }
-
-/// A future whose type is erased.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Creates the handler of a worker. Its error text is shown to operators.
 pub type NewHandler =
@@ -71,10 +68,10 @@ pub struct ServiceEnv {
     pub data_dir: PathBuf,
     /// Publishes events at once, whatever the outcome of the handler.
     pub publisher: RawPublisher,
-    pub handle: NodeHandle,
+    pub handle: ProcessHandle,
 }
 
-/// Description of a service for the node that runs it.
+/// Description of a service for the process that runs it.
 #[derive(Clone)]
 pub struct ServiceSpec {
     /// Name of the group, which identifies its subscriptions.

@@ -16,15 +16,15 @@ use tidings_types::name::TopicName;
 use tidings_types::seam::{Clock, SplitMix};
 use tracing::warn;
 
+use crate::delivery::member_lease::MemberLease;
+use crate::delivery::running_file::{self, RunningSlot};
+use crate::delivery::worker_inbox::WorkerInbox;
 use crate::error::CommandError;
-use crate::handle::publish::RawPublisher;
 use crate::messages::report_sender::ReportSender;
-use crate::messages::worker_inbox::WorkerInbox;
+use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-use crate::shared::decode_failures::DecodeFailures;
-use crate::shared::member_lease::MemberLease;
-use crate::shared::running_file::{self, RunningSlot};
+use crate::status::decode_failures::DecodeFailures;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
 /// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.
@@ -40,24 +40,24 @@ const OUTAGE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The parts that a worker needs to handle and report events; shared with its supervisor.
 #[derive(Clone)]
-pub(crate) struct WorkerParts {
-    pub(crate) worker: WorkerId,
-    pub(crate) inbox: Arc<WorkerInbox>,
+pub struct WorkerParts {
+    pub worker: WorkerId,
+    pub inbox: Arc<WorkerInbox>,
     /// Where running events are noted, to be found after a crash.
-    pub(crate) slot: Arc<RunningSlot>,
-    pub(crate) reports: ReportSender,
-    pub(crate) member_lease: Arc<MemberLease>,
-    pub(crate) policy: PolicyLookup,
-    pub(crate) decode_failures: Arc<DecodeFailures>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) publisher: RawPublisher,
+    pub slot: Arc<RunningSlot>,
+    pub reports: ReportSender,
+    pub member_lease: Arc<MemberLease>,
+    pub policy: PolicyLookup,
+    pub decode_failures: Arc<DecodeFailures>,
+    pub clock: Arc<dyn Clock>,
+    pub publisher: RawPublisher,
     /// The generator for retry jitter. A mutex, because the supervisor also uses it after a crash.
-    pub(crate) rng: Arc<Mutex<SplitMix>>,
-    pub(crate) source: Option<Arc<dyn EventSource>>,
+    pub rng: Arc<Mutex<SplitMix>>,
+    pub source: Option<Arc<dyn EventSource>>,
 }
 
 impl WorkerParts {
-    pub(crate) fn policy_of(&self, delivery: &Delivery) -> HandlerPolicy {
+    pub fn policy_of(&self, delivery: &Delivery) -> HandlerPolicy {
         let topic = self.publisher.topic_name(delivery.topic);
         (self.policy)(topic.as_ref().map_or("", TopicName::shown), delivery.event.kind())
     }
@@ -179,7 +179,7 @@ pub struct WorkerEvents {
 }
 
 impl WorkerEvents {
-    pub(crate) const fn new(parts: WorkerParts) -> Self {
+    pub const fn new(parts: WorkerParts) -> Self {
         Self { parts, note: Vec::new(), has_ended: false, spans: ProcessSpans::new() }
     }
 

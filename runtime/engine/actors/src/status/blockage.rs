@@ -5,15 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_api::BlockedHandlerInfo;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{
     HANDLER_BLOCKED_AFTER, HUNG_EVENTS_MAX, SERVICE_HANGS_AFTER, SERVICES_SILENT_MAX,
 };
 use tidings_types::name::GroupName;
 
-use tidings_api::BlockedHandlerInfo;
-
-use crate::shared::service_failure::ServiceFailure;
+use crate::status::failure::ServiceFailure;
 
 /// The time without blocked handlers after which a process leaves as quickly as the first time.
 const CALM: Duration = Duration::from_secs(600);
@@ -22,11 +21,11 @@ const CULPRITS_MAX: usize = 4;
 
 /// The result of one check for blocked handlers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Blockage {
+pub struct Blockage {
     /// For how long the threads of the services have run nothing.
-    pub(crate) silent: Duration,
+    pub silent: Duration,
     /// The groups with a handler that has blocked its thread for [`HANDLER_BLOCKED_AFTER`].
-    pub(crate) groups: BTreeMap<GroupName, BlockedWorkers>,
+    pub groups: BTreeMap<GroupName, BlockedWorkers>,
 }
 
 #[derive(Clone, Debug)]
@@ -34,7 +33,7 @@ pub(crate) struct BlockedWorkers {
     /// The handler that has blocked longest.
     pub(crate) longest: BlockedHandlerInfo,
     /// The events of the blocked handlers, the longest first.
-    pub(crate) events: Vec<PoisonEvent>,
+    pub events: Vec<PoisonEvent>,
     pub(crate) n_blocked: u32,
     /// Whether all workers of the service block their threads.
     pub(crate) are_all: bool,
@@ -52,7 +51,7 @@ impl Blockage {
         self.silent.max(workers.map_or(Duration::ZERO, |workers| workers.all_overdue))
     }
 
-    pub(crate) fn is_blocked(&self, group: &GroupName) -> bool {
+    pub fn is_blocked(&self, group: &GroupName) -> bool {
         self.blocked_for(group) >= SERVICES_SILENT_MAX
     }
 
@@ -88,7 +87,7 @@ impl Blockage {
     }
 
     /// The blocked handlers as a text, such as `mail worker 3 and 7 more, audit worker 0`.
-    pub(crate) fn culprits(&self) -> String {
+    pub fn culprits(&self) -> String {
         let name = |(group, workers): (&GroupName, &BlockedWorkers)| match workers.n_blocked - 1 {
             0 => format!("{group} {}", workers.longest.worker),
             n_more => format!("{group} {} and {n_more} more", workers.longest.worker),
@@ -123,7 +122,7 @@ impl GracePeriod {
         blocked_for >= SERVICES_SILENT_MAX.saturating_mul(2_u32.saturating_pow(self.n_leaves))
     }
 
-    pub(crate) const fn left(&mut self) {
+    pub const fn left(&mut self) {
         self.n_leaves += 1;
     }
 }

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tracing::warn;
-
 use tidings_api::{BridgeInfo, time_text};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::name::BRIDGE_PREFIX;
 use tidings_types::retention::LOSS_SHOWN_FOR;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
@@ -205,7 +204,7 @@ impl BridgeStatus {
         *self.is_paused.borrow()
     }
 
-    pub(crate) fn set_paused(&self, is_paused: bool) {
+    pub fn set_paused(&self, is_paused: bool) {
         self.is_paused.send_replace(is_paused);
     }
 
@@ -213,7 +212,7 @@ impl BridgeStatus {
     /// quoted an event in its refusal. The next failure brings a text back. A webhook that its receiver has paused has
     /// no next failure, so it keeps the first line. That line is the reason in our own words, and the receiver's answer
     /// follows it.
-    pub(crate) fn forget_error_text(&self) {
+    pub fn forget_error_text(&self) {
         let is_paused = *self.is_paused.borrow();
         let info = &mut self.lock().info;
         let is_paused_webhook = is_paused && info.remote.is_empty();
@@ -227,7 +226,7 @@ impl BridgeStatus {
         }
     }
 
-    pub(crate) fn info(&self, wall_ms: u64) -> BridgeInfo {
+    pub fn info(&self, wall_ms: u64) -> BridgeInfo {
         let mut report = self.lock();
         if report.has_succeeded {
             report.succeed(wall_ms);

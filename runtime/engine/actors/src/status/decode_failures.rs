@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
+use tidings_api::{UndecodableInfo, time_text};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
 use tidings_types::seam::Clock;
-
-use tidings_api::{UndecodableInfo, time_text};
 
 /// The number of undecodable events in a row at which the service is probably at fault. Fewer undecodable events in a
 /// row are the mistakes of a publisher, and only dead letters.
@@ -34,7 +33,7 @@ pub(crate) struct DecodeFailures {
 
 impl DecodeFailures {
     /// Takes the result of one event of this type.
-    pub(crate) fn record(&self, event: &Event, result: &DeliveryResult, clock: &dyn Clock) {
+    pub fn record(&self, event: &Event, result: &DeliveryResult, clock: &dyn Clock) {
         match result {
             DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message } => {
                 self.change(|types| add(types, event, message, clock.wall_ms()));
@@ -61,7 +60,7 @@ impl DecodeFailures {
             .collect()
     }
 
-    pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
+    pub fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.change(|types| {
             for (failures, _) in types.values_mut().filter(|(_, key_hash)| is_erased(*key_hash)) {
                 failures.last_error = ERASED_TEXT.to_owned();

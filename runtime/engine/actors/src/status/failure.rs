@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tidings_types::limits::SERVICE_HANGS_AFTER;
+use tracing::error;
 
 /// Why a process must end with an error, so that its service manager starts it again. No event is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -39,4 +40,13 @@ pub enum ServiceFailure {
         /// The group of the service.
         group: String,
     },
+}
+
+/// What a process does when one of its services [hangs](ServiceFailure::Hangs).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnHang {
+    /// It asks its program to end. An instance does this.
+    Fail,
+    /// It leaves that decision to its liveness probe. A node does this, because it still stores events.
+    Continue,
 }

@@ -22,7 +22,7 @@ pub(crate) struct ReadModels {
 
 /// One attempt of a read model to catch up. It no longer counts once the read model has fallen behind again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CatchUpRound(u64);
+pub struct CatchUpRound(u64);
 
 #[derive(Debug, Default)]
 struct ReadModel {
@@ -53,7 +53,7 @@ impl ReadModel {
 
 impl ReadModels {
     /// Notes that a broadcast service is about to join its group, for the first time or again.
-    pub(crate) fn begin_join(&self, group: &GroupName, now: Duration) {
+    pub fn begin_join(&self, group: &GroupName, now: Duration) {
         self.change(|models| {
             let model = models.entry(group.clone()).or_default();
             model.is_joining = true;
@@ -61,11 +61,11 @@ impl ReadModels {
         });
     }
 
-    pub(crate) fn end_join(&self, group: &GroupName) {
+    pub fn end_join(&self, group: &GroupName) {
         self.change_one(group, |model| model.is_joining = false);
     }
 
-    pub(crate) fn set_down(&self, group: &GroupName, is_down: bool, now: Duration) {
+    pub fn set_down(&self, group: &GroupName, is_down: bool, now: Duration) {
         self.change_one(group, |model| {
             if model.is_down != is_down {
                 model.is_down = is_down;
@@ -75,7 +75,7 @@ impl ReadModels {
     }
 
     /// Lets all read models fall behind, because the process was out of reach, and they may have missed events.
-    pub(crate) fn fall_behind(&self, now: Duration) {
+    pub fn fall_behind(&self, now: Duration) {
         self.change(|models| models.values_mut().for_each(|model| model.fall_behind(now)));
     }
 
@@ -96,7 +96,7 @@ impl ReadModels {
     }
 
     /// Notes that a read model has caught up in this epoch of its group.
-    pub(crate) fn end_round(&self, group: &GroupName, round: CatchUpRound, epoch: GroupEpoch) {
+    pub fn end_round(&self, group: &GroupName, round: CatchUpRound, epoch: GroupEpoch) {
         self.change_one(group, |model| {
             if model.current_round() == Some(round) {
                 model.behind_since = None;
@@ -106,12 +106,12 @@ impl ReadModels {
         });
     }
 
-    pub(crate) fn remove(&self, group: &GroupName) {
+    pub fn remove(&self, group: &GroupName) {
         self.change(|models| models.retain(|name, _| name != group));
     }
 
     /// The current round of a read model; `None` if it has caught up, or cannot begin to.
-    pub(crate) fn round(&self, group: &GroupName) -> Option<CatchUpRound> {
+    pub fn round(&self, group: &GroupName) -> Option<CatchUpRound> {
         self.models.borrow().get(group)?.current_round()
     }
 
@@ -127,7 +127,7 @@ impl ReadModels {
     }
 
     /// The monotonic time since which a read model is behind. `None` for all other groups.
-    pub(crate) fn behind_since(&self, group: &GroupName) -> Option<Duration> {
+    pub fn behind_since(&self, group: &GroupName) -> Option<Duration> {
         self.models.borrow().get(group)?.behind_since
     }
 
@@ -142,12 +142,12 @@ impl ReadModels {
     }
 
     /// A read model that has never caught up.
-    pub(crate) fn first_unbuilt(&self) -> Option<GroupName> {
+    pub fn first_unbuilt(&self) -> Option<GroupName> {
         let models = self.models.borrow();
         models.iter().find(|(_, model)| !model.is_built).map(|(name, _)| name.clone())
     }
 
-    pub(crate) fn is_any_behind(&self) -> bool {
+    pub fn is_any_behind(&self) -> bool {
         self.is_any_behind.load(Ordering::SeqCst)
     }
 

@@ -12,12 +12,12 @@ use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
 
-use crate::messages::worker_inbox::WorkerInbox;
-use crate::shared::decode_failures::DecodeFailures;
+use crate::delivery::worker_inbox::WorkerInbox;
+use crate::status::decode_failures::DecodeFailures;
 
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServiceState {
+pub enum ServiceState {
     /// The service's group is not committed yet.
     Starting,
     /// The service handles events.
@@ -31,7 +31,7 @@ pub(crate) enum ServiceState {
 }
 
 impl ServiceState {
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Running => "running",
@@ -44,7 +44,7 @@ impl ServiceState {
 
 /// State of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChildState {
+pub enum ChildState {
     /// Restarts after a delay, or once other children have stopped.
     Restarting,
     Running,
@@ -55,7 +55,7 @@ pub(crate) enum ChildState {
 }
 
 impl ChildState {
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Restarting => "restarting",
             Self::Running => "running",
@@ -67,48 +67,48 @@ impl ChildState {
 
 /// A child as shown by the API.
 #[derive(Clone, Debug)]
-pub(crate) struct ChildStatus {
-    pub(crate) name: String,
-    pub(crate) restart: Restart,
-    pub(crate) state: ChildState,
+pub struct ChildStatus {
+    pub name: String,
+    pub restart: Restart,
+    pub state: ChildState,
     /// Time of the last change of state, by the node's clock.
-    pub(crate) since: Duration,
-    pub(crate) n_restarts: u64,
+    pub since: Duration,
+    pub n_restarts: u64,
     /// Why it last crashed.
-    pub(crate) last_reason: Option<String>,
+    pub last_reason: Option<String>,
     /// The hashes of the keys whose events that reason may quote.
-    pub(crate) crashed_keys: Vec<u64>,
+    pub crashed_keys: Vec<u64>,
     /// Inbox of a worker.
-    pub(crate) inbox: Option<Arc<WorkerInbox>>,
+    pub inbox: Option<Arc<WorkerInbox>>,
 }
 
 /// A service as shown by the API.
 #[derive(Clone, Debug)]
-pub(crate) struct ServiceStatus {
-    pub(crate) state: ServiceState,
+pub struct ServiceStatus {
+    pub state: ServiceState,
     /// Time of the last change of state, by the node's clock.
-    pub(crate) since: Duration,
+    pub since: Duration,
     /// Why it cannot start, keeps restarting a child, or has stopped.
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
     /// The group that its supervisor has joined.
-    pub(crate) group: Option<GroupId>,
+    pub group: Option<GroupId>,
     /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
     pub(crate) exclusion: Option<(ServiceState, String)>,
-    pub(crate) n_workers: u32,
-    pub(crate) n_restarts: u64,
+    pub n_workers: u32,
+    pub n_restarts: u64,
     pub(crate) strategy: Strategy,
     /// The events that it has a handler for; `None` if it takes all.
-    pub(crate) handled: Option<EventFilters>,
+    pub handled: Option<EventFilters>,
     /// The events that it acknowledges without a handler, on purpose.
-    pub(crate) ignored: EventFilters,
-    pub(crate) decode_failures: Arc<DecodeFailures>,
+    pub ignored: EventFilters,
+    pub decode_failures: Arc<DecodeFailures>,
     /// The children, in start order.
-    pub(crate) children: Vec<ChildStatus>,
+    pub children: Vec<ChildStatus>,
 }
 
 impl ServiceStatus {
     /// A service that has not joined its group yet.
-    pub(crate) fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
+    pub fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
         let state = ServiceState::Starting;
         let since = now;
         let reason = None;
@@ -129,7 +129,7 @@ impl ServiceStatus {
     }
 
     /// The state and its reason, as operators and probes see them.
-    pub(crate) fn shown(&self) -> (ServiceState, Option<&str>) {
+    pub fn shown(&self) -> (ServiceState, Option<&str>) {
         match &self.exclusion {
             Some((state, reason)) if self.state == ServiceState::Running => (*state, Some(reason)),
             _ => (self.state, self.reason.as_deref()),
@@ -164,7 +164,7 @@ impl ServiceStatus {
         Some(format!("{name}: {}", cut_message(reason)))
     }
 
-    pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {
+    pub fn set_state(&mut self, state: ServiceState, now: Duration) {
         if self.state != state {
             self.state = state;
             self.since = now;
@@ -183,7 +183,7 @@ pub(crate) struct ServiceRegistry {
 }
 
 impl ServiceRegistry {
-    pub(crate) fn add(
+    pub fn add(
         &self,
         group: GroupName,
         status: ServiceStatus,
@@ -194,12 +194,12 @@ impl ServiceRegistry {
         self.lock().insert(group, status);
     }
 
-    pub(crate) fn remove(&self, group: &GroupName) {
+    pub fn remove(&self, group: &GroupName) {
         self.supervisors.lock().unwrap_or_else(PoisonError::into_inner).remove(group);
         self.lock().remove(group);
     }
 
-    pub(crate) fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
+    pub fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
         if let Some(status) = self.lock().get_mut(group) {
             change(status);
         }
@@ -213,17 +213,17 @@ impl ServiceRegistry {
     }
 
     /// Reads the statuses of all services without copying them. Must be fast, because supervisors wait for the lock.
-    pub(crate) fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
+    pub fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
         read(&self.lock())
     }
 
     /// The decode failures that the workers of a service share.
-    pub(crate) fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
+    pub fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
         self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
     }
 
     /// Replaces the texts of the crashes and decode failures that events of erased keys have caused.
-    pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
+    pub fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         for ServiceStatus { decode_failures, children, reason, .. } in self.lock().values_mut() {
             decode_failures.forget_error_texts(is_erased);
             for child in
@@ -238,18 +238,18 @@ impl ServiceRegistry {
         }
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {
+    pub fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {
         self.lock().clone()
     }
 
     /// The group of a service. A broadcast service is also found without the node's name.
-    pub(crate) fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
+    pub fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
         let mut names = [name.clone()].into_iter().chain(name.owned_by(node));
         self.read(|services| names.find(|name| services.contains_key(name)))
     }
 
     /// Requests a restart. `false` if there is no such service in this process.
-    pub(crate) fn restart(&self, name: &GroupName, node: NodeId) -> bool {
+    pub fn restart(&self, name: &GroupName, node: NodeId) -> bool {
         let group = self.find(name, node);
         let supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
         let request_restart = group.and_then(|group| supervisors.get(&group));

@@ -21,10 +21,11 @@ use opentelemetry::trace::{
     SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceId, TraceState,
 };
 use opentelemetry::{Context, KeyValue};
+use tidings_core::Output;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::{FailureClass, cut_message};
-use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::headers;
 use tidings_types::limits::{EVENT_BYTES_MAX, HEADERS_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::sync::section_bytes;
@@ -73,7 +74,7 @@ pub fn replace_export_error(error: Option<String>) -> Option<String> {
     std::mem::replace(&mut EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner), error)
 }
 
-pub(crate) fn export_error() -> Option<String> {
+pub fn export_error() -> Option<String> {
     EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
@@ -264,7 +265,7 @@ impl Parent {
 /// The `publish` spans of the events of one request, and the headers that name them.
 #[derive(Debug, Default)]
 pub struct PublishSpans {
-    pub(crate) open: OpenSpans,
+    pub open: OpenSpans,
     /// The headers of each event. Empty if the events would then break a limit: tracing must not make a request fail.
     headers: Vec<TracedHeaders>,
 }
@@ -333,7 +334,7 @@ impl OpenSpans {
     ///
     /// # Errors
     /// The given error.
-    pub(crate) fn record<T, E: Display>(&self, result: Result<T, E>) -> Result<T, E> {
+    pub fn record<T, E: Display>(&self, result: Result<T, E>) -> Result<T, E> {
         if let Err(error) = &result {
             self.0.iter().for_each(|span| fail(span, "_OTHER", &error.to_string()));
         }
@@ -342,24 +343,24 @@ impl OpenSpans {
 }
 
 /// The names by which the span of an attempt refers to its group and its topic.
-pub(crate) struct AttemptNames {
-    pub(crate) group: String,
-    pub(crate) topic: String,
+pub struct AttemptNames {
+    pub group: String,
+    pub topic: String,
 }
 
 /// The `process` spans of the running events of one worker, in the order in which they have started. An
 /// unsampled event has an empty context.
 #[derive(Debug)]
-pub(crate) struct ProcessSpans(VecDeque<Context>);
+pub struct ProcessSpans(VecDeque<Context>);
 
 impl ProcessSpans {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(VecDeque::new())
     }
 
     /// Starts the span of an attempt, and writes its context into the headers of the delivered event. `names`
     /// returns the names of the group and the topic.
-    pub(crate) fn start(&mut self, names: impl FnOnce() -> AttemptNames, delivery: &mut Delivery) {
+    pub fn start(&mut self, names: impl FnOnce() -> AttemptNames, delivery: &mut Delivery) {
         let Some(tracing) = TRACING.get() else { return };
         // A worker's task belongs to no trace.
         let (context, headers) =
@@ -377,7 +378,7 @@ impl ProcessSpans {
 
     /// Ends the oldest span.
     #[inline]
-    pub(crate) fn end(&mut self, result: &DeliveryResult) {
+    pub fn end(&mut self, result: &DeliveryResult) {
         if let Some(context) = self.0.pop_front().filter(Context::has_active_span) {
             record_outcome(&context, result);
         }

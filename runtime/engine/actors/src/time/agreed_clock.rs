@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use tidings_replica::StepTime;
-use tidings_types::seam::{Clock, millis};
+use tidings_types::seam::{Clock, StepTime, millis};
 
 use crate::time::clock_agreement::{PRECISION_MS, origin_of};
 

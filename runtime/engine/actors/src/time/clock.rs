@@ -1,7 +1,6 @@
-//! Clocks: the system's, one that can skip time, and one that follows the runtime's paused time.
+//! Clocks: the system's, and one that follows the runtime's paused time.
 
-use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use rustix::time::ClockId;
@@ -32,7 +31,7 @@ impl Clock for SystemClock {
 }
 
 /// The time for which the calling thread has run. It does not grow while other threads have the processor.
-pub(crate) fn thread_cpu_time() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     elapsed(ClockId::ThreadCPUTime)
 }
 
@@ -42,40 +41,6 @@ fn elapsed(clock: ClockId) -> Duration {
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
     Duration::new(seconds, nanoseconds)
-}
-
-/// The clock of a node in test mode: real time, plus the time that the test has skipped.
-#[derive(Debug)]
-pub(crate) struct SkippingClock {
-    /// Wall time minus monotonic time. It is fixed, so that a change of the system's clock affects no test.
-    origin_ms: u64,
-    skipped_ms: AtomicU64,
-}
-
-impl SkippingClock {
-    pub(crate) fn start() -> Self {
-        let origin_ms = SystemClock.wall_ms().saturating_sub(millis(SystemClock.now()));
-        Self { origin_ms, skipped_ms: AtomicU64::new(0) }
-    }
-
-    /// Moves monotonic time and wall time by whole milliseconds.
-    pub(crate) fn skip(&self, time: Duration) {
-        self.skipped_ms.fetch_add(millis(time), Ordering::Relaxed);
-    }
-
-    pub(crate) fn skipped(&self) -> Duration {
-        Duration::from_millis(self.skipped_ms.load(Ordering::Relaxed))
-    }
-}
-
-impl Clock for SkippingClock {
-    fn now(&self) -> Duration {
-        SystemClock.now() + self.skipped()
-    }
-
-    fn wall_ms(&self) -> u64 {
-        self.origin_ms + millis(self.now())
-    }
 }
 
 /// A test clock. Monotonic time follows the runtime's clock, which a test may pause. Wall time
@@ -111,16 +76,4 @@ impl Clock for RuntimeClock {
         let moved_ms = self.wall_offset_ms.load(Ordering::Relaxed);
         (WALL_ORIGIN_MS + elapsed_ms).saturating_add_signed(moved_ms)
     }
-}
-
-/// Says why a source is not drained.
-pub type SourceCheck<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
-
-/// A source of events outside the node, such as an outbox, for which the clock of a test waits before it jumps.
-pub trait TestSource: std::fmt::Debug + Send + Sync {
-    /// The name under which its position is stored.
-    fn name(&self) -> &str;
-
-    /// Succeeds if the source has no event after this position.
-    fn check_ends_at(&self, position: u64) -> SourceCheck<'_>;
 }

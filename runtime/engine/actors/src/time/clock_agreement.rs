@@ -18,9 +18,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_replica::StepTime;
 use tidings_types::id::NodeId;
-use tidings_types::seam::millis;
+use tidings_types::seam::{StepTime, millis};
 
 /// The precision of the agreed time. Smaller differences are drift or errors of measurement.
 pub(crate) const PRECISION_MS: u64 = 100;
@@ -95,7 +94,7 @@ pub(crate) struct ClockAgreement {
 }
 
 /// `a - b`, for times of any size.
-pub(crate) fn difference_ms(a: u64, b: u64) -> i64 {
+pub fn difference_ms(a: u64, b: u64) -> i64 {
     let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
     signed(a) - signed(b)
 }

@@ -8,8 +8,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::{block_in_place, yield_now};
 
-use crate::shared::keyed_semaphore::KeyedSemaphore;
-use crate::shared::pool_sizes::{PoolSizes, n_cores};
+use crate::credentials::keyed_semaphore::KeyedSemaphore;
+use crate::machine::pool_sizes::{PoolSizes, n_cores};
 
 /// The queue of one node for costly work.
 #[derive(Debug)]

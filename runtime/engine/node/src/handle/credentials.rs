@@ -2,46 +2,46 @@
 
 use std::sync::Arc;
 
+use tidings_actors::error::CommandError;
 use tidings_link::instances::Secret;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::layout::command::Command;
 use tidings_types::name::CredentialName;
 
-use crate::error::CommandError;
+use crate::credentials::shares::Shares;
+use crate::credentials::turns::Turns;
 use crate::handle::NodeHandle;
-use crate::shared::shares::Shares;
-use crate::shared::turns::Turns;
 
 impl NodeHandle {
     /// The parts of this node's resources that credentials hold.
     pub fn shares(&self) -> &Shares {
-        &self.shared.shares
+        &self.parts.shares
     }
 
     /// The queue for work whose cost a caller controls.
     pub fn turns(&self) -> &Turns {
-        &self.shared.turns
+        &self.parts.turns
     }
 
     /// The credential of a secret that is valid as far as this node knows. Does not wait.
     pub fn authenticate(&self, secret: &Secret) -> Option<Arc<Credential>> {
-        self.shared.credentials.authenticate(secret, self.wall_ms())
+        self.parts.credentials.authenticate(secret, self.wall_ms())
     }
 
     /// The credential with this name, as far as this node knows it. Does not wait.
     pub fn credential_named(&self, name: &CredentialName) -> Option<Arc<Credential>> {
-        self.shared.credentials.get(name)
+        self.parts.credentials.get(name)
     }
 
     /// The expiry of the credential whose newest secret this is, also if it has passed. Does not wait.
     pub fn expiry_of(&self, secret: &Secret) -> Option<Expiry> {
-        let credential = self.shared.credentials.get(secret.name())?;
+        let credential = self.parts.credentials.get(secret.name())?;
         credential.expiry.filter(|_| secret.matches(&credential.verifier))
     }
 
     /// Resolves once this node knows that a secret is revoked or has expired.
     pub async fn revoked(&self, secret: &Secret) {
-        self.shared.credentials.revoked(secret, &*self.shared.clock).await;
+        self.parts.credentials.revoked(secret, &**self.clock()).await;
     }
 
     /// Counts events towards the publish rate of a credential, before they are stored. It asks the leader only if
@@ -55,12 +55,12 @@ impl NodeHandle {
         n_events: usize,
     ) -> Result<(), CommandError> {
         let rate =
-            self.shared.credentials.get(credential).and_then(|it| it.permissions.publish_rate);
+            self.parts.credentials.get(credential).and_then(|it| it.permissions.publish_rate);
         if rate.is_none() || n_events == 0 {
             return Ok(());
         }
         let credential = credential.clone();
         let n_events = n_events.try_into().unwrap_or(u32::MAX);
-        self.commands.run(Command::CountPublished { credential, n_events }).await.map(drop)
+        self.pubsub().run(Command::CountPublished { credential, n_events }).await.map(drop)
     }
 }

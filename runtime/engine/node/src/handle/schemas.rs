@@ -1,23 +1,16 @@
-//! Registers the schemas of Rust types, and checks events that come without a Rust type.
+//! Checks events that come without a Rust type against the schemas of their topic.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use tidings_actors::error::CallError;
+use tidings_actors::time::clock::thread_cpu_time;
 use tidings_core::error::PublishError;
 use tidings_schema::{Budget, CheckedEvents, TopicRules};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
-use tidings_types::layout::command::Command;
-use tidings_types::name::{CredentialName, TopicName};
-use tidings_types::schema::{RegisteredSchema, SchemaOwner};
-use tokio::time::sleep;
-use tracing::warn;
+use tidings_types::name::CredentialName;
 
-use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
-use crate::time::clock::thread_cpu_time;
-
-const REGISTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl NodeHandle {
     /// Checks events against the schemas and the groups of their topic, and finds at most `n_refused_max`
@@ -27,9 +20,7 @@ impl NodeHandle {
     ///
     /// All but the smallest checks run in [turns](crate::shared::turns) of `credential`, and can be cancelled between them.
     ///
-    /// # Panics
-    /// In an instance, which has no replicated state.
-    ///
+    
     /// # Errors
     /// If the node has stopped, or needs the leader and does not reach it.
     pub async fn check_events(
@@ -49,7 +40,7 @@ impl NodeHandle {
             }
         }
         for mistake in checked.unhandled.iter().filter(|it| it.is_likely_mistake) {
-            self.shared.schemas.note_mistake(topic, mistake.clone(), self.now());
+            self.parts.schemas.note_mistake(topic, mistake.clone(), self.now());
         }
         Ok(checked)
     }
@@ -68,55 +59,9 @@ impl NodeHandle {
         Ok(self.check_in_turns(&rules, events, usize::MAX, None).await.keys)
     }
 
-    /// Registers the schema of a type that `publisher` publishes, once in this process. It does not wait, so that
-    /// no event waits for its schema.
-    pub fn offer_schema(
-        &self,
-        topic: TopicId,
-        name: TopicName,
-        event_type: &'static str,
-        schema: fn() -> Option<String>,
-        publisher: &str,
-    ) {
-        let owner = SchemaOwner::Publisher(publisher.to_owned());
-        let is_first = self.shared.schemas.offer(topic, event_type, owner.clone());
-        let Some(json) = is_first.then(schema).flatten() else { return };
-        let schema = RegisteredSchema::new(event_type.to_owned(), owner, json.into());
-        let node = self.clone();
-        self.core().spawn(async move {
-            while let Err(error) = node.register_schema(name.clone(), schema.clone()).await
-                && error != CommandError::Call(CallError::Stopped)
-            {
-                sleep(REGISTER_RETRY_DELAY).await;
-            }
-        });
-    }
 
-    /// Registers a schema for a topic. A refusal is only reported: a service that does not run is worse than an event
-    /// that is not checked. A schema that accepts everything then takes its place, because earlier versions may refuse
-    /// the events of the new code.
-    pub(crate) async fn register_schema(
-        &self,
-        topic: TopicName,
-        schema: RegisteredSchema,
-    ) -> Result<(), CommandError> {
-        let subject = format!("{} of the {}", schema.event_type, schema.owner);
-        let register =
-            |schema| self.commands.run(Command::RegisterSchema { topic: topic.clone(), schema });
-        match register(schema.clone()).await {
-            Err(CommandError::Refused(refused)) => {
-                warn!(schema = subject, %refused, "schema was not registered");
-                let message = format!("{subject} was not registered: {refused}");
-                self.shared.schemas.note_refusal(message.clone());
-                self.shared.note_error(message);
-                match register(RegisteredSchema { json: "true".into(), ..schema }).await {
-                    Err(CommandError::Refused(_)) => Ok(()),
-                    result => result.map(drop),
-                }
-            }
-            result => result.map(drop),
-        }
-    }
+
+
 
     async fn check_in_turns(
         &self,
@@ -136,7 +81,7 @@ impl NodeHandle {
     }
 
     async fn rules(&self, topic: TopicId) -> Result<Arc<TopicRules>, PublishError> {
-        let generation = match self.shared.schemas.get(topic) {
+        let generation = match self.parts.schemas.get(topic) {
             Ok(rules) => return Ok(rules),
             Err(generation) => generation,
         };
@@ -145,8 +90,8 @@ impl NodeHandle {
             CallError::Stopped => PublishError::Stopping,
             CallError::NoAnswer { .. } => PublishError::Unavailable,
         })?;
-        let rules = Arc::new(TopicRules::new(types, self.shared.schemas.compiled.clone()));
-        self.shared.schemas.insert(topic, Arc::clone(&rules), generation);
+        let rules = Arc::new(TopicRules::new(types, self.parts.schemas.compiled.clone()));
+        self.parts.schemas.insert(topic, Arc::clone(&rules), generation);
         Ok(rules)
     }
 }

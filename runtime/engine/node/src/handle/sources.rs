@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-pub use tidings_state_machine::ErasedKeys;
+use tidings_actors::error::CommandError;
 use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
@@ -19,8 +19,10 @@ use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
 
-use crate::error::CommandError;
 use crate::handle::NodeHandle;
+
+pub use tidings_state_machine::ErasedKeys;
+
 
 /// An upper bound for the bytes that a further section adds to a command, without its events.
 const SECTION_OVERHEAD_BYTES: usize = 64;
@@ -146,18 +148,18 @@ impl NodeHandle {
 
     /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.
     pub fn note_relayed(&self, emitter: &GroupName, topic: &TopicName, events: &[NewEvent<'_>]) {
-        let known = self.shared.groups.id_of(emitter).zip(self.publisher.known_topic(topic));
+        let known = self.catalog().groups.id_of(emitter).zip(self.publisher().known_topic(topic));
         let Some((group, topic)) = known else { return };
-        self.publisher.add_publisher(topic, emitter.as_str());
+        self.publisher().add_publisher(topic, emitter.as_str());
         let now = self.now();
-        events.iter().for_each(|event| self.shared.observer.relayed(group, event, now));
+        events.iter().for_each(|event| self.parts.observer.relayed(group, event, now));
     }
 
     /// Stores all events of a batch and its last position, or nothing. Returns the number of duplicates among them.
     ///
     /// # Errors
     /// [`Refused::SourceMoved`](tidings_types::effect::Refused::SourceMoved) if the batch does not continue the stored
-    /// position. Otherwise as [`NodeHandle::run`].
+    /// position. Otherwise as [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
     pub async fn append_from_source(
         &self,
         source: &str,
@@ -167,7 +169,7 @@ impl NodeHandle {
         let mut sections = Vec::with_capacity(builders.len());
         for (Destination { topic, is_scheduled }, mut records) in builders {
             // The state machine would refuse them too, but only after they have taken space in the log.
-            self.publisher.check_room(topic, EventTiming::of(is_scheduled))?;
+            self.publisher().check_room(topic, EventTiming::of(is_scheduled))?;
             if is_scheduled {
                 records.mark_scheduled();
             }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_core::{Input, NextWork, Process};
-use tidings_replica::StepTime;
+use tidings_actors::error::CallError;
+use tidings_core::Input;
+use tidings_node_core::{NextWork, NodeProcess};
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
-use tidings_types::seam::Clock;
+use tidings_types::seam::{Clock, StepTime};
 use tokio::time::{Instant, sleep};
+use tracing::error;
 
-use crate::error::CallError;
 use crate::handle::NodeHandle;
-use crate::time::clock::SkippingClock;
-pub use crate::time::clock::{SourceCheck, TestSource};
+use crate::test_mode::{SkippingClock, TestMode, TestSource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The most time that can be skipped: a hundred years, which keeps all times in the range that the API can show.
@@ -44,7 +44,7 @@ pub enum AdvanceError {
 impl NodeHandle {
     /// Makes [`NodeHandle::advance_time`] wait for the events of a source. Only the first call has an effect.
     pub fn set_test_source(&self, source: Box<dyn TestSource>) {
-        self.shared.test_source.get_or_init(|| source);
+        if let Some(test_mode) = &self.parts.test_mode { test_mode.source.get_or_init(|| source); }
     }
 
     /// Skips this much time, with a stop for each timer, retry and scheduled event. Returns once the node is idle.
@@ -52,8 +52,8 @@ impl NodeHandle {
     /// # Errors
     /// [`AdvanceError::Busy`] if that takes more than `timeout` of real time.
     pub async fn advance_time(&self, by: Duration, timeout: Duration) -> Result<(), AdvanceError> {
-        let clock = self.shared.test_clock.get().ok_or(AdvanceError::NoTestMode)?;
-        let allowed = SKIPPED_MAX.saturating_sub(clock.skipped());
+        let test_mode = self.parts.test_mode.as_ref().ok_or(AdvanceError::NoTestMode)?;
+        let allowed = SKIPPED_MAX.saturating_sub(test_mode.clock.skipped());
         if allowed < by {
             return Err(AdvanceError::TooFar { left: allowed });
         }
@@ -62,8 +62,8 @@ impl NodeHandle {
         let mut last_group = None;
         loop {
             // The actor's own timer knows nothing of a jump.
-            self.commands.tell(Input::Wake);
-            let (next, obstacle) = self.skip_towards_work(clock, left).await?;
+            self.pubsub().tell(Input::Wake);
+            let (next, obstacle) = self.skip_towards_work(test_mode, left).await?;
             if next.after.is_zero() {
                 sleep(POLL_INTERVAL).await;
             } else if left.is_zero() {
@@ -81,14 +81,14 @@ impl NodeHandle {
     /// Returns the next work, and its description if it lies in the source.
     async fn skip_towards_work(
         &self,
-        clock: &Arc<SkippingClock>,
+        test_mode: &TestMode,
         limit: Duration,
     ) -> Result<(NextWork, Option<String>), CallError> {
         let skip = |limit: Duration| {
-            let clock = Arc::clone(clock);
-            self.commands.inspect(move |it| skip_idle_time(it, &clock, limit))
+            let clock = Arc::clone(&test_mode.clock);
+            self.parts.replica.inspect(move |it| skip_idle_time(it, &clock, limit))
         };
-        if let Some(source) = self.shared.test_source.get() {
+        if let Some(source) = test_mode.source.get() {
             // In this order, the check sees all that the handlers of the stored events have written to the source.
             let name = source.name().to_owned();
             let position = self.read_state(move |state| state.source_position(&name)).await?;
@@ -106,15 +106,14 @@ impl NodeHandle {
     async fn describe_work(&self, group: Option<GroupId>) -> Result<String, CallError> {
         let Some(group) = group else { return Ok("events are still being published".to_owned()) };
         let (running, backlog) = self
-            .commands
-            .inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
+            .parts.replica.inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
             .await?;
-        let name = self.shared.groups.name_of(group);
+        let name = self.catalog().groups.name_of(group);
         let n_events = backlog.n_events + backlog.n_unread;
         let named = running.iter().take(NAMED_EVENTS_MAX);
         let named: Vec<_> = named
             .map(|&TopicOffset { topic, offset }| {
-                format!("{}@{offset}", self.shared.topic_text(topic))
+                format!("{}@{offset}", self.catalog().topic_text(topic))
             })
             .collect();
         let cause = if let Some(breaker) = backlog.breakers.first() {
@@ -132,7 +131,7 @@ impl NodeHandle {
 
 /// Moves the clock towards the next work, and returns that work. It runs between two steps of the process, so no
 /// work can begin between the look and the jump.
-fn skip_idle_time<R>(process: &Process<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
+fn skip_idle_time<R>(process: &NodeProcess<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
     let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let next = process.next_work(now).unwrap_or(NextWork { after: Duration::MAX, group: None });
     clock.skip(next.after.min(limit));

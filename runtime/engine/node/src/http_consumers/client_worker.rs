@@ -2,33 +2,31 @@
 //!
 //! It is no actor, because it runs no code of users. The PubSub actor cannot tell it from other workers.
 
-use std::collections::BTreeMap;
 use std::mem;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings_actors::delivery::running_file::RunningFile;
+use tidings_actors::delivery::worker_inbox::{InboxOwner, WorkerInbox};
+use tidings_actors::messages::report_sender::ReportSender;
+use tidings_actors::messages::to_pubsub::ToPubSub;
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::service::{HandlerPolicy, WorkerParts};
+use tidings_actors::service::row_edits::row_of;
+use tidings_actors::status::registry::{ChildState, ChildStatus};
+use tidings_actors::telemetry::spans::{AttemptNames, ProcessSpans, self};
+use tidings_core::{Input, member};
 use tidings_core::supervision::Restart;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::actors::supervisor::child::notify;
-use crate::handle::NodeHandle;
 use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome};
 use crate::http_consumers::rules::Rules;
 use crate::http_consumers::run::{Run, Step};
-use crate::messages::report_sender::ReportSender;
-use crate::messages::to_pubsub::ToPubSub;
-use crate::messages::worker_inbox::{InboxOwner, WorkerInbox};
-use crate::service::policy::HandlerPolicy;
-use crate::service::row_edits::row_of;
-use crate::service::worker_events::WorkerParts;
-use crate::shared::running_file::RunningFile;
-use crate::shared::service_registry::{ChildState, ChildStatus};
-use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
 pub(super) struct ClientWorker {
     parts: WorkerParts,
@@ -66,15 +64,14 @@ impl InboxOwner for Doorbell {
 impl ClientWorker {
     /// Starts a worker of a hosted instance. Its id is sent to `doorbell` whenever it may have a batch.
     pub(super) fn start(
-        instance: &NodeHandle,
+        instance: &ProcessHandle,
         consumer: Arc<Consumer>,
         group: GroupId,
         worker: WorkerId,
         doorbell: UnboundedSender<WorkerId>,
         seed: u64,
     ) -> Self {
-        let shared = &instance.shared;
-        let pubsub = &instance.commands.pubsub;
+        let pubsub = instance.pubsub();
         let inbox = Arc::new(WorkerInbox::new());
         inbox.worker_started(Doorbell { worker, task: doorbell });
         let parts = WorkerParts {
@@ -83,10 +80,10 @@ impl ClientWorker {
             // The event of a client cannot crash the node, so it is noted in no file.
             slot: Arc::new(Arc::<RunningFile>::default().slot(group)),
             reports: ReportSender::new(group, pubsub.clone()),
-            member_lease: Arc::clone(&shared.member_lease),
+            member_lease: Arc::clone(instance.member_lease()),
             policy: Arc::new(|_, _| HandlerPolicy::default()),
-            decode_failures: shared.registry.decode_failures(&consumer.group),
-            clock: Arc::clone(&shared.clock),
+            decode_failures: instance.registry().decode_failures(&consumer.group),
+            clock: Arc::clone(instance.clock()),
             publisher: instance.publisher(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),
             source: None,
@@ -101,7 +98,7 @@ impl ClientWorker {
             crashed_keys: Vec::new(),
             inbox: Some(Arc::clone(&inbox)),
         };
-        notify(pubsub, ToPubSub::WorkerUp { group, worker, inbox });
+        pubsub.address.tell( ToPubSub::WorkerUp { group, worker, inbox });
         Self { parts, consumer, status, run: None, lent_at: Duration::ZERO, spans: BTreeMap::new() }
     }
 
@@ -217,12 +214,12 @@ impl ClientWorker {
     }
 
     /// Stops a worker that has no run. The batch in its inbox returns to the leader.
-    pub(super) fn stop(self, instance: &NodeHandle) {
+    pub(super) fn stop(self, instance: &ProcessHandle) {
         let WorkerParts { worker, inbox, reports, slot, .. } = self.parts;
         let ended = inbox.worker_ended(instance.now(), |_, _| DeliveryResult::NotStarted);
         ended.report.into_iter().for_each(|report| reports.send(worker, report));
         instance
-            .commands
+            .pubsub()
             .tell(Input::Member(member::Input::WorkerDown { group: slot.group, worker }));
     }
 }

@@ -1,35 +1,34 @@
 //! An instance that a node runs for a client over HTTP.
 //!
-//! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::messages::relay).
+//! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::instances::relay).
 //! So the leader routes, limits, ejects and shows a client as it does a Rust instance, without any code for clients.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_log::Identity;
+use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::instance::{heartbeat, role};
+use tidings_actors::instance::question::Program;
+use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
+use tidings_actors::messages::to_pubsub::ToPubSub;
+use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
+use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::time::clock::SystemClock;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{InstanceNonce, ProcessId};
 use tidings_types::layout::command::{Command, InstanceHost};
-use tidings_types::limits::{INSTANCE_SILENT_MAX, WIPE_WITHIN};
+use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
-use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
-use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
-use crate::lifecycle::wiring::{NodeActors, NodeParts, wire};
-use crate::messages::instance_question::{InstanceReport, Program};
-use crate::messages::relay::RelayCarrier;
-use crate::messages::to_pubsub::ToPubSub;
-use crate::monitors::heartbeat;
-use crate::shared::client_stall::ClientStall;
-use crate::shared::running_file::RunningFile;
-use crate::shared::service_registry::{ServiceState, ServiceStatus};
-use crate::time::clock::SystemClock;
+use crate::http_consumers::client_stall::ClientStall;
+use crate::instances::FromInstance;
+use crate::instances::relay::RelayTransport;
 
 /// How often the host looks whether the instance is still open.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +49,7 @@ pub struct ClientIdentity {
 /// closes the instance.
 #[derive(Debug)]
 pub(crate) struct HostedInstance {
-    pub(crate) handle: NodeHandle,
+    pub(crate) handle: ProcessHandle,
     /// When its client has last sent a report, for any of its services.
     pub(crate) reported_at: watch::Sender<Duration>,
     stall: Mutex<ClientStall>,
@@ -68,7 +67,7 @@ impl HostedInstance {
         client: ClientIdentity,
     ) -> Result<Self, CommandError> {
         let mut nonce = [0; 16];
-        let incarnation = node.shared.identity.incarnation;
+        let incarnation = node.profile().id.incarnation;
         getrandom::fill(&mut nonce).expect("the node got random bytes at its start");
         let open = Command::OpenInstance {
             credential: client.credential.clone(),
@@ -79,17 +78,15 @@ impl HostedInstance {
             return Err(CommandError::Unknown);
         };
         let process = ProcessId { node: instance, incarnation };
-        let actors = wire(parts(node, process), None).await;
-        let own = actors.pubsub.clone();
-        let of_node = node.commands.pubsub.clone();
-        // A cast fails only if its actor has stopped.
-        node.shared.relay.attach(
-            process,
-            move |event| drop(own.cast(ToPubSub::Link(event))),
-            move |link, event| drop(of_node.cast(ToPubSub::FromHosted(link, event))),
-        );
+        let relay = &node.parts.instances.relay;
+let transport = Arc::new(RelayTransport { relay: Arc::clone(relay), process });
+let (actors, _) = role::start(options(node, process), transport).await;
+let handle = actors.process().clone();
+let own = handle.pubsub().address.clone();
+let of_node = node.parts.instances.address.clone();
+relay.attach(process, move |event| own.tell(ToPubSub::Link(event)), move |link, event| of_node.tell(FromInstance::Hosted(link, event)));
         info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
-        let handle = actors.handle.clone();
+        
         let (is_needed, dropped) = oneshot::channel();
         node.core().spawn(run(node.clone(), actors, client, dropped));
         Ok(Self {
@@ -107,47 +104,25 @@ impl HostedInstance {
 
     /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.
     pub(crate) fn has_ended(&self) -> bool {
-        self.is_needed.is_closed() || self.handle.shared.failure.borrow().is_some()
+        self.is_needed.is_closed() || self.handle.condition().failure().is_some()
     }
 }
 
-fn parts(node: &NodeHandle, process: ProcessId) -> NodeParts {
-    let ProcessId { node: instance, incarnation } = process;
-    NodeParts {
-        identity: Identity { node: instance, incarnation, ..node.shared.identity },
-        name: instance.to_string(),
-        owner: GroupOwner::Process(instance),
-        data: node.shared.data.clone(),
-        services: Vec::new(),
-        store: None,
-        observer: Arc::new(()),
-        // The clock of a node in a test can jump, but its clients live in real time.
-        clock: Arc::new(SystemClock),
-        seed: incarnation.get() ^ u64::from(instance.get()).rotate_left(32),
-        started: SystemClock.now(),
-        core: node.core().clone(),
-        pubsub_thread: node.core().clone(),
-        services_runtime: node.core().clone(),
-        reads_inline: false,
-        running: RunningFile::default(),
-        poison_events: Vec::new(),
-        payload_bytes: 0,
-        retention: Retention::FOREVER,
-        wipe_within: WIPE_WITHIN,
-        carrier: Some(Arc::new(RelayCarrier { relay: Arc::clone(&node.shared.relay), process })),
-        uplink: None,
-        timeout_factor: node.shared.timeout_factor,
-    }
+fn options(node: &NodeHandle, id: ProcessId) -> ProcessOptions {
+let profile = Profile { id, owner: GroupOwner::Process(id.node), started: SystemClock.now(), ..node.profile().clone() };
+let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
+// The clock of a node in a test can jump, but its clients live in real time.
+ProcessOptions::new(profile, Runtimes::all_on(node.core()), Arc::new(SystemClock), seed)
 }
 
 async fn run(
     node: NodeHandle,
-    actors: NodeActors,
+    actors: ProcessActors,
     client: ClientIdentity,
     dropped: oneshot::Receiver<()>,
 ) {
-    let Identity { node: instance, incarnation, .. } = actors.handle.shared.identity;
-    let process = ProcessId { node: instance, incarnation };
+    let process = actors.process().profile().id;
+let ProcessId { node: instance, incarnation } = process;
     let drained = async {
         let _ = dropped.await;
         actors.drain(INSTANCE_SILENT_MAX).await
@@ -155,13 +130,13 @@ async fn run(
     tokio::select! {
         _ = drained => {}
         () = refused(&node, process) => {}
-        () = send_reports(&actors.handle, &client) => {}
+        () = send_reports(actors.process(), &client) => {}
     }
     // Otherwise the leader closes it, because it has no link.
-    if let Err(error) = node.commands.run(Command::CloseInstance { instance, incarnation }).await {
+    if let Err(error) = node.pubsub().run(Command::CloseInstance { instance, incarnation }).await {
         debug!(%instance, %error, "closing the hosted instance failed");
     }
-    node.shared.relay.detach(process);
+    node.parts.instances.relay.detach(process);
     actors.stop().await;
     info!(%instance, "the hosted instance has ended");
 }
@@ -178,21 +153,21 @@ async fn refused(node: &NodeHandle, process: ProcessId) {
 }
 
 /// Tells operators how the instance is, and takes their restarts. It never returns.
-async fn send_reports(instance: &NodeHandle, client: &ClientIdentity) {
+async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
     let works = |it: &ServiceStatus| it.shown().0 == ServiceState::Running;
     loop {
-        let is_ready = instance.shared.registry.read(|services| {
+        let is_ready = instance.registry().read(|services| {
             let has = |name: &GroupName| {
                 services.keys().any(|it| service_of(it.as_str()).0 == name.as_str())
             };
             !services.is_empty() && services.values().all(works) && client.services.iter().all(has)
         });
-        let is_ready = is_ready && !instance.shared.read_models.is_any_behind();
+        let is_ready = is_ready && !instance.read_models().is_any_behind();
         let report =
-            InstanceReport { is_ready, ..heartbeat::report(instance, client.program.clone()) };
+            heartbeat::report(instance, client.program.clone(), is_ready);
         if let Err(error) = heartbeat::send(instance, report).await {
             debug!(%error, "heartbeat failed");
         }
-        sleep(if is_ready { heartbeat::INTERVAL } else { heartbeat::STARTING_INTERVAL }).await;
+        sleep(heartbeat::interval(is_ready)).await;
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
+use tidings_actors::process::ProcessHandle;
 use tidings_core::{Input, cron, member};
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleRefused;
@@ -13,10 +15,9 @@ use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::error::CommandError;
 use crate::handle::NodeHandle;
+use crate::http_consumers::hosted_instance::{ClientIdentity, HostedInstance};
 use crate::http_consumers::request::{Consumer, Hosting, LeaseError};
-use crate::lifecycle::hosted_instance::{ClientIdentity, HostedInstance};
 
 /// The pauses between the attempts to delete the group of a service that has stopped. The service must leave its
 /// group first, which usually takes less than a second.
@@ -67,7 +68,7 @@ async fn check_no_other_host(
 /// Creates the group if necessary, and joins it. The leader checks the credential, as for every instance.
 pub(super) async fn join(
     node: &NodeHandle,
-    instance: &NodeHandle,
+    instance: &ProcessHandle,
     consumer: &Consumer,
 ) -> Result<GroupId, LeaseError> {
     let Consumer { group: name, plan, .. } = consumer;
@@ -75,16 +76,16 @@ pub(super) async fn join(
     plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
     check_patterns(node, consumer)?;
     check_schedules(node, consumer).map_err(|refused| CommandError::Refused(refused.into()))?;
-    let CommandReply::Group(group) = instance.commands.run(plan.create_group(name)).await? else {
+    let CommandReply::Group(group) = instance.pubsub().run(plan.create_group(name)).await? else {
         return Err(CommandError::Unknown.into());
     };
     // From here on, this node must know the group and its topics.
     node.catch_up().await?;
-    instance.shared.groups.insert(group, name);
-    if let Err(error) = instance.commands.join_group(group, plan.declaration()).await {
+    instance.catalog().groups.insert(group, name);
+    if let Err(error) = instance.pubsub().join_group(group, plan.declaration()).await {
         // After a timeout, the instance would keep trying.
         if !matches!(error, CommandError::Refused(_)) {
-            instance.commands.tell(Input::Member(member::Input::ServiceDraining { group }));
+            instance.pubsub().tell(Input::Member(member::Input::ServiceDraining { group }));
         }
         return Err(error.into());
     }
@@ -108,7 +109,7 @@ fn check_patterns(node: &NodeHandle, consumer: &Consumer) -> Result<(), LeaseErr
         return Ok(());
     }
     let filters = consumer.plan.filters();
-    let topics = node.shared.topics.names();
+    let topics = node.catalog().topics.names();
     let patterns = filters.patterns();
     let mut matching =
         topics.into_iter().filter(|topic| patterns.iter().any(|it| it.matches(topic)));
@@ -117,7 +118,7 @@ fn check_patterns(node: &NodeHandle, consumer: &Consumer) -> Result<(), LeaseErr
 
 fn check_topic(node: &NodeHandle, consumer: &Consumer, topic: TopicName) -> Result<(), LeaseError> {
     let credential =
-        consumer.client.credential.as_ref().and_then(|it| node.shared.credentials.get(it));
+        consumer.client.credential.as_ref().and_then(|it| node.parts.credentials.get(it));
     // The leader refuses this topic, without saying whether it exists.
     if credential.is_some_and(|it| !it.permissions.may_consume(&consumer.group, &topic)) {
         return Ok(());
@@ -125,19 +126,19 @@ fn check_topic(node: &NodeHandle, consumer: &Consumer, topic: TopicName) -> Resu
     if node.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
         return Err(LeaseError::AtBroker { topic });
     }
-    let exists = consumer.plan.creates_topics || node.publisher.known_topic(&topic).is_some();
+    let exists = consumer.plan.creates_topics || node.publisher().known_topic(&topic).is_some();
     if exists { Ok(()) } else { Err(LeaseError::NoSuchTopic { topic }) }
 }
 
 /// Takes an idle instance out of its group. Without a failure detector, an instance does not leave by itself. Its last
 /// outcomes must be committed by now.
-pub(super) async fn leave_idle(node: &NodeHandle, instance: &NodeHandle, group: GroupId) {
-    let incarnation = instance.shared.identity.incarnation;
+pub(super) async fn leave_idle(node: &NodeHandle, instance: &ProcessHandle, group: GroupId) {
+    let incarnation = instance.profile().id.incarnation;
     let leave = Command::LeaveGroup { group, node: instance.id(), incarnation };
-    if node.shared.timeout_factor.is_none()
-        && let Err(error) = node.commands.run(leave).await
+    if node.profile().timeout_factor.is_none()
+        && let Err(error) = node.pubsub().run(leave).await
     {
-        warn!(group = node.shared.groups.name_of(group), %error, "leaving the group failed");
+        warn!(group = node.catalog().groups.name_of(group), %error, "leaving the group failed");
     }
 }
 
@@ -157,7 +158,7 @@ pub(super) async fn remove_own_group(node: NodeHandle, name: GroupName, has_stop
         let is_unused = group
             .idle_since_ms
             .is_some_and(|since| node.cluster_ms().saturating_sub(since) >= millis(unused_for));
-        if is_unused && node.commands.run(Command::RemoveGroup { group: group.id }).await.is_ok() {
+        if is_unused && node.pubsub().run(Command::RemoveGroup { group: group.id }).await.is_ok() {
             return;
         }
     }

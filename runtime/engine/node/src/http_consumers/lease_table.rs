@@ -1,10 +1,11 @@
 //! The leases of one consumer: it grants them from the batches of its workers, takes their outcomes, and ends them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::process::ProcessHandle;
 use tidings_core::worker_batches::Delivery;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
@@ -16,12 +17,9 @@ use tracing::warn;
 use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
+use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::plan::Plan;
-use crate::http_consumers::request::{
-    Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
-    LeasedEvent, Outcome, Reply,
-};
-use crate::lifecycle::hosted_instance::HostedInstance;
+use crate::http_consumers::request::{Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome, Reply};
 
 /// The bytes of events and states at which a lease takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;
@@ -33,7 +31,7 @@ const DISCONNECTED_LEASE: Duration = Duration::from_secs(3);
 pub(super) struct Membership<'a> {
     pub(super) node: &'a NodeHandle,
     /// The instance that the node hosts for the client.
-    pub(super) instance: &'a NodeHandle,
+    pub(super) instance: &'a ProcessHandle,
     pub(super) hosted: &'a HostedInstance,
     pub(super) consumer: &'a Arc<Consumer>,
     pub(super) group: GroupId,
@@ -182,7 +180,7 @@ impl<'a> LeaseTable<'a> {
         for lease in self.leases.values().filter(|lease| lease.expires_at <= now) {
             warn!(%group, instance = %self.member.instance.id(), n_events = lease.open.len(), "a lease has expired");
         }
-        let has_leader = self.member.instance.shared.member_lease.is_valid(now);
+        let has_leader = self.member.instance.member_lease().is_valid(now);
         let outcome = |lease: &OpenLease| match plan.workers {
             Some(_) => Outcome::Release,
             // The reports of a healthy client may have failed.
@@ -205,7 +203,7 @@ impl<'a> LeaseTable<'a> {
         let Membership { node, consumer, .. } = self.member;
         let is_forbidden = |lease: &OpenLease| {
             let Some(secret) = &lease.holder else { return false };
-            node.shared.credentials.authenticate(secret, node.wall_ms()).is_none_or(|credential| {
+            node.parts.credentials.authenticate(secret, node.wall_ms()).is_none_or(|credential| {
                 let mut topics =
                     lease.open_events().flat_map(|event| TopicName::new(&*event.topic));
                 topics.any(|topic| !credential.permissions.may_consume(&consumer.group, &topic))
@@ -223,7 +221,7 @@ impl<'a> LeaseTable<'a> {
 
     pub(super) fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
         let Membership { instance, consumer, .. } = self.member;
-        let is_catching_up = instance.shared.read_models.behind_since(&consumer.group).is_some();
+        let is_catching_up = instance.read_models().behind_since(&consumer.group).is_some();
         Grant { instance: instance.id(), is_catching_up, lease }
     }
 
@@ -233,7 +231,7 @@ impl<'a> LeaseTable<'a> {
         self.member.hosted.lock_stall().note_disconnection();
         if self.member.consumer.plan.workers.is_some() {
             let latest =
-                now + DISCONNECTED_LEASE * self.member.node.shared.timeout_factor.unwrap_or(1);
+                now + DISCONNECTED_LEASE * self.member.node.profile().timeout_factor.unwrap_or(1);
             self.leases.values_mut().for_each(|it| it.expires_at = it.expires_at.min(latest));
         }
     }
@@ -347,7 +345,7 @@ impl<'a> LeaseTable<'a> {
     fn note_overdue(&mut self, event: &LeasedEvent) {
         self.demand.set_overdue(event.worker);
         let Membership { instance, consumer, .. } = self.member;
-        instance.shared.note_error(format!(
+        instance.condition().note_error(format!(
             "{}: the handler of {}@{} goes on after its timeout, and its key waits for its end",
             consumer.group,
             event.topic,
@@ -379,7 +377,7 @@ impl<'a> LeaseTable<'a> {
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));
         let children: Vec<_> = self.workers.values().map(ClientWorker::status).collect();
-        instance.shared.registry.change(&consumer.group, |status| {
+        instance.registry().change(&consumer.group, |status| {
             status.n_workers = children.len() as u32;
             status.children = children;
         });

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::credential::TopicPattern;
@@ -12,8 +13,6 @@ use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
-
-use crate::service::policy::HandlerPolicy;
 
 /// The service of a client. The gateway has checked its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]

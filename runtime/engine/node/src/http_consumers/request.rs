@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
+use tidings_actors::error::CommandError;
+use tidings_actors::service::row_edits::RowEdits;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
@@ -14,11 +16,11 @@ use tidings_types::id::{NodeId, WorkerId};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
 use tokio::sync::oneshot;
+use tracing::error;
 
-use crate::error::CommandError;
+use crate::http_consumers::hosted_instance::ClientIdentity;
 use crate::http_consumers::plan::Plan;
-use crate::lifecycle::hosted_instance::ClientIdentity;
-use crate::service::row_edits::RowEdits;
+use crate::storage::disk_work::write;
 
 /// The most lease requests of one client and group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;

@@ -5,6 +5,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_actors::service::{WorkerEvents, WorkerParts};
+use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
@@ -17,8 +19,6 @@ use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
 use crate::http_consumers::request::{Ack, Consumer, Outcome};
 use crate::http_consumers::run::Ending;
-use crate::service::row_edits::{row_of, take_fired, unreadable_state};
-use crate::service::worker_events::{WorkerEvents, WorkerParts};
 
 /// The rules for the events of one worker.
 #[derive(Clone, Copy)]

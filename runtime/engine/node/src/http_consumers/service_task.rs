@@ -9,9 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tidings_actors::actors::abort_on_panic::AbortOnPanic;
+use tidings_actors::cluster::GroupPosition;
+use tidings_actors::status::read_models::CatchUpRound;
+use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{ClientState, CrashRequest};
-use tidings_core::supervision::Strategy;
 use tidings_core::{Input, member};
+use tidings_core::supervision::Strategy;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::Command;
@@ -19,17 +24,11 @@ use tokio::sync::mpsc::{Receiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::actors::abort_on_panic::AbortOnPanic;
 use crate::handle::NodeHandle;
 use crate::http_consumers::joining;
+use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
-use crate::lifecycle::hosted_instance::HostedInstance;
-use crate::messages::instance_question::GroupPosition;
-use crate::monitors::catch_up;
-use crate::shared::read_models::CatchUpRound;
-use crate::shared::service_registry::{ServiceState, ServiceStatus};
-use crate::telemetry::observer::IncidentKind;
 
 /// How long a consumer without requests and leases stays in its group. Joining costs entries in the log.
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
@@ -58,22 +57,21 @@ pub(super) async fn run(
         ..ServiceStatus::starting(0, Strategy::OneForOne, instance.now())
     };
     if consumer.plan.is_broadcast {
-        instance.shared.read_models.begin_join(name, instance.now());
+        instance.read_models().begin_join(name, instance.now());
     }
     let is_restarted = Arc::<AtomicBool>::default();
     let restart = Arc::clone(&is_restarted);
     instance
-        .shared
-        .registry
+        .registry()
         .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
     if let Some((group, first)) = join(node, hosted, consumer, requests).await {
-        instance.shared.registry.change(name, |status| status.group = Some(group));
-        instance.shared.read_models.end_join(name);
+        instance.registry().change(name, |status| status.group = Some(group));
+        instance.read_models().end_join(name);
         let member = Membership { node, instance, hosted, consumer, group, task };
         serve(&member, is_restarted, first, requests).await;
     }
-    instance.shared.registry.remove(name);
-    instance.shared.read_models.remove(name);
+    instance.registry().remove(name);
+    instance.read_models().remove(name);
 }
 
 /// Tries to join the group for each request. While the client keeps asking, operators see why that fails.
@@ -86,7 +84,7 @@ async fn join(
     let instance = &hosted.handle;
     let mut asked_at = hosted.handle.now();
     while instance.now() < asked_at + LEAVE_AFTER
-        && !node.shared.is_draining()
+        && !node.condition().is_draining()
         && !hosted.has_ended()
     {
         let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
@@ -98,10 +96,9 @@ async fn join(
             Ok(group) => return Some((group, Request::Lease { terms, crash, holder, reply })),
             Err(error) => {
                 instance
-                    .shared
-                    .registry
+                    .registry()
                     .change(&consumer.group, |it| it.reason = Some(error.to_string()));
-                instance.shared.note_error(format!("{}: {error}", consumer.group));
+                instance.condition().note_error(format!("{}: {error}", consumer.group));
                 let _ = reply.send(Err(error));
             }
         }
@@ -121,7 +118,7 @@ async fn serve(
     let mut service = Service {
         member,
         table: LeaseTable::new(member, doorbell),
-        n_removals: instance.shared.groups.n_removals(group),
+        n_removals: instance.catalog().groups.n_removals(group),
         is_restarted,
         stop: None,
         goal: None,
@@ -138,7 +135,7 @@ async fn serve(
         let is_used = !service.table.is_empty() || (!inputs.is_empty() && service.stop.is_none());
         used_at = if is_used { now } else { used_at };
         service.step(inputs.drain(..), ready.drain(..), now);
-        let is_drained = node.shared.is_draining() && service.table.is_empty();
+        let is_drained = node.condition().is_draining() && service.table.is_empty();
         if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
             break false;
         } else if now >= used_at + LEAVE_AFTER {
@@ -203,7 +200,7 @@ impl Service<'_> {
     ) {
         let _guard = AbortOnPanic { actor: "leases" };
         // After a removal from the group, other members get the leased events. Their client must learn that.
-        let n_removals = self.member.instance.shared.groups.n_removals(self.member.group);
+        let n_removals = self.member.instance.catalog().groups.n_removals(self.member.group);
         let is_removed = std::mem::replace(&mut self.n_removals, n_removals) != n_removals;
         if self.is_restarted.swap(false, Ordering::Relaxed) || is_removed {
             self.table.release_all(now);
@@ -212,7 +209,7 @@ impl Service<'_> {
         requests.for_each(|request| self.take(request, now));
         if self.stop.is_some() {
             self.table.end_waits(None, now);
-        } else if self.member.node.shared.is_draining() {
+        } else if self.member.node.condition().is_draining() {
             self.table.end_waits(Some(&LeaseError::Draining), now);
         }
         self.table.advance(now);
@@ -227,7 +224,7 @@ impl Service<'_> {
                 let plan = &consumer.plan;
                 let was_absent = plan.workers.is_some() && now > self.waits_until + ABSENT_AFTER;
                 if plan.is_broadcast && was_absent {
-                    instance.shared.read_models.fall_behind(now);
+                    instance.read_models().fall_behind(now);
                 }
                 self.waits_until = now + terms.wait;
                 self.show_health(crash.as_ref(), now);
@@ -245,7 +242,7 @@ impl Service<'_> {
             Request::Stop(state) => {
                 self.drain();
                 self.stop = Some(state);
-                instance.shared.is_draining.store(true, Ordering::Relaxed);
+                instance.condition().set_draining();
             }
         }
     }
@@ -259,7 +256,7 @@ impl Service<'_> {
             Some(CrashRequest { is_down: true, .. }) => ServiceState::Restarting,
             _ => ServiceState::Running,
         };
-        instance.shared.registry.change(&consumer.group, |status| {
+        instance.registry().change(&consumer.group, |status| {
             status.set_state(state, now);
             status.reason = crash.map(|crash| cut_message(&crash.reason).to_owned());
         });
@@ -270,17 +267,16 @@ impl Service<'_> {
     fn drain(&self) {
         let &Membership { instance, consumer, group, .. } = self.member;
         if self.stop.is_none() {
-            instance.commands.tell(Input::Member(member::Input::ServiceDraining { group }));
+            instance.pubsub().tell(Input::Member(member::Input::ServiceDraining { group }));
             instance
-                .shared
-                .registry
+                .registry()
                 .change(&consumer.group, |it| it.set_state(ServiceState::Draining, instance.now()));
         }
     }
 
     async fn check(&mut self, now: Duration) {
         let Membership { instance, consumer, .. } = self.member;
-        let is_behind = || instance.shared.read_models.behind_since(&consumer.group).is_some();
+        let is_behind = || instance.read_models().behind_since(&consumer.group).is_some();
         let was_behind = self.was_behind || is_behind();
         self.table.excuse_stall(now);
         self.report_crash(now).await;
@@ -306,17 +302,17 @@ impl Service<'_> {
         if events.is_empty()
             || consumer.plan.workers.is_none()
             || self.stop.is_some()
-            || !instance.shared.member_lease.is_valid(now)
+            || !instance.member_lease().is_valid(now)
         {
             return;
         }
         let message = format!("instance {} has crashed or lost its connection", instance.id());
-        node.shared.note_incident(
+        node.note_incident(
             IncidentKind::InstanceLost,
             Some(consumer.group.as_str()),
             message,
         );
-        if let Err(error) = node.commands.run(Command::ReportCrash { events }).await {
+        if let Err(error) = node.pubsub().run(Command::ReportCrash { events }).await {
             warn!(group = %consumer.group, %error, "reporting the crash of a client failed");
         }
     }
@@ -324,10 +320,10 @@ impl Service<'_> {
     /// Ends the round of a read model that has caught up.
     async fn follow_catch_up(&mut self) {
         let Membership { node, instance, consumer, .. } = self.member;
-        let read_models = &instance.shared.read_models;
+        let read_models = &instance.read_models();
         let Some(round) = read_models.round(&consumer.group) else { return };
         // Without a leader, the question would hold up the requests of the client.
-        let asked = timeout(POSITIONS_TIMEOUT, catch_up::position(node, &consumer.group));
+        let asked = timeout(POSITIONS_TIMEOUT, node.cluster().position(consumer.group.clone()));
         let Ok(Some(position)) = asked.await else { return };
         self.goal.take_if(|goal| goal.round != round);
         let goal = self.goal.get_or_insert_with(|| Goal { round, position: position.clone() });

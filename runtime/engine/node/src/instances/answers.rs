@@ -1,10 +1,13 @@
-//! The leader's answers to the [questions](crate::messages::instance_question) of instances.
+//! The leader's answers to the [questions](tidings_actors::instance::question) of instances.
 //!
 //! An instance learns nothing of the topics that its credential does not name.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use tidings_actors::catalog::topics::VisibleTopic;
+use tidings_actors::cluster::{Goal, ReadStateError, Wait, WaitEnd};
+use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
@@ -12,12 +15,10 @@ use tidings_types::disk_share::Holder;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 
-use crate::handle::keyed_state::{KeyLookup, ReadStateError};
-use crate::messages::instance_question::{
-    ClusterView, GroupPosition, InstanceReport, Question, ReportAnswer, VisibleTopic,
-};
-use crate::messages::waiters::{Goal, Wait, WaitEnd};
-use crate::shared::Shared;
+use crate::bridges::Bridges;
+use crate::instances::links::InstanceLinks;
+use crate::replica::group_position;
+use crate::storage::keyed_state::KeyLookup;
 
 /// The answer to a question.
 pub(crate) enum Answer {
@@ -28,10 +29,16 @@ pub(crate) enum Answer {
     Later(Wait),
 }
 
+/// The facts beside the replicated state from which the leader answers.
+pub(crate) struct Sources<'a> {
+pub(crate) links: &'a InstanceLinks, pub(crate) bridges: &'a Bridges,
+/// Wall time of the last erasure, or 0.
+pub(crate) erased_at_ms: u64,
+}
+
 /// Answers the question of an instance; `None` if the instance is closed or its credential is revoked.
 pub(crate) fn answer(
-    shared: &Shared,
-    replica: &Replica,
+    sources: &Sources<'_>, replica: &Replica,
     instance: NodeId,
     question: Question,
 ) -> Option<Answer> {
@@ -45,12 +52,12 @@ pub(crate) fn answer(
     Some(Answer::Ready(match question {
         Question::Key(query) => {
             let is_allowed = permissions.may_join(&query.group);
-            match if is_allowed { query.resolve(state) } else { Err(ReadStateError::Forbidden) } {
+            match if is_allowed { KeyLookup::resolve(query, state) } else { Err(ReadStateError::Forbidden) } {
                 Ok(lookup) => return Some(Answer::Key(lookup)),
                 Err(error) => json!(Err::<(), _>(error)),
             }
         }
-        Question::Report(report) => json!(take_report(shared, instance, *report)),
+        Question::Report(report) => json!(take_report(sources, instance, *report)),
         Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
         Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
         Question::Wait(mut wait) => {
@@ -61,23 +68,23 @@ pub(crate) fn answer(
             return Some(Answer::Later(wait));
         }
         Question::Positions(group) => {
-            let position = GroupPosition::find(state, &group, &shared.topics_behind_broker());
+            let position = group_position(state, &group, &sources.bridges.topics_behind_broker());
             json!(position.filter(|_| permissions.may_join(&group)))
         }
         Question::ServedElsewhere(mut groups) => {
             groups.retain(|group| permissions.may_join(group));
-            json!(served_elsewhere(shared, state, instance, &groups))
+            json!(served_elsewhere(sources.links, state, instance, &groups))
         }
     }))
 }
 
-fn take_report(shared: &Shared, instance: NodeId, mut report: InstanceReport) -> ReportAnswer {
+fn take_report(sources: &Sources<'_>, instance: NodeId, mut report: InstanceReport) -> ReportAnswer {
     let texts_since_ms = report.started_ms.max(report.erased_at_ms);
-    let erased_at_ms = Some(shared.erased_at_ms()).filter(|&at_ms| at_ms > texts_since_ms);
+    let erased_at_ms = Some(sources.erased_at_ms).filter(|&at_ms| at_ms > texts_since_ms);
     if erased_at_ms.is_some() {
         report.forget_error_texts();
     }
-    ReportAnswer { restarts: shared.instances.set_report(instance, report), erased_at_ms }
+    ReportAnswer { restarts: sources.links.set_report(instance, report), erased_at_ms }
 }
 
 fn view(
@@ -110,7 +117,7 @@ fn view(
     ClusterView {
         cell,
         nodes: replica.members().into_keys().collect(),
-        n_scheduled: state.n_scheduled(),
+        
         full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
         disk_shares,
         topics: topics.into_iter().filter_map(describe).collect(),
@@ -120,13 +127,13 @@ fn view(
 /// The groups among `names` that a member other than `asker` serves. A node that is a member counts as serving. If its
 /// handlers block too, it stays in the group, because the instance has left.
 fn served_elsewhere(
-    shared: &Shared,
+    links: &InstanceLinks,
     state: &StateMachine,
     asker: NodeId,
     names: &BTreeSet<GroupName>,
 ) -> Vec<(GroupId, GroupName)> {
     let serves = |member: NodeId, group: &GroupName| {
-        let report = shared.instances.describe(member).and_then(|it| it.report);
+        let report = links.describe(member).and_then(|it| it.report);
         let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
         member != asker
             && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))

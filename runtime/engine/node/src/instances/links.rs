@@ -3,18 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tidings_core::Screened;
+use tidings_actors::instance::question::InstanceReport;
+use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_link::Body;
 use tidings_link::instances::{End, Sender};
+use tidings_node_core::Screened;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Verifier;
 use tidings_types::id::{Incarnation, NodeId, ProcessId};
 use tidings_types::name::{GroupName, service_of};
-use tokio::sync::OwnedSemaphorePermit;
 
-use crate::messages::instance_question::InstanceReport;
-use crate::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
-use crate::messages::relay::Relay;
+use crate::instances::relay::Relay;
 
 /// One connection of an instance that has proved its credential.
 #[derive(Debug)]
@@ -89,23 +88,20 @@ impl InstanceLink {
 #[derive(Debug)]
 pub(crate) enum InstanceEvent {
     Up,
-    /// The permits count the bytes that wait in the actor's mailbox: for the link, and for its credential.
-    /// A relayed link has the window of its host instead.
-    Message(PeerMessage, Option<[OwnedSemaphorePermit; 2]>),
-    /// A message for the process, with the same permits.
-    Screened(Screened, Option<[OwnedSemaphorePermit; 2]>),
-    Down(End),
+    Message(PeerMessage),
+/// A message for the core.
+Screened(Screened),
+Down(End),
 }
 
 impl InstanceEvent {
     /// Screens a message on the calling thread, so that the PubSub actor need not visit its events.
     pub(crate) fn received(
-        message: PeerMessage,
-        permits: Option<[OwnedSemaphorePermit; 2]>,
+        message: PeerMessage
     ) -> Self {
         match message {
-            PeerMessage::Process(message) => Self::Screened(Screened::new(message), permits),
-            message => Self::Message(message, permits),
+            PeerMessage::Process(message) => Self::Screened(Screened::new(message)),
+            message => Self::Message(message),
         }
     }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::error::CommandError;
+use tidings_actors::process::ProcessHandle;
 use tidings_link::bind_socket;
-use tidings_link::instances::{
-    Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel,
-};
+use tidings_link::instances::{Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel};
 use tidings_link::log_limit::LogLimit;
 use tidings_replica::Replica;
 use tidings_types::codec::decode_shared;
@@ -20,19 +20,16 @@ use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
 use tidings_types::id::ProcessId;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{
-    CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
-};
+use tidings_types::limits::{CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::error::CommandError;
-use crate::handle::NodeHandle;
-use crate::messages::instance_links::{InstanceEvent, InstanceLink, LinkSender};
-use crate::messages::to_pubsub::ToPubSub;
+use crate::instances::{FromInstance, Instances};
+use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
+use crate::replica::ReplicaClient;
 
 /// Connections that have not proved a credential yet. For a further one, the oldest is closed.
 const APPLICANTS_MAX: usize = 256;
@@ -43,13 +40,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The fewest bytes that a message counts as, so that at most 256 messages of one instance wait for the actor.
 const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
 
+/// The parts of a node that admit instances.
+#[derive(Clone)]
+pub(crate) struct Port { pub(crate) process: ProcessHandle, pub(crate) replica: Arc<ReplicaClient>, pub(crate) instances: Arc<Instances> }
+
 /// Opens the port for instances. It must be called on the runtime that runs [`accept`].
 pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     bind_socket(address)?.listen(BACKLOG)
 }
 
 /// Serves the port until the task is aborted.
-pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
+pub(crate) async fn accept(listener: TcpListener, port: Port) {
     let acceptor = Acceptor::generate();
     let log_limit = Arc::new(LogLimit::new());
     let mut applicants = VecDeque::<AbortHandle>::new();
@@ -68,12 +69,12 @@ pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
         if applicants.len() >= APPLICANTS_MAX {
             applicants.pop_front().iter().for_each(AbortHandle::abort);
         }
-        let core = node.core();
+        let core = port.process.core();
         let acceptor = acceptor.clone();
-        let node = node.clone();
+        let port = port.clone();
         let log_limit = Arc::clone(&log_limit);
         let handshake = async move {
-            let admitting = async { admit(&node, acceptor.accept(stream, address).await?).await };
+            let admitting = async { admit(&port, acceptor.accept(stream, address).await?).await };
             match timeout(CALL_TIMEOUT, admitting).await {
                 Ok(Ok(())) => {}
                 // Probes of load balancers end like this, and so do instances that have a link already.
@@ -92,42 +93,41 @@ pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
 
 /// Decides on the instance at the other side of a connection, and starts the task of its link.
 pub(crate) async fn admit(
-    node: &NodeHandle,
+    port: &Port,
     mut connection: Connection,
 ) -> Result<(), HandshakeError> {
-    let identity = node.shared.identity;
-    let greeting = Greeting { cluster: identity.cluster, node: identity.node };
+    let greeting = Greeting { cluster: port.process.profile().cluster, node: port.process.id() };
     let applicant = Applicant::greet(&mut connection, greeting).await?;
-    let decision = decide(node, &applicant).await;
+    let decision = decide(port, &applicant).await;
     let answer = decision.as_ref().map(|(admission, verifier)| (admission, verifier));
     let credential = applicant.credential.clone();
     applicant.answer(&mut connection, answer).await?;
     let (admission, verifier) = decision?;
-    let room = node.shared.inbound_room.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
-    node.core().spawn(run_link(node.clone(), connection, admission, verifier, room));
+    let room = port.instances.inbound_room.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
+    port.process.core().spawn(run_link(port.clone(), connection, admission, verifier, room));
     Ok(())
 }
 
 /// Decides whether an applicant is admitted. An instance that this node knows is admitted without a leader, so that it
 /// can link to all nodes during an election. A final refusal needs the leader, because this node may be behind.
 async fn decide(
-    node: &NodeHandle,
+    port: &Port,
     applicant: &Applicant,
 ) -> Result<(Admission, Verifier), Refusal> {
-    if let Ok(admitted) = look_up(node, applicant).await {
+    if let Ok(admitted) = look_up(port, applicant).await {
         return Ok(admitted);
     }
-    node.catch_up().await.map_err(|_| Refusal::NoLeader)?;
-    match look_up(node, applicant).await {
+    port.replica.catch_up().await.map_err(|_| Refusal::NoLeader)?;
+    match look_up(port, applicant).await {
         Err(Refusal::Closed) if !applicant.is_open => {}
         decision => return decision,
     }
     let credential = applicant.credential.clone();
     let nonce = applicant.nonce;
-    match node.run(Command::OpenInstance { credential: Some(credential), nonce, host: None }).await
+    match port.process.run(Command::OpenInstance { credential: Some(credential), nonce, host: None }).await
     {
         Ok(_) | Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
-            look_up(node, applicant).await
+            look_up(port, applicant).await
         }
         Err(CommandError::Refused(refused)) => Err(Refusal::Refused(refused)),
         Err(_) => Err(Refusal::NoLeader),
@@ -137,12 +137,12 @@ async fn decide(
 /// Looks for the open instance of an applicant; [`Refusal::Closed`] if the credential is valid and the instance is not
 /// open.
 async fn look_up(
-    node: &NodeHandle,
+    port: &Port,
     applicant: &Applicant,
 ) -> Result<(Admission, Verifier), Refusal> {
     let name = applicant.credential.clone();
     let nonce = applicant.nonce;
-    let wall_ms = node.wall_ms();
+    let wall_ms = port.process.wall_ms();
     let query = move |replica: &Replica| {
         let credential = replica.state().credential(&name);
         let verifiers: Vec<_> = credential.iter().flat_map(|it| it.verifiers(wall_ms)).collect();
@@ -153,18 +153,18 @@ async fn look_up(
         )
     };
     let (verifiers, open, nodes) =
-        node.commands.inspect_replica(query).await.map_err(|_| Refusal::NoLeader)?;
+        port.replica.inspect_replica(query).await.map_err(|_| Refusal::NoLeader)?;
     let verifier = verifiers.into_iter().find(|verifier| applicant.knows(verifier));
     let verifier =
         verifier.ok_or_else(|| Refusal::Credential { name: applicant.credential.clone() })?;
     let ProcessId { node: instance, incarnation } = open.ok_or(Refusal::Closed)?;
     let timeout_factor =
-        node.shared.timeout_factor.expect("a node that admits instances has member leases");
+        port.process.profile().timeout_factor.expect("a node that admits instances has member leases");
     Ok((Admission { instance, incarnation, timeout_factor, nodes }, verifier))
 }
 
 async fn run_link(
-    node: NodeHandle,
+    port: Port,
     connection: Connection,
     admission: Admission,
     verifier: Verifier,
@@ -176,8 +176,9 @@ async fn run_link(
     let verifier = Some(verifier);
     let sender = LinkSender::Socket(sender);
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
-    let report = |event| {
-        if node.commands.pubsub.cast(ToPubSub::Instance(Arc::clone(&link), event)).is_err() {
+    let report = |event, permits| {
+let message = FromInstance::Linked { link: Arc::clone(&link), event, permits };
+if port.instances.address.send(message).is_err() {
             link.sender.close("the node is stopping");
         }
     };
@@ -192,14 +193,14 @@ async fn run_link(
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
             match decode_shared(&body) {
-                Ok(message) => report(InstanceEvent::received(message, Some(permits))),
+                Ok(message) => report(InstanceEvent::received(message), Some(permits)),
                 Err(error) => {
                     link.sender.close(&format!("invalid message from the instance: {error}"))
                 }
             }
         }
     };
-    report(InstanceEvent::Up);
+    report(InstanceEvent::Up, None);
     let end = connection.run(outbound, LINK_SILENT_MAX * timeout_factor, receive).await;
-    report(InstanceEvent::Down(end));
+    report(InstanceEvent::Down(end), None);
 }

@@ -1,4 +1,4 @@
-//! The links between [hosted instances](crate::lifecycle::hosted_instance) and the leader, inside the links of nodes.
+//! The links between [hosted instances](crate::http_consumers) and the leader, inside the links of nodes.
 //!
 //! ```text
 //!   host                                             leader
@@ -8,17 +8,17 @@
 //! A hosted instance has one link, to the leader that its host knows. Nodes trust each other, so that link needs no
 //! handshake. All instances of a host share one window, so that together they cannot overrun the link of the nodes.
 
+use std::{fmt, mem};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::{fmt, mem};
 
-use bytes::Bytes;
-use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
+use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
+use tidings_actors::messages::transport::Transport;
+use tidings_core::Leader;
+use tidings_link::{Body, Carrier, LinkEvent};
 use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{MEMBER_RECEIVED_BYTES, MEMBER_UNRECEIVED_BYTES_MAX};
 use tidings_types::version::ClusterVersion;
-
-use crate::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 
 /// Both ends of the relayed links of one node.
 pub(crate) struct Relay {
@@ -88,9 +88,9 @@ impl Relay {
     }
 
     /// Moves the links to this leader, and opens the links again that it has closed.
-    pub(crate) fn follow(&self, leader: Option<NodeId>) {
+    pub(crate) fn follow(&self, leader: Leader) {
         let mut links = self.lock();
-        links.leader = leader;
+        links.leader = match leader { Leader::This => Some(self.node), Leader::Peer(leader) => Some(leader), Leader::Unknown => None };
         self.link_all(&mut links);
     }
 
@@ -207,13 +207,13 @@ impl fmt::Debug for Relay {
     }
 }
 
-/// The carrier of a hosted instance, which neither listens nor dials.
-pub(crate) struct RelayCarrier {
+/// The transport of a hosted instance.
+pub(crate) struct RelayTransport {
     pub(crate) relay: Arc<Relay>,
     pub(crate) process: ProcessId,
 }
 
-impl Carrier for RelayCarrier {
+impl Transport for RelayTransport {
     fn send(&self, to: NodeId, body: Body) {
         let body = body.into_bytes();
         let Links { hosted, windows, .. } = &mut *self.relay.lock();
@@ -229,26 +229,18 @@ impl Carrier for RelayCarrier {
         }
     }
 
-    fn forget(&self, _: NodeId) {}
 
-    fn receive(&self, _: Bytes) -> Option<LinkEvent> {
-        None
-    }
 
-    fn address(&self) -> String {
-        String::new()
-    }
 
-    fn links(&self) -> Vec<LinkInfo> {
-        Vec::new()
-    }
+
+
+
+
 
     fn version_of(&self, peer: NodeId) -> ClusterVersion {
         let of_host = self.relay.carrier.as_ref().filter(|_| peer != self.relay.node);
         of_host.map_or(ClusterVersion::NEWEST, |carrier| carrier.version_of(peer))
     }
 
-    fn certificates(&self) -> Option<CertificateStatus> {
-        None
-    }
+
 }

@@ -1,4 +1,4 @@
-//! How many threads a process starts on its machine.
+//! How many threads a node starts on its machine.
 
 use std::num::NonZero;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ pub(crate) fn n_cores() -> usize {
     *N_CORES
 }
 
-/// The numbers of threads of one process.
+/// The numbers of threads of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PoolSizes {
     /// The workers of the core runtime. With at least two, one slow task does not delay the probes.
@@ -32,10 +32,7 @@ impl PoolSizes {
         }
     }
 
-    /// The sizes for an instance. An instance leaves the machine to its handlers, and to other instances.
-    pub(crate) fn of_instance() -> Self {
-        Self::of_node(1)
-    }
+
 }
 
 #[cfg(test)]

@@ -1,10 +1,13 @@
 //! Notices that this process was suspended, so that it does not take the requests in its sockets for new ones.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tidings_actors::process::ProcessHandle;
+use tokio::time::sleep;
+
 /// How often a process that runs says so.
-pub(crate) const RUNNING_INTERVAL: Duration = Duration::from_secs(1);
+const RUNNING_INTERVAL: Duration = Duration::from_secs(1);
 /// The silence after which a process counts as suspended, or its threads for HTTP as stuck.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(3);
 /// The time in which a process reads and authorizes the requests that have waited for it. It may have to find the
@@ -32,6 +35,12 @@ struct Suspension {
 }
 
 impl Suspensions {
+/// Notes regularly that the node runs, until it stops. It must run on the threads that serve HTTP.
+pub(crate) async fn watch(self: Arc<Self>, process: ProcessHandle) {
+while process.is_running() { self.note_running(process.now()); sleep(RUNNING_INTERVAL).await; }
+}
+
+
     /// Notes that the process runs. Returns the start of the suspension from which it still recovers, if there is one.
     pub(crate) fn note_running(&self, now: Duration) -> Option<Duration> {
         // No change can panic half way, so a poisoned value is still consistent.

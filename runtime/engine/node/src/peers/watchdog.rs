@@ -2,13 +2,15 @@
 //!
 //! Raft has a thread of its own, so such a node would otherwise keep leading while no instance gets an event.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_node_core::NodeInput;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::handle::NodeHandle;
+use crate::replica::ReplicaClient;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of checks after which a runtime counts as stuck. Checks are counted instead of time, so that a process
@@ -16,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STUCK_CHECKS: u32 = 3;
 
 /// Sends empty tasks to the `watched` runtime until it is cancelled. It must run on another runtime.
-pub(crate) async fn hand_over_while_stuck(node: NodeHandle, watched: Handle) {
+pub(crate) async fn hand_over_while_stuck(replica: Arc<ReplicaClient>, watched: Handle) {
     let mut task = watched.spawn(async {});
     let mut n_checks = 0;
     loop {
@@ -24,14 +26,14 @@ pub(crate) async fn hand_over_while_stuck(node: NodeHandle, watched: Handle) {
         if task.is_finished() {
             task = watched.spawn(async {});
             n_checks = 0;
-        } else if node.is_leader() {
+        } else if replica.is_leader() {
             n_checks += 1;
         }
         if n_checks >= STUCK_CHECKS
-            && let Ok(Some(successor)) = node.commands.inspect_replica(|it| it.successor(&[])).await
+            && let Ok(Some(successor)) = replica.inspect_replica(|it| it.successor(&[])).await
         {
             warn!(%successor, "the threads for instances and HTTP are stuck; handing over leadership");
-            node.control().transfer_leadership(successor);
+            replica.tell(NodeInput::TransferLeadership { to: successor });
             n_checks = 0;
         }
     }
@@ -44,7 +46,8 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testkit::{TestCore, TestNetwork, TestOptions};
+    use crate::testkit::{TestCore, TestOptions};
+    use crate::testkit::network::TestNetwork;
 
     /// No thread drives the stuck runtime.
     #[tokio::test(start_paused = true)]
@@ -62,7 +65,7 @@ mod tests {
         let stuck = Builder::new_current_thread().build().unwrap();
         for (watched, stays) in [(Handle::current(), true), (stuck.handle().clone(), false)] {
             let _ =
-                timeout(5 * CHECK_INTERVAL, hand_over_while_stuck(first.clone(), watched)).await;
+                timeout(5 * CHECK_INTERVAL, hand_over_while_stuck(Arc::clone(&first.parts.replica), watched)).await;
             assert_eq!(leader().id() == first.id(), stays);
         }
         stuck.shutdown_background();

@@ -1,11 +1,11 @@
 //! The newest description of each large backlog, which the leader keeps for all callers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_core::backlog::Backlog;
-use tidings_core::{Leader, Process};
+use tidings_core::Leader;
+use tidings_node_core::NodeProcess;
+use tidings_node_core::backlog::Backlog;
 use tidings_types::id::GroupId;
 
 /// The most events of a backlog that is described for each request. Describing a backlog visits all of its keys, and
@@ -15,17 +15,16 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Each large backlog with the monotonic time at which it was described.
 #[derive(Debug, Default)]
-pub(crate) struct Backlogs(Mutex<BTreeMap<GroupId, (Duration, Backlog)>>);
+pub(crate) struct Backlogs(BTreeMap<GroupId, (Duration, Backlog)>);
 
 impl Backlogs {
-    /// The backlogs of these groups; none unless this node leads. Runs in the PubSub actor.
-    pub(crate) fn describe<R>(
-        &self,
-        process: &Process<R>,
+    /// The backlogs of these groups; none unless this node leads.
+    pub(crate) fn describe<R>(&mut self,
+        process: &NodeProcess<R>,
         groups: BTreeSet<GroupId>,
         now: Duration,
     ) -> BTreeMap<GroupId, Backlog> {
-        let mut large = self.lock();
+        let large = &mut self.0;
         if process.leader() != Leader::This {
             large.clear();
             return BTreeMap::new();
@@ -44,12 +43,9 @@ impl Backlogs {
         groups.into_iter().filter_map(describe).collect()
     }
 
-    pub(crate) fn clear(&self) {
-        self.lock().clear();
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, (Duration, Backlog)>> {
-        // After a panic, missing backlogs are described again.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+
 }

@@ -1,4 +1,4 @@
-//! Callers that wait until a group has settled or answered an event.
+//! Callers that wait until a group has settled or answered an event, or until an entry is applied.
 //!
 //! Every node applies the outcomes of all groups, so a caller waits at its own node, whichever node leads. The
 //! effects of an entry only tell which callers to look at. Their results always come from the replicated state.
@@ -8,54 +8,28 @@ use std::ops::RangeBounds;
 use std::time::Duration;
 
 use ractor::RpcReplyPort;
-use serde::{Deserialize, Serialize};
-use tidings_state_machine::{Answer, EventState, IdHash, StateMachine};
+use tidings_actors::cluster::{Goal, Wait, WaitEnd};
+use tidings_actors::messages::address::send_reply;
+use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Effect;
-use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::offset::{Offset, TopicOffset};
-
-use crate::messages::call::send_reply;
+use tidings_types::name::CredentialName;
+use tidings_types::offset::{LogIndex, TopicOffset};
 
 /// How often all callers are looked at, to drop the callers that have given up.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A wait for the progress of a group on a topic.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Wait {
-    pub(crate) group: GroupName,
-    pub(crate) topic: TopicName,
-    pub(crate) goal: Goal,
-}
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Goal {
-    /// The group reads the topic. This wait ends at once.
-    Subscribed,
-    Settled(Offset),
-    /// The request of this credential has its answer.
-    Answered {
-        offset: Offset,
-        id: IdHash,
-        caller: Option<CredentialName>,
-    },
-}
 
-/// How a wait has ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WaitEnd {
-    /// The group does not exist, or does not read the topic.
-    NotSubscribed,
-    Reached,
-    Answered(Answer),
-}
 
-impl Wait {
-    /// The end of the wait, or else the event for which it goes on.
-    fn check(&self, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
-        let Some((group, topic)) = state.find_subscription(&self.group, &self.topic) else {
+
+
+
+    /// The end of a wait, or else the event for which it goes on.
+    fn check(wait: &Wait, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
+        let Some((group, topic)) = state.find_subscription(wait: &Wait.group, wait: &Wait.topic) else {
             return Ok(WaitEnd::NotSubscribed);
         };
-        match self.goal {
+        match wait.goal {
             Goal::Subscribed => Ok(WaitEnd::Reached),
             Goal::Settled(offset) => match state.event_state(group, topic, offset) {
                 EventState::Settled => Ok(WaitEnd::Reached),
@@ -68,7 +42,8 @@ impl Wait {
             }
         }
     }
-}
+
+
 
 /// An event, and a number that tells its callers apart.
 type WaiterKey = (TopicOffset, u64);
@@ -80,11 +55,13 @@ pub(crate) struct Waiters {
     waiting: BTreeMap<WaiterKey, (Wait, RpcReplyPort<WaitEnd>)>,
     n_added: u64,
     sweep_at: Duration,
+/// Callers that wait until this node has applied a log entry.
+until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
 }
 
 impl Waiters {
     pub(crate) fn add(&mut self, wait: Wait, port: RpcReplyPort<WaitEnd>, state: &StateMachine) {
-        match wait.check(state) {
+        match check(&wait, state) {
             Ok(end) => send_reply(port, end),
             Err(event) => {
                 self.n_added += 1;
@@ -93,7 +70,18 @@ impl Waiters {
         }
     }
 
-    /// Ends the waits that these effects have decided. `state` includes the effects.
+        pub(crate) fn wait_until_applied(&mut self, index: LogIndex, port: RpcReplyPort<()>) {
+        // Callers that have stopped waiting.
+        self.until_applied.retain(|(_, port)| !port.is_closed());
+        self.until_applied.push((index, port));
+    }
+
+/// Ends the waits for the entries up to this one.
+pub(crate) fn note_applied(&mut self, applied: LogIndex) {
+for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) { send_reply(port, ()); }
+}
+
+/// Ends the waits that these effects have decided. `state` includes the effects.
     pub(crate) fn apply_effects(&mut self, effects: &[Effect], state: &StateMachine) {
         if self.waiting.is_empty() {
             return;
@@ -125,7 +113,7 @@ impl Waiters {
 
     fn wake(&mut self, keys: impl RangeBounds<WaiterKey>, state: &StateMachine) {
         let waiting = self.waiting.range(keys);
-        let ended = waiting.filter_map(|(&key, (wait, _))| Some((key, wait.check(state).ok()?)));
+        let ended = waiting.filter_map(|(&key, (wait, _))| Some((key, check(wait, state).ok()?)));
         for (key, end) in ended.collect::<Vec<_>>() {
             let (_, port) = self.waiting.remove(&key).expect("it was just found");
             send_reply(port, end);

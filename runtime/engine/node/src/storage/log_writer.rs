@@ -3,15 +3,10 @@
 //! A paused test clock advances while a real thread works, so tests write inline. Both variants
 //! report completion with the same message.
 
-use ractor::ActorRef;
-#[cfg(any(test, feature = "testkit"))]
-use tidings_core::Input;
 use tidings_log::WriteJob;
-#[cfg(any(test, feature = "testkit"))]
-use tidings_log::Writer;
 use tidings_log::thread::WriterHandle;
 
-use crate::messages::to_pubsub::ToPubSub;
+use crate::replica::ReplicaClient;
 
 /// Executes write jobs of the replica.
 pub(crate) enum LogWriter {
@@ -19,14 +14,14 @@ pub(crate) enum LogWriter {
     Thread(WriterHandle),
     /// Writes to a memory disk on the caller's thread.
     #[cfg(any(test, feature = "testkit"))]
-    Inline(Box<Writer>),
+    Inline(Box<tidings_log::Writer>),
 }
 
 impl LogWriter {
-    pub(crate) fn submit(&mut self, job: WriteJob, pubsub: &ActorRef<ToPubSub>) {
+    pub(crate) fn submit(&mut self, job: WriteJob, replica: &ReplicaClient) {
         match self {
             Self::Thread(writer) => {
-                let _ = pubsub;
+                let _ = replica;
                 writer.submit(job);
             }
             #[cfg(any(test, feature = "testkit"))]
@@ -36,8 +31,7 @@ impl LogWriter {
                 if needs_maintenance {
                     writer.prepare().expect("a memory disk does not fail");
                 }
-                // This fails only if the actor is stopping, and then the result is not needed.
-                let _ = pubsub.cast(ToPubSub::Input(Input::Written(persisted)));
+                replica.tell(tidings_node_core::NodeInput::Written(persisted));
             }
         }
     }

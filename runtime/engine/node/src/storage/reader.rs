@@ -5,8 +5,10 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_core::task::scheduled::read_earliest;
+use tidings_actors::catalog::Catalog;
+use tidings_actors::error::CallError;
 use tidings_log::{Block, Reader, TailRead};
+use tidings_node_core::task::scheduled::read_earliest;
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state_machine::TopicView;
@@ -19,9 +21,9 @@ use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::{TopicName, TopicSource};
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::error::{CallError, ReadError};
-use crate::messages::command_client::CommandClient;
-use crate::shared::Shared;
+use crate::error::ReadError;
+use crate::replica::ReplicaClient;
+use crate::storage::Storage;
 
 /// The size of one page of rows, or of the entries of one request, for a backup.
 const EXPORT_BYTES: usize = 4 << 20;
@@ -54,25 +56,24 @@ pub struct StoredEvent {
 /// [`ReadError::Log`] or [`ReadError::OutOfDescriptors`] if the disk cannot be read.
 #[derive(Clone)]
 pub struct EventReader {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) commands: CommandClient,
+    pub(crate) storage: Arc<Storage>, pub(crate) replica: Arc<ReplicaClient>, pub(crate) catalog: Arc<Catalog>,
 }
 
 impl EventReader {
     /// The name that users know a topic by, or its id if this node knows no name.
     pub fn topic_text(&self, topic: TopicId) -> String {
-        self.shared.topic_text(topic)
+        self.catalog.topic_text(topic)
     }
 
     /// The address at which the topic is stored; `None` if the log stores it.
     pub fn address_of(&self, topic: &TopicName) -> Option<&str> {
-        self.shared.store.as_ref()?.address_of(topic)
+        self.catalog.store.as_ref()?.address_of(topic)
     }
 
     /// An offset of the log as users know it. `None` in a copy, where only the event has its
     /// [position](Event::position).
     pub fn shown_offset(&self, topic: TopicId, offset: Offset) -> Option<Offset> {
-        match self.shared.topics.name(topic).map(|name| name.source()) {
+        match self.catalog.topics.name(topic).map(|name| name.source()) {
             Some(TopicSource::Copy { .. }) => None,
             Some(TopicSource::Publishers) | None => Some(offset),
         }
@@ -97,7 +98,7 @@ impl EventReader {
             state.topic_id(&wanted).and_then(|topic| state.topic(topic))
         };
         let missing = || ReadError::NoSuchTopic { name: name.to_string() };
-        self.commands.inspect_replica(query).await?.ok_or_else(missing)
+        self.replica.inspect_replica(query).await?.ok_or_else(missing)
     }
 
     /// Reads events from `from` on, until `each` returns a value or the topic ends. It skips gaps.
@@ -139,7 +140,7 @@ impl EventReader {
         let mut n_events = 0;
         let mut keys = BTreeSet::new();
         let mut n_bytes = 0;
-        for (topic, ranges) in self.commands.inspect_replica(query).await? {
+        for (topic, ranges) in self.replica.inspect_replica(query).await? {
             let name = self.topic_text(topic);
             if !forgotten.iter().any(|it| it.topic.includes(&name)) {
                 continue;
@@ -232,7 +233,7 @@ impl EventReader {
         mut topics: Vec<TopicId>,
         times: RangeInclusive<u64>,
     ) -> Result<Vec<TopicId>, ReadError> {
-        let reader = self.shared.storage().reader.clone();
+        let reader = self.storage.reader.clone();
         let bounds_ms = [*times.start(), times.end().saturating_add(1)];
         let select = move || {
             topics.retain(|&topic| {
@@ -244,24 +245,24 @@ impl EventReader {
             });
             topics
         };
-        Ok(self.shared.run_blocking(select).await?)
+        Ok(self.storage.run_blocking(select).await?)
     }
 
     /// Whether [`Self::first_stored_since`] can find an event. It reads only memory.
     pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
-        self.shared.storage().reader.has_stored_since(topic, since_ms)
+        self.storage.reader.has_stored_since(topic, since_ms)
     }
 
     /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
     pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
-        self.shared.backups.keep_alive(self.shared.clock.now());
+        self.storage.backups.keep_alive(self.replica.clock.now());
         let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
         Ok(self.read_from_disk(topic, export).await?.bytes().clone())
     }
 
     /// The page of the store at `start` for a backup, as an encoded [`tidings_store::ExportedPage`].
     pub async fn export_rows(&self, start: Bytes) -> Result<Vec<u8>, ReadError> {
-        self.shared.backups.keep_alive(self.shared.clock.now());
+        self.storage.backups.keep_alive(self.replica.clock.now());
         self.read_store(|store| Ok(store.export(start, EXPORT_BYTES).map_err(unreadable)?.encode()))
             .await
     }
@@ -272,15 +273,15 @@ impl EventReader {
         &self,
         indexes: RangeInclusive<LogIndex>,
     ) -> Result<Vec<u8>, ReadError> {
-        let reader = self.shared.storage().reader.clone();
+        let reader = self.storage.reader.clone();
         let first = *indexes.start();
-        let now = self.shared.clock.now();
-        self.shared.backups.keep_alive(now);
-        if first <= reader.last_erasure() && !self.shared.backups.need(first, now) {
+        let now = self.replica.clock.now();
+        self.storage.backups.keep_alive(now);
+        if first <= reader.last_erasure() && !self.storage.backups.need(first, now) {
             return Ok(EntriesExport(Vec::new()).encode());
         }
         let read = move || EntriesExport::read(&reader, indexes, EXPORT_BYTES);
-        self.shared.run_blocking(|| Ok(read().map_err(unreadable)?.encode())).await?
+        self.storage.run_blocking(|| Ok(read().map_err(unreadable)?.encode())).await?
     }
 
     /// Reads the store on a thread that may wait for the disk.
@@ -288,8 +289,8 @@ impl EventReader {
         &self,
         read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let store = self.shared.storage().store.clone();
-        self.shared.run_blocking(move || read(&store)).await?
+        let store = self.storage.store.clone();
+        self.storage.run_blocking(move || read(&store)).await?
     }
 
     /// The next scheduled events of these topics, within the limits of [`read_earliest`].
@@ -299,10 +300,10 @@ impl EventReader {
         n_events_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<(ScheduledRef, Event)>, ReadError> {
-        let store = self.shared.storage().store.clone();
+        let store = self.storage.store.clone();
         let mut earliest = topics.map(|topic| (topic, ScheduleKey::MIN)).collect();
         let read = move || read_earliest(&store, &mut earliest, u64::MAX, n_events_max, bytes_max);
-        self.shared.run_blocking(read).await?.map_err(unreadable)
+        self.storage.run_blocking(read).await?.map_err(unreadable)
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
@@ -312,7 +313,7 @@ impl EventReader {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        match self.shared.storage().reader.read_tail(topic, from, max_bytes) {
+        match self.storage.reader.read_tail(topic, from, max_bytes) {
             TailRead::Hit(blocks) => return Ok(blocks),
             TailRead::End => return Ok(Vec::new()),
             TailRead::Miss => {}
@@ -326,12 +327,12 @@ impl EventReader {
         topic: TopicId,
         read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let reader = self.shared.storage().reader.clone();
-        let result = self.shared.run_blocking(move || read(&reader)).await?;
+        let reader = self.storage.reader.clone();
+        let result = self.storage.run_blocking(move || read(&reader)).await?;
         let mut retained_start = None;
         if let Err(tidings_log::ReadError::Purged { .. }) = result {
             let query = move |core: &Replica| core.state().retained_start(topic);
-            retained_start = self.commands.inspect_replica(query).await?;
+            retained_start = self.replica.inspect_replica(query).await?;
         }
         result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
     }

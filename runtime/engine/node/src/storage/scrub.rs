@@ -2,10 +2,11 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::PoisonError;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prometheus_client::metrics::gauge::Gauge;
 use tidings_log::{Reader, Scrubber};
 use tidings_types::id::TopicId;
 use tidings_types::limits::SCRUB_BYTES_PER_SECOND;
@@ -14,7 +15,8 @@ use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::handle::NodeHandle;
+use crate::replica::ReplicaClient;
+use crate::storage::Storage;
 
 /// How often the node looks for missing and foreign files, and whether a pass is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -22,15 +24,40 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The rows that one step reads. A flush waits for the step.
 const STORE_STEP_BYTES: u64 = 4 << 20;
 
+/// How often reads that have failed are repeated.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The files of a node, and the replica that knows which events they must have.
+pub(crate) struct Files {
+pub(crate) storage: Arc<Storage>, pub(crate) replica: Arc<ReplicaClient>,
+/// Shows when all files were last checked.
+pub(crate) scrubbed_at: Gauge,
+}
+
+/// Repeats the reads that have found damage, until the node stops.
+pub(crate) async fn recheck_damage(storage: Arc<Storage>, replica: Arc<ReplicaClient>) {
+let mut has_failed = false;
+while replica.address.takes_messages() {
+let reader = storage.reader.clone();
+let recheck = move || reader.recheck_damage();
+let result = storage.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
+if let (Err(error), false) = (&result, has_failed) {
+warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
+}
+has_failed = result.is_err();
+sleep(RECHECK_INTERVAL).await;
+}
+}
+
 /// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
-pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
-    let reader = node.shared.storage().reader.clone();
+pub(crate) async fn scrub(files: Files, interval: Duration) {
+    let reader = files.storage.reader.clone();
     let mut has_failed = false;
-    check_inventory(&node, &reader).await;
+    check_inventory(&files, &reader).await;
     loop {
         sleep(CHECK_INTERVAL.min(interval)).await;
-        check_inventory(&node, &reader).await;
-        let result = run_due_pass(&node, reader.clone(), interval).await;
+        check_inventory(&files, &reader).await;
+        let result = run_due_pass(&files, reader.clone(), interval).await;
         if let (Err(error), false) = (&result, has_failed) {
             warn!(%error, "cannot load or save the progress of scrubbing; trying again");
         }
@@ -39,34 +66,34 @@ pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
 }
 
 /// Looks for missing and foreign files. The log remembers them as damage, and other errors can wait for the next check.
-async fn check_inventory(node: &NodeHandle, reader: &Reader) {
+async fn check_inventory(files: &Files, reader: &Reader) {
     let log = reader.clone();
-    let store = node.store();
-    let _ = node.core().spawn_blocking(move || (log.check_inventory(), store.check_file())).await;
-    check_retained(node, reader).await;
+    let store = files.storage.store.clone();
+    let _ = files.storage.core.spawn_blocking(move || (log.check_inventory(), store.check_file())).await;
+    check_retained(files, reader).await;
 }
 
 /// Checks that this node has all retained events. A file that was deleted while the node was stopped has left no name
 /// that could be checked.
-async fn check_retained(node: &NodeHandle, reader: &Reader) {
+async fn check_retained(files: &Files, reader: &Reader) {
     // A node that is behind can lack events that later entries trim.
-    if !incomplete_topics(node, reader).await.is_empty() && node.catch_up().await.is_ok() {
-        for (topic, offsets) in incomplete_topics(node, reader).await {
+    if !incomplete_topics(files, reader).await.is_empty() && files.replica.catch_up().await.is_ok() {
+        for (topic, offsets) in incomplete_topics(files, reader).await {
             reader.check_retained(topic, offsets);
         }
     }
 }
 
 /// The topics of which this node lacks retained events, each with all its retained offsets.
-async fn incomplete_topics(node: &NodeHandle, reader: &Reader) -> Vec<(TopicId, Range<Offset>)> {
-    let topics = node.read_state(|state| state.retained().collect());
+async fn incomplete_topics(files: &Files, reader: &Reader) -> Vec<(TopicId, Range<Offset>)> {
+    let topics = files.replica.read_state(|state| state.retained().collect());
     let mut topics: Vec<_> = topics.await.unwrap_or_default();
     topics.retain(|(topic, offsets)| !reader.has_retained(*topic, offsets.clone()));
     topics
 }
 
-async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> io::Result<()> {
-    let now_ms = node.wall_ms();
+async fn run_due_pass(files: &Files, reader: Reader, interval: Duration) -> io::Result<()> {
+    let now_ms = files.replica.clock.wall_ms();
     let open = move || {
         let mut scrubber = Scrubber::open(reader)?;
         let is_due =
@@ -76,42 +103,40 @@ async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> 
         }
         io::Result::Ok(scrubber)
     };
-    let mut scrubber = node.core().spawn_blocking(open).await??;
+    let mut scrubber = files.storage.core.spawn_blocking(open).await??;
     if scrubber.is_running() {
-        scrub_store(node).await?;
+        scrub_store(files).await?;
     }
     while scrubber.is_running() {
-        let wall_ms = node.wall_ms();
+        let wall_ms = files.replica.clock.wall_ms();
         let step = move || scrubber.step(wall_ms).map(|n_bytes| (scrubber, n_bytes));
         let n_bytes;
-        (scrubber, n_bytes) = node.core().spawn_blocking(step).await??;
+        (scrubber, n_bytes) = files.storage.core.spawn_blocking(step).await??;
         if !scrubber.is_running() {
-            info!(is_damaged = node.shared.storage().reader.is_damaged(), "all files were checked");
+            info!(is_damaged = files.storage.reader.is_damaged(), "all files were checked");
         }
         sleep(Duration::from_millis(1_000 * n_bytes / SCRUB_BYTES_PER_SECOND)).await;
     }
     let finished_s = scrubber.finished_ms().unwrap_or_default() / 1_000;
-    node.shared.metrics.scrubbed_at.set(i64::try_from(finished_s).unwrap_or(i64::MAX));
+    files.scrubbed_at.set(i64::try_from(finished_s).unwrap_or(i64::MAX));
     Ok(())
 }
 
 /// Reads the rows of the store up to the first damage. After a restart it begins again.
-async fn scrub_store(node: &NodeHandle) -> io::Result<()> {
+async fn scrub_store(files: &Files) -> io::Result<()> {
     let mut start = Bytes::new();
     loop {
-        let store = node.store();
-        match node
-            .core()
+        let store = files.storage.store.clone();
+        match files.storage.core
             .spawn_blocking(move || store.scrub(start, STORE_STEP_BYTES as usize))
             .await?
         {
             Ok(Some(next)) => start = next,
             Ok(None) => return Ok(()),
             // The log remembers a page that cannot be read.
-            Err(_) if node.shared.storage().reader.is_damaged() => return Ok(()),
+            Err(_) if files.storage.reader.is_damaged() => return Ok(()),
             Err(error) => {
-                let last_error = node.shared.store_error.lock();
-                *last_error.unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+                files.storage.note_store_error(error.to_string());
                 return Ok(());
             }
         }

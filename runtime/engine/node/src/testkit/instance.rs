@@ -1,29 +1,27 @@
 //! Runs an instance in a test. It has the real handshake and links, over streams in memory.
 
+use std::{fmt, io};
 use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fmt, io};
 
-use tidings_link::instances::{Connection, Refusal};
+use tidings_actors::instance::{InstanceOptions, RunningInstance, StartError, start_on};
+use tidings_actors::instance::handle::InstanceHandle;
+use tidings_actors::instance::uplink::{Dialer, IoFuture};
+use tidings_actors::process::Runtimes;
+use tidings_actors::time::clock::RuntimeClock;
+use tidings_actors::time::clock_agreement::difference_ms;
+use tidings_link::instances::Connection;
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::handle::NodeHandle;
-use crate::lifecycle::instance::{InstanceOptions, Place, connect_and_wire};
-use crate::lifecycle::instance_port::admit;
-use crate::lifecycle::node::StartError;
-use crate::lifecycle::running_instance::InstanceParts;
-use crate::lifecycle::wiring::NodeActors;
-use crate::messages::uplink::{Dialer, IoFuture};
+use crate::instances::port::admit;
 use crate::testkit::network::TestNetwork;
-use crate::time::clock::RuntimeClock;
-use crate::time::clock_agreement::difference_ms;
 
 const BUFFER_BYTES: usize = 64 * 1_024;
 /// How often held bytes check whether the network is back.
@@ -32,9 +30,7 @@ const CUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An instance in memory.
 pub struct TestInstanceCore {
     /// Access to the instance.
-    pub handle: NodeHandle,
-    actors: NodeActors,
-    parts: InstanceParts,
+    pub handle: InstanceHandle, running: RunningInstance,
     cut: Arc<Cut>,
 }
 
@@ -50,22 +46,20 @@ impl TestInstanceCore {
     /// Starts an instance that reaches all nodes of the network, whatever the addresses in its options.
     ///
     /// # Errors
-    /// As [`instance::start`](crate::lifecycle::instance::start).
+    /// As [`instance::start`](tidings_actors::instance::start).
     pub async fn start(
         network: &TestNetwork,
         options: InstanceOptions,
     ) -> Result<Self, StartError> {
         let clock = RuntimeClock::start();
-        let runtime = Handle::current();
+        
         let cut = Arc::default();
         clock.set_wall_clock(difference_ms(network.wall_ms(), clock.wall_ms()));
-        let core = runtime.clone();
-        let pubsub_thread = runtime.clone();
-        let place =
-            Place { clock: Arc::new(clock), core, pubsub_thread, services_runtime: runtime };
+        let runtimes = Runtimes::all_on(&Handle::current());
         let dialer = TestDialer { network: network.clone(), cut: Arc::clone(&cut) };
-        let (actors, parts) = connect_and_wire(options, place, dialer).await?;
-        Ok(Self { handle: actors.handle.clone(), actors, parts, cut })
+        let options = InstanceOptions { drain_timeout: Duration::from_secs(60), ..options };
+let running = start_on(options, Arc::new(clock), runtimes, dialer).await?;
+Ok(Self { handle: running.handle.clone(), running, cut })
     }
 
     /// Holds back all bytes from and to the instance, or lets them pass again.
@@ -80,21 +74,17 @@ impl TestInstanceCore {
         self.cut.ends_connections.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the cluster refuses the instance for good.
-    pub async fn refusal(&self) -> Refusal {
-        self.parts.uplink.refusal().await
-    }
+
 
     /// Stops the instance after its handlers have finished and their outcomes are committed.
     pub async fn drain(self) {
-        self.actors.drain(Duration::from_secs(60)).await;
-        self.parts.stop(&self.actors).await;
+        self.running.finish_handlers().await;
+self.running.stop().await;
     }
 
     /// Stops the instance like SIGKILL.
-    pub async fn crash(mut self) {
-        self.parts.uplink_task.shutdown().await;
-        self.actors.stop().await;
+    pub async fn crash(self) {
+self.running.crash().await;
     }
 }
 
@@ -157,7 +147,7 @@ impl Dialer for TestDialer {
         core.spawn(self.clone().relay(id, from_server, to_client));
         let connection = |stream| Connection::new(stream, [0; 32], address.to_string());
         let server = connection(server);
-        core.spawn(async move { admit(&node, server).await });
+        core.spawn(async move { admit(&node.port(), server).await });
         Box::pin(ready(Ok(connection(client))))
     }
 }

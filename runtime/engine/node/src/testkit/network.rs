@@ -1,11 +1,13 @@
 //! Links between test nodes in one process.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::messages::to_pubsub::ToPubSub;
+use tidings_actors::time::clock::RuntimeClock;
 use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
@@ -13,8 +15,7 @@ use tidings_types::version::ClusterVersion;
 use tokio::runtime::Handle;
 
 use crate::handle::NodeHandle;
-use crate::messages::to_pubsub::ToPubSub;
-use crate::time::clock::RuntimeClock;
+use crate::peers::ToPeers;
 
 /// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
 #[derive(Clone)]
@@ -105,8 +106,8 @@ impl TestNetwork {
     pub fn cut(&self, a: NodeId, b: NodeId) {
         let mut state = self.lock();
         if state.is_linked(a, b) {
-            state.cast(a, ToPubSub::Link(LinkEvent::Down(b)));
-            state.cast(b, ToPubSub::Link(LinkEvent::Down(a)));
+            state.tell(a, LinkEvent::Down(b));
+            state.tell(b, LinkEvent::Down(a));
         }
         state.cut.extend([(a, b), (b, a)]);
     }
@@ -121,7 +122,7 @@ impl TestNetwork {
         tokio::time::sleep(delay).await;
         let mut state = self.lock();
         if let Some((to, frame)) = state.in_flight.pop_front() {
-            state.cast(to, ToPubSub::Frame(frame));
+            state.pass_frame(to, frame);
         }
     }
 
@@ -140,17 +141,14 @@ impl State {
     /// Reports a change of all links of a node, to both ends.
     fn report(&self, node: NodeId, event: fn(NodeId) -> LinkEvent) {
         for &peer in self.running.keys().filter(|peer| self.is_linked(node, **peer)) {
-            self.cast(node, ToPubSub::Link(event(peer)));
-            self.cast(peer, ToPubSub::Link(event(node)));
+            self.tell(node, event(peer));
+            self.tell(peer, event(node));
         }
     }
 
-    fn cast(&self, to: NodeId, message: ToPubSub) {
-        if let Some(node) = self.running.get(&to) {
-            // This fails only if the node is stopping.
-            let _ = node.commands.pubsub.cast(message);
-        }
-    }
+fn tell(&self, to: NodeId, event: LinkEvent) { if let Some(node) = self.running.get(&to) { node.pubsub().address.tell(ToPubSub::Link(event)); } }
+
+fn pass_frame(&self, to: NodeId, frame: Bytes) { if let Some(node) = self.running.get(&to) { node.parts.peers.address.tell(ToPeers::Frame(frame)); } }
 }
 
 impl fmt::Debug for TestNetwork {
@@ -177,7 +175,7 @@ impl Carrier for TestCarrier {
         }
         let frame = Bytes::from([&self.own.get().to_le_bytes()[..], &body.into_bytes()].concat());
         if state.delay.is_zero() && state.in_flight.is_empty() {
-            return state.cast(to, ToPubSub::Frame(frame));
+            return state.pass_frame(to, frame);
         }
         state.in_flight.push_back((to, frame));
         Handle::current().spawn(self.network.clone().deliver_after(state.delay));
@@ -187,8 +185,8 @@ impl Carrier for TestCarrier {
         let state = self.network.lock();
         if state.is_linked(self.own, peer) {
             for event in [LinkEvent::Down, LinkEvent::Up] {
-                state.cast(self.own, ToPubSub::Link(event(peer)));
-                state.cast(peer, ToPubSub::Link(event(self.own)));
+                state.tell(self.own, event(peer));
+                state.tell(peer, event(self.own));
             }
         }
     }

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_actors::error::{CallError, CommandError};
+use tidings_node::error::ReadError;
 use tidings_store::Store;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};

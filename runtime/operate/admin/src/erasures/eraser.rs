@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
 use tidings_api::EraseRequest;
-use tidings_node::error::CommandError;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureScope;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tidings_actors::error::CallError;
 use tidings_api::{EraseInfo, EraseRequest};
-use tidings_node::error::CallError;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

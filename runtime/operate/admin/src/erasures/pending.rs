@@ -1,7 +1,7 @@
 //! The erasures that some node has not wiped from its files yet.
 
+use tidings_actors::error::CallError;
 use tidings_api::{ErasureList, PendingErasureInfo, ProblemInfo};
-use tidings_node::error::CallError;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::seam::millis;

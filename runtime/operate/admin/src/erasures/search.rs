@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use tidings_node::error::ReadError;
-use tidings_node::handle::reader::StoredEvent;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::StateMachine;
 use tidings_types::data_kind::DataKind;
 use tidings_types::id::{GroupId, TopicId};

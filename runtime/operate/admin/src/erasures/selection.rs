@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidings_actors::catalog::topic_store::TopicStore;
 use tidings_api::{BridgeInfo, EraseRequest};
-use tidings_node::shared::topic_store::TopicStore;
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
 use tidings_api::EraseInfo;
-use tidings_node::error::CommandError;
 use tidings_node::handle::control::KeyHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleChange;

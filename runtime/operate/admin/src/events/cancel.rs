@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use tidings_actors::error::CommandError;
 use tidings_core::task::scheduled::{EventOwner, ScheduledId};
-use tidings_node::error::{CommandError, ReadError};
+use tidings_node::error::ReadError;
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_api::{CauseInfo, ChainEventInfo, ChainInfo, SettledAs, time_text};
-use tidings_node::handle::reader::StoredEvent;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;

@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_node::error::{CallError, ReadError};
-use tidings_node::handle::reader::StoredEvent;
+use tidings_actors::error::CallError;
+use tidings_node::error::ReadError;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;

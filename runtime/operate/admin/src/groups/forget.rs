@@ -1,8 +1,8 @@
 //! Makes a group forget the event types and the topic patterns that its service no longer has.
 
 use tidings_api::{ForgetInfo, SubscriptionInfo, WaitInfo, printable};
-use tidings_node::handle::reader::{FORGET_SEARCH_BYTES, UnsettledOfType};
 use tidings_node::handle::reports::Scope;
+use tidings_node::storage::reader::{FORGET_SEARCH_BYTES, UnsettledOfType};
 use tidings_state_machine::GroupView;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::EventFilters;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::RetryingEventInfo;
-use tidings_node::error::{CallError, CommandError};
 use tidings_state_machine::{RetryingEventView, StateMachine};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, TopicId};

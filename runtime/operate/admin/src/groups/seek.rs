@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::control::DeliveryHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::id::{GroupId, TopicId};

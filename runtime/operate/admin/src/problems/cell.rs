@@ -1,7 +1,7 @@
 //! The problems of a cell whose list of shared topics lacks a topic.
 
+use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{BridgeInfo, ProblemInfo};
-use tidings_node::shared::bridge_status::bridge_group;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellSettings, READER_PREFIX};
 

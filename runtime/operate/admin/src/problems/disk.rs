@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tidings_api::ProblemInfo;
 use tidings_config::quantity::show_rounded_size;
 use tidings_log::DiskSpace;
-use tidings_node::handle::reports::LogReport;
+use tidings_node::storage::LogReport;
 use tidings_state_machine::StateMachine;
 use tidings_types::disk_share::Holder;
 use tidings_types::name::service_of;

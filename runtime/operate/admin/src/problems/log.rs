@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_actors::status::bridge::bridge_name;
 use tidings_api::ProblemInfo;
-use tidings_node::shared::bridge_status::bridge_name;
 use tracing::{info, warn};
 
 use crate::metrics::{Metrics, ProblemLabel};

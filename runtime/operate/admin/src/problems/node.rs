@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
+use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
 use tidings_api::{ProblemInfo, time_text};
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
-use tidings_node::handle::reports::{
-    BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, SchemaReport, TOLERANCE_MS,
-};
+use tidings_node::handle::reports::{BlockedThreads, NodeReport};
+use tidings_node::schemas::SchemaReport;
+use tidings_node::storage::LogReport;
 use tidings_replica::Replica;
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;

@@ -1,7 +1,7 @@
 //! The problems of misspelled types, and of schemas that check nothing.
 
 use tidings_api::{ProblemInfo, printable, shell_quote};
-use tidings_node::handle::reports::SchemaReport;
+use tidings_node::schemas::SchemaReport;
 
 use crate::problems::text::problem;
 

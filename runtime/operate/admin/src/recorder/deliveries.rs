@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_node::shared::bridge_status::bridge_name;
+use tidings_actors::status::bridge::bridge_name;
 use tidings_types::id::{GroupId, TopicId};
 
 use crate::recorder::cycles::{Cycle, Cycles};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
 use jiff::Timestamp;
+use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{IncidentInfo, time_text};
-use tidings_node::telemetry::observer::IncidentKind;
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::layout::acks::cut_message;
 

@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tidings_actors::instance::question::InstanceReport;
+use tidings_actors::status::summary::ServiceSummary;
 use tidings_api::{
     BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, UndecodableInfo,
     printable, time_text,
 };
-use tidings_node::handle::reports::{Scope, ServiceSummary};
-use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
+use tidings_node::handle::reports::Scope;
+use tidings_node::instances::links::LinkedInstance;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
 use tidings_types::filter::EventFilters;

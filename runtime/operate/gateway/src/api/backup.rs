@@ -11,9 +11,9 @@ use tidings_api::routes::{
     ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
 };
 use tidings_api::{BINARY, ExportStateQuery};
-use tidings_node::handle::CommitMark;
 use tidings_types::id::TopicId;
 use tidings_types::layout::entry::Checksum;
+use tidings_types::offset::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::api::{Api, ApiResult, Call, cleared};

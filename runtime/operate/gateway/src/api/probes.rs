@@ -4,7 +4,6 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tidings_api::routes::{ExplainCode, Metrics, Readyz, ShowStatus};
 use tidings_api::{CheckInfo, Endpoint, ErrorCodeInfo, ReadinessInfo, ReadyQuery, StatusInfo};
-use tidings_node::handle::NodeHandle;
 
 use crate::api::{Api, ApiResult, Call, json, ok, ok_for, untyped};
 use crate::error_codes;
@@ -15,11 +14,11 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 
 /// Fails if only a new process can help. Also `/startupz`: the node answers only after it has read its log.
 pub(crate) async fn live(api: Api, _: Call<impl Endpoint>) -> ApiResult {
-    liveness(api.handle())
+    liveness(api.handle().not_live())
 }
 
-pub(crate) fn liveness(process: &NodeHandle) -> ApiResult {
-    match process.not_live() {
+pub(crate) fn liveness(not_live: Option<String>) -> ApiResult {
+    match not_live {
         Some(reason) => Err(Problem::new(error_codes::NOT_LIVE, reason)),
         None => untyped("live\n"),
     }

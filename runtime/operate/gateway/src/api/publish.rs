@@ -9,12 +9,12 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use tidings_actors::publish::RawPublisher;
 use tidings_admin::error::FindError;
 use tidings_api::routes::Publish;
 use tidings_api::{EventResult, PublishedInfo, time_text};
 use tidings_core::error::PublishError;
 use tidings_core::stored::StoredEvent;
-use tidings_node::handle::publish::RawPublisher;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode};
 use serde_json::value::RawValue;
+use tidings_actors::process::waits::StoredRequest;
 use tidings_api::routes::WaitForReply;
 use tidings_api::{EventResult, PublishQuery, PublishedInfo, ReplyQuery, RequestOutcome};
 use tidings_core::error::PublishError;
-use tidings_node::handle::waits::{Answer, StoredRequest};
-use tidings_node::shared::shares::Reservation;
+use tidings_node::credentials::shares::Reservation;
+use tidings_types::answer::Answer;
 use tidings_types::event::ID_BYTES;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::name::{CredentialName, GroupName, TopicName};

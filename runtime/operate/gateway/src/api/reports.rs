@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_api::routes::Report;
 use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome,
 };
-use tidings_node::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::seam::millis;
 use tokio::task::coop::consume_budget;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidings_api::routes::Route;
-use tidings_node::shared::shares::AUDIT_BYTES_MAX;
+use tidings_node::credentials::shares::AUDIT_BYTES_MAX;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::retention::{Retention, TopicRetention};

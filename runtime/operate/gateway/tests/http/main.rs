@@ -30,11 +30,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
+use tidings_actors::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_core::worker_batches::DeliveryResult;
-use tidings_node::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
@@ -304,7 +304,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         start: GroupStart::Earliest,
         is_broadcast: false,
         workers: 2,
-        new_handler: tidings_node::service::new_handler(move || Obedient {
+        new_handler: tidings_actors::service::new_handler(move || Obedient {
             released: released.clone(),
         }),
         bridge: None,

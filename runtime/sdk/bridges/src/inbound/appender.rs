@@ -5,11 +5,11 @@
 use std::mem;
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
+use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_cloudevents::{Binding, Fields};
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, ErasedKeys, SourceBatch};
-use tidings_node::telemetry::spans::PublishSpans;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;

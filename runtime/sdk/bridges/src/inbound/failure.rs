@@ -1,8 +1,8 @@
 //! The failures of a bridge that reads.
 
 use thiserror::Error;
+use tidings_actors::error::CommandError;
 use tidings_core::error::PublishError;
-use tidings_node::error::CommandError;
 use tidings_types::codec::DecodeError;
 
 use crate::backoff::{Backoff, wall_ms};

@@ -5,9 +5,9 @@
 
 use std::time::Instant;
 
+use tidings_actors::publish::RawPublisher;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::publish::RawPublisher;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::limits::EVENT_BYTES_MAX;

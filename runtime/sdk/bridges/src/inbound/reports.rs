@@ -1,7 +1,7 @@
 //! Keeps a full topic for reports from stopping the good messages of a bridge.
 
-use tidings_node::error::CommandError;
-use tidings_node::handle::publish::RawPublisher;
+use tidings_actors::error::CommandError;
+use tidings_actors::publish::RawPublisher;
 use tidings_types::event::EventTiming;
 
 use crate::broker::Bridge;

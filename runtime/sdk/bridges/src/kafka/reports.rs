@@ -12,7 +12,7 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::statistics::{Partition, Statistics};
-use tidings_node::shared::bridge_status::BridgeStatus;
+use tidings_actors::status::bridge::BridgeStatus;
 use tracing::{debug, warn};
 
 use crate::backoff::wall_ms;

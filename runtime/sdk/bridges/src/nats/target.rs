@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::Context;
 use async_nats::jetstream::stream::Info;
 use serde_json::{Value, json};
-use tidings_node::shared::bridge_status::BridgeStatus;
+use tidings_actors::status::bridge::BridgeStatus;
 use tokio::time::timeout;
 use tracing::warn;
 

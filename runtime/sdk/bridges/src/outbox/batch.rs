@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, SourceBatch};
 use tidings_types::credential::Forbidden;

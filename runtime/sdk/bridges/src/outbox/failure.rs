@@ -1,8 +1,8 @@
 //! The reasons for which a relay starts over.
 
 use thiserror::Error;
+use tidings_actors::error::CommandError;
 use tidings_core::error::PublishError;
-use tidings_node::error::CommandError;
 use tidings_types::codec::DecodeError;
 use tidings_types::effect::Refused;
 use tidings_types::name::CredentialName;

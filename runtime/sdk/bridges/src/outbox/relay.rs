@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use tidings_actors::error::CommandError;
 use tidings_api::time_text;
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;

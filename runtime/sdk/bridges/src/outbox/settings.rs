@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::Arc;
 
 use tidings::postgres::Connector;
+use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::BridgeInfo;
 use tidings_config::config::OutboxConfig;
-use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::credential::{Forbidden, TopicPattern};
 use tidings_types::name::{GroupName, TopicName};
 

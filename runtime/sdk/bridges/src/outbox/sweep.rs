@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;

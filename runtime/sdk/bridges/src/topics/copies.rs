@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use tidings_actors::error::{CallError, CommandError};
 use tidings_core::error::PublishError;
-use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::NodeHandle;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};

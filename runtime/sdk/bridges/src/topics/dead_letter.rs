@@ -1,8 +1,8 @@
 //! Dead letters of copies. The broker has to store them, because the data of this process can be lost.
 
 use bytes::Bytes;
+use tidings_actors::publish::RawPublisher;
 use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
-use tidings_node::handle::publish::RawPublisher;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tidings_actors::service::{ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::progress::Progress;
-use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_node::replica::progress::Progress;
 use tidings_types::id::NodeId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;

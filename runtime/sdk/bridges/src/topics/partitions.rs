@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Instant;
 
-use tidings_node::handle::progress::Progress;
+use tidings_node::replica::progress::Progress;
 use tidings_types::layout::headers::Origin;
 use tidings_types::offset::{EventPosition, Offset};
 

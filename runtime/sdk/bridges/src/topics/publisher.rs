@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidings_actors::catalog::topic_store::{Published, StoreReceipt};
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::{ServiceEnv, TaskSpec};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
-use tidings_node::service::{BoxFuture, ServiceEnv, TaskSpec};
-use tidings_node::shared::topic_store::{Published, StoreReceipt};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};

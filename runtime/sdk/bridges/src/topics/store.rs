@@ -5,13 +5,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tidings_actors::catalog::topic_store::{StoreReceipt, TopicStore};
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::error::CommandError;
+use tidings_actors::publish::RawPublisher;
+use tidings_actors::service::EventSource;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::publish::RawPublisher;
-use tidings_node::service::{BoxFuture, EventSource};
-use tidings_node::shared::topic_store::{StoreReceipt, TopicStore};
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadLetter;

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::Value;
+use tidings_actors::service::ServiceSpec;
 use tidings_admin::{Admin, Recorder};
 use tidings_api::{GroupInfo, ProblemInfo};
 use tidings_config::config::{Secret, WebhookConfig, WebhookStart};
-use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;

@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use reqwest::StatusCode;
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::{Handler, ServiceEnv, WorkerEvents};
+use tidings_actors::status::bridge::BridgeStatus;
 use tidings_core::declaration::Declaration;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::{BoxFuture, Handler, ServiceEnv, WorkerEvents};
-use tidings_node::shared::bridge_status::BridgeStatus;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason};
 use tidings_types::seam::millis;

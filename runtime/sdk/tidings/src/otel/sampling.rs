@@ -9,7 +9,7 @@ use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, TraceContextExt, TraceFlags, TraceId, TraceState,
 };
 use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SamplingDecision, ShouldSample};
-use tidings_node::telemetry::spans::EarlySampler;
+use tidings_actors::telemetry::spans::EarlySampler;
 
 thread_local! {
     /// The trace that the sampler has chosen, and whose first span the tracer is about to start.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use thiserror::Error;
+use tidings_actors::process::waits::StoredRequest;
 use tidings_core::error::PublishError as NodeError;
-use tidings_node::handle::waits::{Answer, StoredRequest};
+use tidings_types::answer::Answer;
 use tidings_types::cell::ForeignKey;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::ReplyAddress;

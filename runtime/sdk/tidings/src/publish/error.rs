@@ -1,7 +1,7 @@
 //! Why publishing fails, and whether trying again helps.
 
 use thiserror::Error;
-use tidings_node::error::CommandError;
+use tidings_actors::error::CommandError;
 use tidings_types::effect::Refused;
 use tidings_types::name::BadName;
 use tidings_types::retry::RetryClass;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use tidings_node::error::{CallError, CommandError};
-use tidings_node::telemetry::spans::PublishSpans;
+use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
 use tidings_types::retry::RetryClass;

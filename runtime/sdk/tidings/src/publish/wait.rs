@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_node::handle::waits::NotSettled;
+use tidings_actors::process::waits::NotSettled;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use tidings_actors::instance::Secret;
 use tidings_admin::NodeInternals;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_node::testkit::TestNetwork;
 use tidings_types::credential::Credential;
 use tidings_types::id::NodeId;

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use tidings_node::lifecycle::instance::{DataDir, InstanceOptions, Secret, SecretSource};
-use tidings_node::service::ServiceSpec;
+use tidings_actors::instance::directory::DataDir;
+use tidings_actors::instance::uplink::SecretSource;
+use tidings_actors::instance::{InstanceOptions, Secret};
+use tidings_actors::service::ServiceSpec;
 use tidings_node::testkit::{TestInstanceCore, TestNetwork};
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::name::GroupName;
@@ -70,7 +72,7 @@ impl TestInstance {
         );
         let core =
             TestInstanceCore::start(network, InstanceOptions { services, data, ..options }).await?;
-        Ok(Self { publisher: Publisher::new(core.handle.clone(), "test"), core })
+        Ok(Self { publisher: Publisher::new(core.handle.process().clone(), "test"), core })
     }
 
     /// Its name, such as `i1`.
@@ -85,12 +87,7 @@ impl TestInstance {
 
     /// Why `/readyz` fails; `None` if the instance is ready.
     pub fn not_ready(&self) -> Option<String> {
-        self.core
-            .handle
-            .instance_checks()
-            .into_iter()
-            .find(|check| !check.ok)
-            .map(|check| check.detail)
+        self.core.handle.checks().into_iter().find(|check| !check.ok).map(|check| check.detail)
     }
 
     /// Cuts the network of the instance, until [`TestInstance::reconnect`].
@@ -111,7 +108,7 @@ impl TestInstance {
 
     /// As [`Running::failed`](crate::node::Running::failed).
     pub async fn failed(&self) -> Error {
-        Error::wait_for_fatal(&self.core.handle, self.core.refusal()).await
+        Error::wait_for_fatal(&self.core.handle).await
     }
 
     /// Stops the instance like SIGTERM: its handlers finish, and other members take over its work.

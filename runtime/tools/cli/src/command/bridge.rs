@@ -3,11 +3,11 @@
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
 use tidings::api::{BridgeInfo, Empty};
+use tidings_actors::status::bridge::bridge_group;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
-use tidings_node::shared::bridge_status::bridge_group;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

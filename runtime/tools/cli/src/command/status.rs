@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use tidings::api::routes::ShowStatus;
 use tidings::api::{CellInfo, CheckInfo, ProblemInfo, StatusInfo, printable};
+use tidings_actors::status::bridge::bridge_name;
 use tidings_client::ClientError;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
-use tidings_node::shared::bridge_status::bridge_name;
 
 use crate::command::backup_text::known_until_text;
 use crate::command::instance::instances_table;

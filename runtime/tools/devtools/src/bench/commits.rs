@@ -7,7 +7,7 @@ use indicatif::ProgressBar;
 use tidings::Event;
 use tidings_command::error::CliError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::progress::Progress;
+use tidings_node::replica::progress::Progress;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::bench::sample::Sample;

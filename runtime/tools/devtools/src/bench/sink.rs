@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
 use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
+use tidings_actors::service::ServiceSpec;
 use tidings_config::quantity::{parse_duration, show_duration};
-use tidings_node::lifecycle::node::Extensible;
-use tidings_node::service::ServiceSpec;
+use tidings_node::lifecycle::Extensible;
 use tidings_types::limits::{
     GROUP_WORKERS_MAX, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
 };

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use tidings::api::routes::ListGroups;
 use tidings::api::{GroupInfo, Request};
 use tidings::axum::http::Method;
+use tidings_actors::status::bridge::bridge_name;
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_config::config::Config;
-use tidings_node::shared::bridge_status::bridge_name;
 
 use crate::demo::story::{OUTBOX, readable};
 use crate::demo::traffic::Counts;

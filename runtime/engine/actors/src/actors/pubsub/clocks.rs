@@ -1,66 +1,85 @@
-//! Compares the clocks of the linked nodes, and sets the agreed time of this node.
+//! Compares the clocks of the linked nodes, and sets the agreed time of this process.
 
-use std::sync::PoisonError;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use prometheus_client::metrics::gauge::Gauge;
 use tidings_types::id::NodeId;
+use tidings_types::seam::{Clock, StepTime};
 
-use crate::actors::pubsub::{PubSubActor, State};
 use crate::messages::peer_message::PeerMessage;
-use crate::time::clock_agreement::ClockReading;
+use crate::status::condition::Condition;
+use crate::telemetry::metrics::Metrics;
+use crate::time::agreed_clock::AgreedClock;
+use crate::time::clock_agreement::{ClockAgreement, ClockReading};
 
-/// How often the other nodes are asked for their time.
+/// How often the nodes are asked for their time.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl PubSubActor {
-    /// Asks all linked nodes, if that is due.
-    pub(super) fn compare_clocks(&self, now: Duration, state: &mut State) {
-        if now >= state.compare_clocks_at {
-            state.compare_clocks_at = now + COMPARE_INTERVAL;
-            state.peers.linked.iter().for_each(|&peer| self.ask_for_time(peer));
-            self.agree_on_time(state);
+/// The clock of a process, and the clocks with which it is compared.
+pub struct Clocks {
+    /// The clock of the process, which only this value sets.
+    clock: Arc<AgreedClock>,
+    agreement: ClockAgreement,
+    /// When the nodes are asked for their time again.
+    compare_at: Duration,
+    condition: Arc<Condition>,
+    offset_seconds: Gauge<f64, AtomicU64>,
+}
+
+impl Clocks {
+    pub(crate) fn new(
+        clock: Arc<AgreedClock>,
+        condition: Arc<Condition>,
+        metrics: &Metrics,
+    ) -> Self {
+        let agreement = ClockAgreement::new(clock.system_time());
+        let offset_seconds = metrics.clock_offset_seconds.clone();
+        Self { clock, agreement, compare_at: Duration::ZERO, condition, offset_seconds }
+    }
+
+    /// Monotonic time, and the agreed wall time.
+    pub fn now(&self) -> StepTime {
+        self.clock.agreed(self.clock.system_time())
+    }
+
+    /// Whether the nodes must be asked for their time now.
+    pub(crate) fn take_due_comparison(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.compare_at;
+        if is_due {
+            self.compare_at = now + COMPARE_INTERVAL;
         }
+        is_due
     }
 
-    /// Asks a peer for its time. This is the first message on a new link. So a node knows the clock of another node
-    /// before it gets its vote or its events.
-    pub(super) fn ask_for_time(&self, peer: NodeId) {
-        self.shared.send(peer, PeerMessage::AskTime { asked: self.shared.clock.now() });
-    }
-
-    pub(super) fn tell_time(&self, peer: NodeId, asked: Duration, state: &State) {
+    /// The answer to [`PeerMessage::AskTime`].
+    pub fn tell_time(&self, asked: Duration) -> PeerMessage {
         let system = self.clock.system_time();
         let reading = ClockReading {
             system_ms: system.wall_ms,
             agreed_ms: self.clock.agreed(system).wall_ms,
-            evidence: state.clocks.evidence(),
+            evidence: self.agreement.evidence(),
         };
-        self.shared.send(peer, PeerMessage::Time { asked, reading });
+        PeerMessage::Time { asked, reading }
     }
 
-    pub(super) fn time_told(
-        &self,
-        peer: NodeId,
-        asked: Duration,
-        reading: ClockReading,
-        state: &mut State,
-    ) {
-        state.clocks.measured(peer, reading, asked..self.shared.clock.now());
-        self.agree_on_time(state);
+    /// Takes the answer of a node that was asked at this monotonic time.
+    pub fn time_told(&mut self, peer: NodeId, asked: Duration, reading: ClockReading) {
+        self.agreement.measured(peer, reading, asked..self.clock.now());
     }
 
-    fn agree_on_time(&self, state: &mut State) {
-        let is_only_voter = state.process.replica().is_some_and(|replica| {
-            replica.is_voter() && replica.members().values().filter(|&&votes| votes).count() == 1
-        });
-        let agreement = &mut state.clocks;
-        let newest_stored_ms =
-            self.shared.storage.as_ref().map(|it| it.reader.newest_stored_ms()).unwrap_or_default();
+    pub(crate) fn forget(&mut self, peer: NodeId) {
+        self.agreement.forget(peer);
+    }
+
+    /// Decides again which time is agreed. `newest_stored_ms` is when the newest event of the log was stored.
+    pub fn agree(&mut self, is_only_voter: bool, newest_stored_ms: Option<u64>) {
         let system = self.clock.system_time();
-        agreement.update(system, is_only_voter, newest_stored_ms);
-        self.clock.set_origin(agreement.origin());
-        let status = agreement.status(system);
-        self.shared.metrics.clock_offset_seconds.set(status.offset_ms as f64 / 1_000.0);
-        *self.shared.clock_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        self.agreement.update(system, is_only_voter, newest_stored_ms);
+        self.clock.set_origin(self.agreement.origin());
+        let status = self.agreement.status(system);
+        self.offset_seconds.set(status.offset_ms as f64 / 1_000.0);
+        self.condition.set_clock_status(status);
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{Actor, ActorCell, ActorId, ActorRef, SpawnErr};
+use ractor::{Actor, ActorCell, ActorId, SpawnErr};
 use tidings_core::supervision::{ExitReason, Restart};
 use tidings_core::worker_batches::Delivery;
 use tidings_core::{Input, member};
@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use crate::actors::task::TaskActor;
 use crate::actors::worker::WorkerActor;
-use crate::messages::to_pubsub::ToPubSub;
-use crate::messages::worker_inbox::WorkerInbox;
+use crate::delivery::worker_inbox::WorkerInbox;
+use crate::messages::pubsub_client::PubSubClient;
 use crate::service::spec::{NewHandler, ServiceEnv, TaskSpec};
 use crate::service::worker_events::WorkerParts;
 
@@ -97,7 +97,6 @@ impl Child {
         &mut self,
         context: ServiceEnv,
         supervisor: ActorCell,
-        pubsub: &ActorRef<ToPubSub>,
         on_up: impl Fn(ActorId) + Send + Sync + 'static,
     ) -> Result<ActorId, SpawnErr> {
         match &mut self.kind {
@@ -108,7 +107,7 @@ impl Child {
                     new_handler: Arc::clone(&role.new_handler),
                     context,
                     parts: role.parts.clone(),
-                    pubsub: pubsub.clone(),
+
                     cancel_start: Arc::clone(&role.cancel_start),
                     on_up: Box::new(on_up),
                 };
@@ -150,7 +149,7 @@ impl Child {
         has_crashed: bool,
         reason: &str,
         now: Duration,
-        pubsub: &ActorRef<ToPubSub>,
+        pubsub: &PubSubClient,
     ) -> ChildExit {
         self.actor = None;
         let exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
@@ -167,14 +166,9 @@ impl Child {
             parts.reports.send(parts.worker, report);
         }
         let worker_down = member::Input::WorkerDown { group: *group, worker: parts.worker };
-        notify(pubsub, ToPubSub::Input(Input::Member(worker_down)));
+        pubsub.tell(Input::Member(worker_down));
         let exit_reason =
             if returned.culprit.is_some() { ExitReason::OverEvent } else { exit_reason };
         ChildExit { exit_reason, culprit: returned.culprit, key_hashes: returned.key_hashes }
     }
-}
-
-/// Sends a message to the PubSub actor. If it has stopped, nothing is delivered any more.
-pub(crate) fn notify(pubsub: &ActorRef<ToPubSub>, msg: ToPubSub) {
-    let _ = pubsub.cast(msg);
 }

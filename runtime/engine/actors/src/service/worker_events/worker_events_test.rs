@@ -4,16 +4,22 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use tidings_core::worker_batches::BatchId;
+use tidings_link::Body;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, ProducerId, Sequence};
+use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::version::ClusterVersion;
+use tokio::runtime::Handle;
 
 use super::*;
-use crate::handle::NodeHandle;
-use crate::service::BoxFuture;
-use crate::shared::running_file::RunningFile;
-use crate::testkit::{TestCore, TestOptions};
+use crate::cluster::BoxFuture;
+use crate::delivery::running_file::RunningFile;
+use crate::instance::role;
+use crate::lifecycle::wiring::ProcessOptions;
+use crate::messages::transport::Transport;
+use crate::process::{ProcessHandle, Profile, Runtimes};
+use crate::time::clock::RuntimeClock;
 
 fn delivery(offset: u64) -> Delivery {
     let mut builder = RecordsBuilder::with_capacity(0);
@@ -36,19 +42,48 @@ fn delivery(offset: u64) -> Delivery {
     }
 }
 
-fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> WorkerEvents {
-    let shared = &node.handle.shared;
+/// A transport without links.
+struct NoLinks;
+
+impl Transport for NoLinks {
+    fn send(&self, _: NodeId, _: Body) {}
+
+    fn close(&self, _: NodeId, _: &str) {}
+
+    fn version_of(&self, _: NodeId) -> ClusterVersion {
+        ClusterVersion::NEWEST
+    }
+}
+
+async fn unlinked_instance() -> ProcessHandle {
+    let id = ProcessId { node: NodeId::new(1), incarnation: Incarnation::default() };
+    let profile = Profile {
+        cluster: ClusterId::new([1; 16]),
+        id,
+        owner: id.node.into(),
+        data_dir: "nowhere".into(),
+        credential: None,
+        started: Duration::ZERO,
+        timeout_factor: Some(1),
+    };
+    let runtimes = Runtimes::all_on(&Handle::current());
+    let options = ProcessOptions::new(profile, runtimes, Arc::new(RuntimeClock::start()), 1);
+    let (actors, _) = role::start(options, Arc::new(NoLinks)).await;
+    actors.process().clone()
+}
+
+fn worker_events(process: &ProcessHandle, source: Option<Arc<dyn EventSource>>) -> WorkerEvents {
     let group = GroupId::new(1);
     WorkerEvents::new(WorkerParts {
         worker: WorkerId::new(1),
         inbox: Arc::new(WorkerInbox::new()),
-        slot: Arc::new(shared.running.slot(group)),
-        reports: ReportSender::new(group, node.handle.commands.pubsub.clone()),
+        slot: Arc::new(process.running_file().slot(group)),
+        reports: ReportSender::new(group, process.pubsub().clone()),
         decode_failures: Arc::default(),
         member_lease: Arc::default(),
         policy: Arc::new(|_, _| unreachable!("no event fails")),
-        clock: Arc::clone(&shared.clock),
-        publisher: node.handle.publisher(),
+        clock: Arc::clone(process.clock()),
+        publisher: process.publisher(),
         rng: Arc::new(Mutex::new(SplitMix::new(1))),
         source,
     })
@@ -60,13 +95,13 @@ struct Permits(AtomicU32);
 impl EventSource for Permits {
     fn start<'a>(
         &'a self,
-        _: &'a NodeHandle,
+        _: &'a ProcessHandle,
         _: GroupId,
     ) -> BoxFuture<'a, Result<(), CommandError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn wait_for_backlog<'a>(&'a self, _: &'a NodeHandle) -> BoxFuture<'a, ()> {
+    fn wait_for_backlog<'a>(&'a self, _: &'a ProcessHandle) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
@@ -89,9 +124,10 @@ impl EventSource for Permits {
 /// handler has not seen, and no event may be settled twice.
 #[tokio::test(start_paused = true)]
 async fn partition_moves_while_a_batch_starts() {
-    let node = TestCore::start(TestOptions::default()).await.unwrap();
+    let process = unlinked_instance().await;
     for n_permits in 0..4 {
-        let mut events = worker_events(&node, Some(Arc::new(Permits(AtomicU32::new(n_permits)))));
+        let mut events =
+            worker_events(&process, Some(Arc::new(Permits(AtomicU32::new(n_permits)))));
         events.parts.member_lease.set_end(Duration::MAX);
         let inbox = Arc::clone(&events.parts.inbox);
         inbox.with_batches(|batches| {
@@ -110,8 +146,8 @@ async fn partition_moves_while_a_batch_starts() {
 /// start the next one by itself: that batch would run under the deadline of the last event.
 #[tokio::test(start_paused = true)]
 async fn each_notification_runs_one_batch() {
-    let node = TestCore::start(TestOptions::default()).await.unwrap();
-    let mut events = worker_events(&node, None);
+    let process = unlinked_instance().await;
+    let mut events = worker_events(&process, None);
     let inbox = Arc::clone(&events.parts.inbox);
     inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![delivery(1)]));
     assert_eq!(events.next(), None);
@@ -128,12 +164,12 @@ async fn each_notification_runs_one_batch() {
 /// The next possible poison event can crash the process as soon as this one is reported.
 #[tokio::test(start_paused = true)]
 async fn a_possible_poison_event_that_is_reported_is_not_blamed_for_the_next_crash() {
-    let node = TestCore::start(TestOptions::default()).await.unwrap();
+    let process = unlinked_instance().await;
     let folder = tempfile::tempdir().unwrap();
     let open = || RunningFile::open(folder.path()).unwrap();
     let file = Arc::new(open().0);
     file.reset();
-    let mut events = worker_events(&node, None);
+    let mut events = worker_events(&process, None);
     events.parts.slot = Arc::new(file.slot(GroupId::new(1)));
     events.parts.member_lease.set_end(Duration::MAX);
     let suspect = Delivery { n_crashes: 1, ..delivery(1) };

@@ -40,8 +40,7 @@ impl Scope {
     }
 
     /// The entries of the groups within the scope.
-    pub fn groups_in<'a, K: Borrow<str> + Ord, V>(
-        &'a self,
+    pub fn groups_in<'a, K: Borrow<str> + Ord, V>(&self,
         by_group: &'a BTreeMap<K, V>,
     ) -> Vec<(&'a K, &'a V)> {
         match self {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_api::{GroupDeliveryInfo, PendingTimerInfo, time_text};
-use tidings_node::handle::reader::StoredEvent;
+use tidings_node::storage::reader::StoredEvent;
 use tidings_types::derived_id::{timer_id, timer_token};
 use tidings_types::event::ID_BYTES;
 use tidings_types::id::TopicId;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_actors::error::CommandError;
 use tidings_admin::NodeInternals;
 use tidings_admin::error::FindError;
-use tidings_node::error::CommandError;
 use tidings_types::effect::{OutcomeRefused, Refused};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;

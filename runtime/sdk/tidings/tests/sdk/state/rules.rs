@@ -2,8 +2,8 @@
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_actors::error::CommandError;
 use tidings_admin::NodeInternals;
-use tidings_node::error::CommandError;
 use tidings_state_machine::StateTotals;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};

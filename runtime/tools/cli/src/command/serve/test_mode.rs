@@ -16,7 +16,8 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::process;
 use tidings_config::config::{Config, OutboxConfig, Secret};
-use tidings_node::lifecycle::node::{Extensible, Retention};
+use tidings_node::lifecycle::Extensible;
+use tidings_types::retention::Retention;
 use tokio::sync::oneshot;
 
 /// The time that a test node waits for its handlers when it stops. The data is deleted anyway, so no outcome is worth a

@@ -3,7 +3,7 @@
 use tidings::postgres::tokio_postgres::{Client, SimpleQueryMessage};
 use tidings::postgres::{Connector, describe};
 use tidings_command::error::CliError;
-use tidings_node::handle::test_time::{SourceCheck, TestSource};
+use tidings_node::test_mode::{SourceCheck, TestSource};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, timeout};
 

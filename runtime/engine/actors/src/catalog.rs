@@ -1,0 +1,41 @@
+//! The topics and groups of the cluster as this process knows them, which it can look up without asking an actor.
+//!
+//! A node fills the catalog from its log, and an instance from the answers of the leader.
+
+pub mod groups;
+pub(crate) mod known_readers;
+pub mod registrations;
+pub mod topic_store;
+pub mod topics;
+
+use std::sync::Arc;
+
+use tidings_types::cell::CellSettings;
+use tidings_types::id::TopicId;
+use tokio::sync::watch;
+
+use crate::catalog::groups::GroupTable;
+use crate::catalog::known_readers::KnownReaders;
+use crate::catalog::registrations::SchemaRegistrations;
+use crate::catalog::topic_store::TopicStore;
+use crate::catalog::topics::TopicTable;
+
+/// The names, ids and places of topics and groups.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    pub topics: TopicTable,
+    pub groups: GroupTable,
+    pub(crate) known_readers: KnownReaders,
+    pub schemas: SchemaRegistrations,
+    /// The cell to which the cluster belongs.
+    pub cell: watch::Sender<Option<CellSettings>>,
+    /// Stores some topics in place of the log.
+    pub store: Option<Arc<dyn TopicStore>>,
+}
+
+impl Catalog {
+    /// The name by which users know a topic, or its id if the name is unknown.
+    pub fn topic_text(&self, topic: TopicId) -> String {
+        self.topics.name(topic).map_or_else(|| topic.to_string(), |name| name.shown().to_owned())
+    }
+}

@@ -1,0 +1,5 @@
+//! The state that lies between the PubSub actor and the workers, and that outlives the crash of a worker.
+
+pub mod member_lease;
+pub mod running_file;
+pub mod worker_inbox;

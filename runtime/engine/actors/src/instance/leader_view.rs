@@ -1,0 +1,127 @@
+//! The replicated state as an instance sees it: through the answers of the leader.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tidings_types::filter::EventFilters;
+use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::name::{GroupName, TopicName};
+use tokio::time::sleep;
+
+use crate::actors::pubsub::links::ask;
+use crate::catalog::Catalog;
+use crate::cluster::{
+    BoxFuture, Cluster, Goal, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd,
+};
+use crate::error::{CallError, CommandError};
+use crate::instance::question::{ClusterView, Question};
+use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
+
+/// The [`Cluster`] of an instance.
+pub(crate) struct LeaderView {
+    pubsub: PubSubClient,
+    catalog: Arc<Catalog>,
+    /// Whether the leader has described the cluster at least once.
+    has_view: AtomicBool,
+}
+
+impl LeaderView {
+    pub(crate) const fn new(pubsub: PubSubClient, catalog: Arc<Catalog>) -> Self {
+        Self { pubsub, catalog, has_view: AtomicBool::new(false) }
+    }
+
+    /// Renews the ids of the topics that the instance knows, and learns the topics that its groups read. Returns the
+    /// nodes of the cluster.
+    pub(crate) async fn refresh(&self) -> Result<Vec<NodeId>, CommandError> {
+        let catalog = &self.catalog;
+        let topics: BTreeSet<_> = catalog.topics.names().into_iter().collect();
+        let groups = catalog.groups.ids().into_iter().collect();
+        let question = Question::View { topics: topics.clone(), groups };
+        let view: ClusterView = ask(&self.pubsub, &question).await?;
+        catalog.topics.renew(&topics, view.topics);
+        catalog.cell.send_replace(view.cell);
+        self.has_view.store(true, Ordering::Release);
+        catalog.topics.set_limits(&view.full_schedules, &view.disk_shares);
+        Ok(view.nodes)
+    }
+}
+
+impl Cluster for LeaderView {
+    fn catch_up(&self) -> BoxFuture<'_, Result<(), CommandError>> {
+        Box::pin(async { self.refresh().await.map(drop) })
+    }
+
+    fn learn_topic(&self, name: &TopicName, topic: TopicId) {
+        self.catalog.topics.insert(name.clone(), topic);
+    }
+
+    fn learn_group(&self, name: &GroupName, group: GroupId) {
+        self.catalog.groups.insert(group, name);
+    }
+
+    fn learn_cell(&self) -> BoxFuture<'_, Result<(), CommandError>> {
+        if self.has_view.load(Ordering::Acquire) {
+            Box::pin(ready(Ok(())))
+        } else {
+            self.catch_up()
+        }
+    }
+
+    /// Does nothing, because an instance cannot read the log.
+    fn forget_retired_types<'a>(
+        &'a self,
+        _: &'a GroupName,
+        _: &'a EventFilters,
+        _: Command,
+    ) -> BoxFuture<'a, Result<(), CommandError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn is_subscribed<'a>(
+        &'a self,
+        group: &'a GroupName,
+        topic: &'a TopicName,
+    ) -> BoxFuture<'a, Result<bool, CommandError>> {
+        Box::pin(async {
+            let wait = Wait { group: group.clone(), topic: topic.clone(), goal: Goal::Subscribed };
+            let end: WaitEnd = ask(&self.pubsub, &Question::Wait(wait)).await?;
+            Ok(end == WaitEnd::Reached)
+        })
+    }
+
+    fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>> {
+        Box::pin(async {
+            let question = Question::Wait(wait);
+            loop {
+                match ask(&self.pubsub, &question).await {
+                    Ok(Some(end)) => return Ok(end),
+                    Ok(None) => {}
+                    Err(CommandError::Call(CallError::Stopped)) => return Err(CallError::Stopped),
+                    Err(_) => sleep(RETRY_INTERVAL).await,
+                }
+            }
+        })
+    }
+
+    fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>> {
+        Box::pin(async {
+            ask(&self.pubsub, &Question::Key(query))
+                .await
+                .map_err(|_| ReadStateError::no_leader())?
+        })
+    }
+
+    fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {
+        Box::pin(async { ask(&self.pubsub, &Question::Positions(group)).await.ok()? })
+    }
+
+    fn served_elsewhere(
+        &self,
+        groups: BTreeSet<GroupName>,
+    ) -> BoxFuture<'_, Result<Vec<(GroupId, GroupName)>, CommandError>> {
+        Box::pin(async { ask(&self.pubsub, &Question::ServedElsewhere(groups)).await })
+    }
+}

@@ -1,0 +1,74 @@
+//! The services of this process in short, as reports and other processes get them.
+
+use std::collections::BTreeMap;
+
+use tidings_types::name::GroupName;
+use tidings_types::seam::millis;
+
+use crate::process::ProcessHandle;
+use crate::status::registry::{ChildState, ServiceState, ServiceStatus};
+use crate::status::summary::ServiceSummary;
+
+impl ProcessHandle {
+    /// The services of this process, by group.
+    pub fn service_summaries(&self) -> BTreeMap<String, ServiceSummary> {
+        self.selected_summaries(|services| services.iter().collect())
+    }
+
+    /// The services that `select` picks, by group.
+    pub fn selected_summaries(
+        &self,
+        select: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> Vec<(&GroupName, &ServiceStatus)>,
+    ) -> BTreeMap<String, ServiceSummary> {
+        let blockage = self.condition().blockage();
+        let now = self.now();
+        let wall_ms = self.wall_ms();
+        let summary = |(group, service): (&GroupName, &ServiceStatus)| {
+            let (state, reason) = service.shown();
+            let is_blocked = state == ServiceState::Running && blockage.is_blocked(group);
+            let summary = ServiceSummary {
+                state: if is_blocked { "blocked" } else { state.as_str() }.to_owned(),
+                reason: reason.map(str::to_owned),
+                since_ms: wall_ms.saturating_sub(millis(now.saturating_sub(service.since))),
+                workers: service.n_workers,
+                running: n_running(service),
+                restarts: service.n_restarts,
+                handled: service.handled.clone(),
+                ignored: service.ignored.clone(),
+                blocked_by: blockage.blocked_by(group),
+                catching_up_ms: self
+                    .read_models()
+                    .behind_since(group)
+                    .map(|since| millis(now.saturating_sub(since))),
+                undecodable: service.decode_failures.list(),
+            };
+            (group.to_string(), summary)
+        };
+        self.registry().read(|services| select(services).into_iter().map(summary).collect())
+    }
+
+    /// The groups of which this process could take more events.
+    pub fn served_groups(&self) -> Vec<GroupName> {
+        if self.condition().is_draining() {
+            return Vec::new();
+        }
+        let blockage = self.condition().blockage();
+        self.registry().read(|services| {
+            let running = services.iter().filter(|(_, it)| it.state == ServiceState::Running);
+            running
+                .map(|(group, _)| group)
+                .filter(|it| !blockage.is_stalling(it))
+                .cloned()
+                .collect()
+        })
+    }
+}
+
+fn n_running(service: &ServiceStatus) -> u32 {
+    if matches!(service.state, ServiceState::Restarting | ServiceState::Stopped) {
+        return 0;
+    }
+    let is_running = |state| matches!(state, ChildState::Running | ChildState::Stopping);
+    let workers = service.children.iter().filter(|child| child.inbox.is_some());
+    workers.filter(|worker| is_running(worker.state)).count() as u32
+}

@@ -1,0 +1,160 @@
+//! The condition of a process as a whole: whether it has a leader, is stopping, or has failed.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use tidings_core::Leader;
+use tidings_types::seam::Clock;
+use tokio::sync::watch;
+
+use crate::status::blockage::Blockage;
+use crate::status::failure::ServiceFailure;
+use crate::time::clock_agreement::ClockStatus;
+
+/// The latest failed attempt, crash of a worker, or refusal by the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastError {
+    /// Wall time, in milliseconds since 1970.
+    pub at_ms: u64,
+    pub message: String,
+}
+
+/// The facts about a process that change while it runs. They can be read while its actors are stuck.
+pub struct Condition {
+    clock: Arc<dyn Clock>,
+    leader: Mutex<Leader>,
+    clock_status: Mutex<ClockStatus>,
+    /// The result of the last check for blocked handlers.
+    blockage: Mutex<Blockage>,
+    is_draining: AtomicBool,
+    is_drained: AtomicBool,
+    /// Whether the log has the events that ran when the last process crashed.
+    is_crash_reported: watch::Sender<bool>,
+    last_error: Mutex<Option<LastError>>,
+    erased_at_ms: AtomicU64,
+    /// The first failure that must end the process.
+    failure: watch::Sender<Option<ServiceFailure>>,
+}
+
+impl Condition {
+    pub(crate) fn new(clock: Arc<dyn Clock>, has_crash_to_report: bool) -> Self {
+        Self {
+            clock,
+            leader: Mutex::new(Leader::Unknown),
+            clock_status: Mutex::default(),
+            blockage: Mutex::default(),
+            is_draining: AtomicBool::new(false),
+            is_drained: AtomicBool::new(false),
+            is_crash_reported: watch::Sender::new(!has_crash_to_report),
+            last_error: Mutex::default(),
+            erased_at_ms: AtomicU64::new(0),
+            failure: watch::Sender::new(None),
+        }
+    }
+
+    /// Which node leads.
+    pub fn leader(&self) -> Leader {
+        *lock(&self.leader)
+    }
+
+    pub(crate) fn set_leader(&self, leader: Leader) {
+        *lock(&self.leader) = leader;
+    }
+
+    pub fn clock_status(&self) -> ClockStatus {
+        *lock(&self.clock_status)
+    }
+
+    pub(crate) fn set_clock_status(&self, status: ClockStatus) {
+        *lock(&self.clock_status) = status;
+    }
+
+    /// The result of the last check for blocked handlers.
+    pub fn blockage(&self) -> Blockage {
+        lock(&self.blockage).clone()
+    }
+
+    pub(crate) fn set_blockage(&self, blockage: Blockage) {
+        *lock(&self.blockage) = blockage;
+    }
+
+    /// Whether the process takes no new work, because it is drained, stops or has halted.
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Makes `/readyz` fail, so that load balancers stop sending requests.
+    pub fn set_draining(&self) {
+        self.is_draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether all events of its services are settled, and it has handed over.
+    pub fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the process is drained, and returns whether that is new.
+    pub(crate) fn set_drained(&self) -> bool {
+        !self.is_drained.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_crash_reported(&self) {
+        self.is_crash_reported.send_replace(true);
+    }
+
+    /// Waits until the log has counted the last crash of this process for the events that ran at that time.
+    pub async fn wait_for_crash_report(&self) {
+        let mut reported = self.is_crash_reported.subscribe();
+        reported.wait_for(|is_reported| *is_reported).await.expect("the sender is still here");
+    }
+
+    pub(crate) fn last_error(&self) -> Option<LastError> {
+        lock(&self.last_error).clone()
+    }
+
+    /// Keeps the latest error, which an instance reports. Returns whether the message differs from the last one.
+    pub fn note_error(&self, message: String) -> bool {
+        let mut last = lock(&self.last_error);
+        let is_new = last.as_ref().is_none_or(|last| last.message != message);
+        *last = Some(LastError { at_ms: self.clock.wall_ms(), message });
+        is_new
+    }
+
+    /// Wall time of the last erasure that this process has learned of, or 0.
+    pub fn erased_at_ms(&self) -> u64 {
+        self.erased_at_ms.load(Ordering::Relaxed)
+    }
+
+    /// Notes an erasure at this wall time, and forgets the last error, which may quote an erased event.
+    pub(crate) fn note_erasure(&self, at_ms: u64) {
+        *lock(&self.last_error) = None;
+        self.erased_at_ms.store(at_ms, Ordering::Relaxed);
+    }
+
+    /// Asks the program to end the process.
+    pub fn fail(&self, failure: ServiceFailure) {
+        self.failure.send_modify(|first| *first = first.take().or(Some(failure)));
+    }
+
+    /// The first failure that must end the process.
+    pub fn failure(&self) -> Option<ServiceFailure> {
+        self.failure.borrow().clone()
+    }
+
+    pub(crate) async fn wait_for_failure(&self) -> ServiceFailure {
+        wait_for_value(&self.failure).await
+    }
+}
+
+/// Waits until a cell has a value.
+pub(crate) async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) -> T {
+    let mut changes = cell.subscribe();
+    let value = changes.wait_for(Option::is_some).await.expect("the sender is borrowed");
+    value.clone().expect("it was waited for")
+}
+
+fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each value is replaced as a whole, so a poisoned lock is safe to use.
+    value.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,8 @@
+//! The credentials that use this node: whether they are still valid, and how much of its resources they may hold.
+
+pub(crate) mod keyed_semaphore;
+pub mod shares;
+pub(crate) mod table;
+pub mod turns;
+
+

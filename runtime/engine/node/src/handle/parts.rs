@@ -1,0 +1,39 @@
+//! The parts that a node has beside those of every process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_actors::catalog::Catalog;
+use tidings_actors::messages::pubsub_client::PubSubClient;
+use tidings_types::retention::Retention;
+
+use crate::bridges::Bridges;
+use crate::credentials::shares::Shares;
+use crate::credentials::table::CredentialTable;
+use crate::credentials::turns::Turns;
+use crate::instances::Instances;
+use crate::machine::shortages::Shortages;
+use crate::machine::suspensions::Suspensions;
+use crate::metrics::NodeMetrics;
+use crate::observer::Observer;
+use crate::peers::Peers;
+use crate::replica::ReplicaClient;
+use crate::schemas::SchemaTable;
+use crate::storage::Storage;
+use crate::storage::reader::EventReader;
+use crate::test_mode::TestMode;
+
+/// The parts to which a node's handle gives access. Code that needs only a few of them keeps those, and no handle.
+pub(crate) struct ServerParts {
+pub(crate) pubsub: PubSubClient, pub(crate) catalog: Arc<Catalog>,
+pub(crate) replica: Arc<ReplicaClient>, pub(crate) storage: Arc<Storage>, pub(crate) peers: Arc<Peers>, pub(crate) instances: Arc<Instances>, pub(crate) bridges: Arc<Bridges>,
+pub(crate) credentials: CredentialTable, pub(crate) shares: Shares, pub(crate) turns: Turns, pub(crate) schemas: SchemaTable,
+pub(crate) metrics: Arc<NodeMetrics>, pub(crate) observer: Arc<dyn Observer>, pub(crate) shortages: Arc<Shortages>, pub(crate) suspensions: Arc<Suspensions>,
+pub(crate) retention: Retention, pub(crate) wipe_within: Duration,
+/// Set if a test can advance the time of this node.
+pub(crate) test_mode: Option<TestMode>,
+}
+
+impl ServerParts {
+pub(crate) fn reader(&self) -> EventReader { EventReader { storage: Arc::clone(&self.storage), replica: Arc::clone(&self.replica), catalog: Arc::clone(&self.catalog) } }
+}

@@ -1,0 +1,76 @@
+//! The metrics that only a node has. `tidings-admin` adds those that are computed from its records and queries.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use tidings_actors::telemetry::metrics::{GroupLabel, duration_histogram, new_registry};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ShardLabel {
+    shard: u32,
+}
+
+/// The metrics of the log, of the replica, and of whole groups.
+#[derive(Debug)]
+pub(crate) struct NodeMetrics {
+registry: Registry,
+pub(crate) commit_seconds: Histogram, pub(crate) fsync_seconds: Histogram, pub(crate) store_flush_seconds: Histogram,
+pub(crate) log_bytes: Gauge, pub(crate) scrubbed_at: Gauge, pub(crate) scheduled_events: Gauge,
+pub(crate) dead_letters: Family<GroupLabel, Counter>, pub(crate) lost_events: Family<GroupLabel, Counter>,
+pub(crate) elections_won: Counter, shard_leader: Family<ShardLabel, Gauge>,
+/// The only gauge of `shard_leader`, because there is one shard.
+pub(crate) is_leader: Gauge,
+}
+
+impl NodeMetrics {
+pub(crate) fn new() -> Self {
+let shard_leader = Family::<ShardLabel, Gauge>::default();
+let mut metrics = Self { registry: new_registry(), commit_seconds: duration_histogram(), fsync_seconds: duration_histogram(), store_flush_seconds: duration_histogram(),
+log_bytes: Gauge::default(), scrubbed_at: Gauge::default(), scheduled_events: Gauge::default(), dead_letters: Family::default(), lost_events: Family::default(), elections_won: Counter::default(),
+is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }), shard_leader };
+metrics.register();
+metrics
+}
+
+    fn register(&mut self) {
+        let r = &mut self.registry;
+        let text = "From handing entries to the log to their being durable";
+        r.register("commit_duration_seconds", text, self.commit_seconds.clone());
+        let text = "One write of the log and its fdatasync";
+        r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
+        let text = "One flush of the store's write buffer to its file";
+        r.register("store_flush_duration_seconds", text, self.store_flush_seconds.clone());
+        r.register("log_bytes", "Bytes of the log and the archive on disk", self.log_bytes.clone());
+        r.register(
+            "scrub_timestamp_seconds",
+            "When all files were last checked",
+            self.scrubbed_at.clone(),
+        );
+        let text = "Events that are appended to their topic later";
+        r.register("scheduled_events", text, self.scheduled_events.clone());
+        r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
+        let help = "Events that retention deleted before the group handled them";
+        r.register("lost_events", help, self.lost_events.clone());
+        r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
+        let text = "1 while this node leads the shard";
+        r.register("shard_leader", text, self.shard_leader.clone());
+    }
+
+/// Creates the counters of a group, because Prometheus does not see the first increase of a
+/// counter that did not exist before it.
+pub(crate) fn add_group(&self, group: String) {
+let label = GroupLabel { group };
+for counters in [&self.dead_letters, &self.lost_events] { drop(counters.get_or_create(&label)); }
+}
+
+/// Removes the counters of a group that was removed.
+pub(crate) fn remove_group(&self, group: String) {
+let label = GroupLabel { group };
+for counters in [&self.dead_letters, &self.lost_events] { counters.remove(&label); }
+}
+
+pub(crate) fn encode(&self) -> String { encode(&self.registry) }
+}

@@ -1,0 +1,113 @@
+//! The other nodes of the cluster: the requests that this node sends to them, and the requests that it answers.
+
+pub(crate) mod answers;
+pub(crate) mod leaving;
+pub(crate) mod watchdog;
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use ractor::RpcReplyPort;
+use serde::de::DeserializeOwned;
+use tidings_actors::messages::address::Address;
+use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
+use tidings_actors::messages::pending_requests::PeerResult;
+use tidings_core::Output;
+use tidings_link::{Carrier, LinkInfo};
+use tidings_types::id::NodeId;
+use tidings_types::limits::CALL_TIMEOUT;
+use tidings_types::seam::Clock;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tracing::warn;
+
+/// The timeout of a forwarded HTTP request. The leader may need one call to answer an HTTP request, and its own refusal
+/// must arrive.
+pub(crate) const HTTP_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
+
+/// The longest round trip that is waited for in addition.
+const ROUND_TRIP_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Takes a request of another node and gives the response. An empty response declines the request.
+pub type RequestHandler =
+    Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
+
+/// A message to the PubSub actor of a node that concerns the other nodes.
+pub(crate) enum ToPeers {
+/// From another node: the only message that other nodes can send.
+Frame(Bytes),
+/// Asks one other node.
+Ask(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
+/// Asks for a reply once no linked process needs this node to shut down.
+WaitForLeaving(RpcReplyPort<()>),
+}
+
+/// The way to the other nodes.
+pub(crate) struct Peers {
+pub(crate) address: Address<ToPeers>,
+/// The links to other nodes; `None` on a lone node.
+pub(crate) carrier: Option<Arc<dyn Carrier>>,
+/// Answers HTTP requests that other nodes send to this node.
+pub(crate) http: OnceLock<RequestHandler>,
+/// Answers the questions of the admins of other nodes.
+pub(crate) admin: OnceLock<RequestHandler>,
+halted: Mutex<BTreeMap<NodeId, String>>,
+clock: Arc<dyn Clock>,
+}
+
+impl Peers {
+pub(crate) fn new(address: Address<ToPeers>, carrier: Option<Arc<dyn Carrier>>, clock: Arc<dyn Clock>) -> Self {
+Self { address, carrier, http: OnceLock::new(), admin: OnceLock::new(), halted: Mutex::default(), clock }
+}
+
+/// The state of the links to all known nodes.
+pub(crate) fn links(&self) -> Vec<LinkInfo> { self.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default() }
+
+/// The nodes that have said that they halt, with their reasons.
+pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> { self.halted.lock().unwrap_or_else(PoisonError::into_inner) }
+
+/// Sends a request to one node, and waits this long for its reply.
+pub(crate) async fn ask(&self, peer: NodeId, request: PeerRequest, waited_max: Duration) -> PeerResult { self.address.call_within(waited_max, |port| ToPeers::Ask(peer, request, port)).await? }
+
+    /// Sends a request whose reply is JSON to all linked nodes. Returns the answers that arrive within `wait_max` and
+/// one round trip.
+    pub(crate) async fn ask_all<T: DeserializeOwned>(
+        &self,
+        request: &PeerRequest,
+        wait_max: Duration,
+    ) -> BTreeMap<NodeId, T> {
+        let links = self.links();
+        let round_trip = links.iter().filter_map(|link| link.round_trip).max().unwrap_or_default();
+        let mut pending = Vec::new();
+        for link in links.into_iter().filter(|link| link.is_up) {
+            let (port, reply) = oneshot::channel();
+            // If the node is stopping, the reply fails.
+self.address.tell(ToPeers::Ask(
+                link.peer,
+                request.clone(),
+                port.into(),
+            ));
+            pending.push((link.peer, reply));
+        }
+        let deadline = self.clock.now() + wait_max + round_trip.min(ROUND_TRIP_WAIT_MAX);
+        let mut answers = BTreeMap::new();
+        for (peer, reply) in pending {
+            // After the deadline, replies that have arrived still count.
+            let left = deadline.saturating_sub(self.clock.now());
+            if let Ok(Ok(Ok(PeerReply::Part { part, .. }))) = timeout(left, reply).await {
+                answers.extend(parse(peer, &part).map(|answer| (peer, answer)));
+            }
+        }
+        answers
+    }
+
+}
+
+fn parse<T: DeserializeOwned>(peer: NodeId, answer: &Bytes) -> Option<T> {
+    let parsed = serde_json::from_slice(answer);
+    parsed.inspect_err(|error| warn!(%peer, %error, "cannot decode the answer of a node")).ok()
+}
+
