@@ -18,9 +18,9 @@ pub mod question;
 pub mod role;
 pub mod uplink;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use thiserror::Error;
 use tidings_types::id::{InstanceNonce, ProcessId};

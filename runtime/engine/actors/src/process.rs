@@ -6,6 +6,7 @@ mod service_tree;
 mod summaries;
 pub mod waits;
 
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,15 +14,30 @@ use tidings_types::name::{GroupName, TopicName};
 pub(crate) struct Bridges(BTreeMap<GroupName, Arc<BridgeStatus>>);
 
 impl Bridges {
-/// The bridges among these services.
-pub(crate) fn among(services: &[ServiceSpec]) -> Self { Self(services.iter().filter_map(|spec| Some((spec.group.clone(), spec.bridge.clone()?))).collect()) }
+    /// The bridges among these services.
+    pub(crate) fn among(services: &[ServiceSpec]) -> Self {
+        Self(
+            services
+                .iter()
+                .filter_map(|spec| Some((spec.group.clone(), spec.bridge.clone()?)))
+                .collect(),
+        )
+    }
 
-/// Pauses or resumes the bridge with this group, if there is one.
-pub(crate) fn set_paused(&self, group: &str, is_paused: bool) { if let Some(bridge) = self.0.get(group) { bridge.set_paused(is_paused); } }
+    /// Pauses or resumes the bridge with this group, if there is one.
+    pub(crate) fn set_paused(&self, group: &str, is_paused: bool) {
+        if let Some(bridge) = self.0.get(group) {
+            bridge.set_paused(is_paused);
+        }
+    }
 
-pub(crate) fn forget_error_texts(&self) { self.0.values().for_each(|bridge| bridge.forget_error_text()); }
+    pub(crate) fn forget_error_texts(&self) {
+        self.0.values().for_each(|bridge| bridge.forget_error_text());
+    }
 
-pub(crate) fn describe(&self, wall_ms: u64) -> BTreeMap<GroupName, BridgeInfo> { self.0.iter().map(|(group, bridge)| (group.clone(), bridge.info(wall_ms))).collect() }
+    pub(crate) fn describe(&self, wall_ms: u64) -> BTreeMap<GroupName, BridgeInfo> {
+        self.0.iter().map(|(group, bridge)| (group.clone(), bridge.info(wall_ms))).collect()
+    }
 
     /// The shared topics of a cell whose readers have not caught up with the broker. Only the leader reads, so on
     /// another node these are all shared topics.
@@ -31,5 +46,4 @@ pub(crate) fn describe(&self, wall_ms: u64) -> BTreeMap<GroupName, BridgeInfo> {
         let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(READER_PREFIX));
         topics.filter_map(|topic| TopicName::new(topic).ok()).collect()
     }
-
 }

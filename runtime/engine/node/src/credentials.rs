@@ -4,5 +4,3 @@ pub(crate) mod keyed_semaphore;
 pub mod shares;
 pub(crate) mod table;
 pub mod turns;
-
-

@@ -20,8 +20,8 @@ mod schemas;
 pub mod sources;
 pub mod test_time;
 
-use std::fmt;
 use std::any::Any;
+use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,9 +38,9 @@ use tidings_replica::{Replica, StateExport};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::LEADER_WAIT_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::CommitMark;
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::error;
@@ -53,7 +53,10 @@ use crate::storage::reader::EventReader;
 
 /// Access to a running node. Cheap to clone.
 #[derive(Clone)]
-pub struct NodeHandle { process: ProcessHandle, pub(crate) parts: Arc<ServerParts> }
+pub struct NodeHandle {
+    process: ProcessHandle,
+    pub(crate) parts: Arc<ServerParts>,
+}
 
 /// A service that needs the log was started in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -61,45 +64,41 @@ pub struct NodeHandle { process: ProcessHandle, pub(crate) parts: Arc<ServerPart
 pub struct NoNode;
 
 impl NodeHandle {
-pub(crate) const fn new(process: ProcessHandle, parts: Arc<ServerParts>) -> Self { Self { process, parts } }
+    pub(crate) const fn new(process: ProcessHandle, parts: Arc<ServerParts>) -> Self {
+        Self { process, parts }
+    }
 
-/// The node in which a service runs, for a service that needs the log, such as a bridge.
-///
-/// # Errors
-/// If the process is an instance.
-pub fn of(process: &ProcessHandle) -> Result<Self, NoNode> {
-let cluster: Arc<dyn Any + Send + Sync> = Arc::<dyn Cluster>::clone(process.cluster());
-Ok(Self::new(process.clone(), cluster.downcast().map_err(|_| NoNode)?))
-}
+    /// The node in which a service runs, for a service that needs the log, such as a bridge.
+    ///
+    /// # Errors
+    /// If the process is an instance.
+    pub fn of(process: &ProcessHandle) -> Result<Self, NoNode> {
+        let cluster: Arc<dyn Any + Send + Sync> = Arc::<dyn Cluster>::clone(process.cluster());
+        Ok(Self::new(process.clone(), cluster.downcast().map_err(|_| NoNode)?))
+    }
 
-pub const fn process(&self) -> &ProcessHandle { &self.process }
+    pub const fn process(&self) -> &ProcessHandle {
+        &self.process
+    }
 
+    /// The parts that admit instances.
+    pub(crate) fn port(&self) -> Port {
+        Port {
+            process: self.process.clone(),
+            replica: Arc::clone(&self.parts.replica),
+            instances: Arc::clone(&self.parts.instances),
+        }
+    }
 
+    /// Returns a reader of stored events.
+    pub fn reader(&self) -> EventReader {
+        self.parts.reader()
+    }
 
-
-
-
-
-/// The parts that admit instances.
-pub(crate) fn port(&self) -> Port { Port { process: self.process.clone(), replica: Arc::clone(&self.parts.replica), instances: Arc::clone(&self.parts.instances) } }
-
-/// Returns a reader of stored events.
-pub fn reader(&self) -> EventReader { self.parts.reader() }
-
-
-
-
-
-/// The replicated tables. Their reads may block on the disk.
-pub fn store(&self) -> Store { self.parts.storage.store.clone() }
-
-
-
-
-
-
-
-
+    /// The replicated tables. Their reads may block on the disk.
+    pub fn store(&self) -> Store {
+        self.parts.storage.store.clone()
+    }
 
     /// The earliest [time](ProcessHandle::now) at which a request can have arrived that this node reads now. That is the present,
     /// unless the node was suspended until a moment ago.
@@ -112,15 +111,15 @@ pub fn store(&self) -> Store { self.parts.storage.store.clone() }
         self.parts.suspensions.note_running(now).unwrap_or(now)
     }
 
-
-
     /// As [`ProcessHandle::wall_ms`], but a node that has just started waits until it has reached the
     /// leader. Before that, it cannot know whether its own clock is right.
     ///
     /// # Errors
     /// As [`NodeHandle::catch_up`].
     pub async fn agreed_wall_ms(&self) -> Result<u64, CommandError> {
-        if self.condition().leader() == Leader::Unknown { self.catch_up().await?; }
+        if self.condition().leader() == Leader::Unknown {
+            self.catch_up().await?;
+        }
         Ok(self.wall_ms())
     }
 
@@ -139,16 +138,14 @@ pub fn store(&self) -> Store { self.parts.storage.store.clone() }
     ///
     /// # Errors
     /// If there is no leader for [`LEADER_WAIT_MAX`], or this node does not catch up in time.
-    pub async fn catch_up(&self) -> Result<(), CommandError> { self.parts.replica.catch_up().await }
-
-
+    pub async fn catch_up(&self) -> Result<(), CommandError> {
+        self.parts.replica.catch_up().await
+    }
 
     /// Waits until the log has counted the last crash of this node for the events that ran at that time.
     pub async fn wait_for_crash_report(&self) {
         self.condition().wait_for_crash_report().await;
     }
-
-
 
     /// Runs a query on one snapshot of the replicated state. The PubSub actor waits meanwhile, so
     /// the query must be fast.
@@ -178,7 +175,8 @@ pub fn store(&self) -> Store { self.parts.storage.store.clone() }
                 replica.store().newest().index,
             )
         };
-        let (state, mark, continues, last_write) = self.parts.replica.inspect_replica(query).await?;
+        let (state, mark, continues, last_write) =
+            self.parts.replica.inspect_replica(query).await?;
         self.parts.storage.backups.begin(state.applied(), self.now());
         let encode = move || {
             let state = state.encode().into();
@@ -199,8 +197,6 @@ pub fn store(&self) -> Store { self.parts.storage.store.clone() }
         let encode = move || state.retractions(cluster, wall_ms).encode();
         self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
     }
-
-
 
     /// The progress of groups on topics, all at one moment; `None` if the group does not read the topic.
     ///
@@ -267,14 +263,14 @@ pub fn store(&self) -> Store { self.parts.storage.store.clone() }
         // The node has one gateway.
         let _ = self.parts.peers.http.set(handler);
     }
-
-
 }
 
 impl Deref for NodeHandle {
-type Target = ProcessHandle;
+    type Target = ProcessHandle;
 
-fn deref(&self) -> &ProcessHandle { &self.process }
+    fn deref(&self) -> &ProcessHandle {
+        &self.process
+    }
 }
 
 impl fmt::Debug for NodeHandle {

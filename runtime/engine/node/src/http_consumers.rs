@@ -31,8 +31,8 @@ use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName};
-use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::handle::NodeHandle;
@@ -40,12 +40,12 @@ use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::request::{Reply, Request};
 
 pub use crate::http_consumers::demand::WORKERS_MAX;
+pub use crate::http_consumers::hosted_instance::ClientIdentity;
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
     LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
 };
-pub use crate::http_consumers::hosted_instance::ClientIdentity;
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;

@@ -26,31 +26,42 @@ use crate::instances::relay::Relay;
 
 /// A message to the PubSub actor of a node that comes from an instance.
 pub(crate) enum FromInstance {
-/// From the link of an instance to this node.
-Linked {
-link: Arc<InstanceLink>, event: InstanceEvent,
-/// The permits of a message count the bytes that wait in the actor's mailbox: for the link, and for its
-/// credential.
-permits: Option<[OwnedSemaphorePermit; 2]>,
-},
-/// From an instance that this node hosts, while this node leads.
-Hosted(RelayedLink, RelayedEvent),
+    /// From the link of an instance to this node.
+    Linked {
+        link: Arc<InstanceLink>,
+        event: InstanceEvent,
+        /// The permits of a message count the bytes that wait in the actor's mailbox: for the link, and for its
+        /// credential.
+        permits: Option<[OwnedSemaphorePermit; 2]>,
+    },
+    /// From an instance that this node hosts, while this node leads.
+    Hosted(RelayedLink, RelayedEvent),
 }
 
 /// The links between this node and instances.
 pub(crate) struct Instances {
-pub(crate) address: Address<FromInstance>,
-/// Where this node listens for instances; `None` if it admits none.
-pub(crate) listens_on: Option<SocketAddr>,
-pub(crate) links: InstanceLinks,
-/// The links of the instances that nodes host for clients over HTTP.
-pub(crate) relay: Arc<Relay>,
-/// The bytes that the instances of each credential may still put into the mailbox of the PubSub actor.
-pub(crate) inbound_room: KeyedSemaphore<CredentialName>,
+    pub(crate) address: Address<FromInstance>,
+    /// Where this node listens for instances; `None` if it admits none.
+    pub(crate) listens_on: Option<SocketAddr>,
+    pub(crate) links: InstanceLinks,
+    /// The links of the instances that nodes host for clients over HTTP.
+    pub(crate) relay: Arc<Relay>,
+    /// The bytes that the instances of each credential may still put into the mailbox of the PubSub actor.
+    pub(crate) inbound_room: KeyedSemaphore<CredentialName>,
 }
 
 impl Instances {
-pub(crate) fn new(address: Address<FromInstance>, listens_on: Option<SocketAddr>, relay: Relay) -> Self {
-Self { address, listens_on, links: InstanceLinks::default(), relay: Arc::new(relay), inbound_room: KeyedSemaphore::new() }
-}
+    pub(crate) fn new(
+        address: Address<FromInstance>,
+        listens_on: Option<SocketAddr>,
+        relay: Relay,
+    ) -> Self {
+        Self {
+            address,
+            listens_on,
+            links: InstanceLinks::default(),
+            relay: Arc::new(relay),
+            inbound_room: KeyedSemaphore::new(),
+        }
+    }
 }

@@ -13,19 +13,19 @@
 
 pub(crate) mod wiring;
 
-use std::{fmt, io};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fmt, io};
 
 use thiserror::Error;
 use tidings_actors::catalog::topic_store::TopicStore;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::delivery::running_file::RunningFile;
-use tidings_actors::lifecycle::{ServicesError, check_services};
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
+use tidings_actors::lifecycle::{ServicesError, check_services};
 use tidings_actors::messages::address::Address;
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::Profile;
@@ -33,9 +33,11 @@ use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_actors::time::clock::SystemClock;
 use tidings_core::Output;
-use tidings_link::{Carrier, LinkError, LinkOptions, Links};
 use tidings_link::certs::cluster_id;
-use tidings_log::{Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle, WriterThread};
+use tidings_link::{Carrier, LinkError, LinkOptions, Links};
+use tidings_log::{
+    Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle, WriterThread,
+};
 use tidings_node_core::NodeInput;
 use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions, TimeoutProfile};
 use tidings_resources::descriptors;
@@ -44,7 +46,9 @@ use tidings_types::cell::{CellConflict, CellSettings};
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN};
+use tidings_types::limits::{
+    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
+};
 use tidings_types::name::TopicName;
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, StepTime};
@@ -188,7 +192,7 @@ pub enum StartError {
     /// The node cannot listen for instances.
     #[error("cannot listen for instances on {address} (instances.listen): {error}")]
     Listen { address: SocketAddr, error: io::Error },
-    
+
     /// The operating system provided no threads or random bytes.
     #[error("{what} failed: {reason}")]
     System {
@@ -198,8 +202,8 @@ pub enum StartError {
         reason: String,
     },
     /// The services have invalid or conflicting options.
-#[error(transparent)]
-Services(#[from] ServicesError),
+    #[error(transparent)]
+    Services(#[from] ServicesError),
     /// The topic had its events here before a broker stored it.
     #[error("this data directory has events of topic {topic}, which a broker should store now")]
     StoredHere { topic: String },
@@ -224,17 +228,17 @@ fn with_members(others: &[NodeId]) -> String {
 
 /// A running node. Dropping it stops it without waiting for handlers.
 pub struct RunningNode {
-/// Access to the node.
-pub handle: NodeHandle,
-actors: ProcessActors, writer: WriterHandle, links: Option<Arc<Links>>,
-/// The task that serves the port for instances.
-port: Option<AbortHandle>,
-drain_timeout: Duration,
-/// The threads of the node, which must be dropped after its actors.
-threads: NodeThreads,
+    /// Access to the node.
+    pub handle: NodeHandle,
+    actors: ProcessActors,
+    writer: WriterHandle,
+    links: Option<Arc<Links>>,
+    /// The task that serves the port for instances.
+    port: Option<AbortHandle>,
+    drain_timeout: Duration,
+    /// The threads of the node, which must be dropped after its actors.
+    threads: NodeThreads,
 }
-
-
 
 /// Starts a node. Its services run on the caller's runtime.
 ///
@@ -274,28 +278,51 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     };
     let port = options.instances.map(|address| listen(address, &threads)).transpose()?;
 
-    let profile = Profile { cluster: identity.cluster, id: ProcessId { node: identity.node, incarnation: identity.incarnation }, owner: identity.node.into(), data_dir: options.data, credential: None, started,
-timeout_factor: (links.is_some() || port.is_some()).then(|| timeouts(options.relaxed).factor()) };
-let process = ProcessOptions { running, poison_events, store: options.store, ..ProcessOptions::new(profile, threads.runtimes(), clock, seed) };
-let setup = NodeSetup { observer: options.observer, reads_inline: false, payload_bytes: options.payload_bytes, retention: options.retention, wipe_within: options.wipe_within,
-carrier: links.clone().map(|links| links as Arc<dyn Carrier>), instances_address: port.as_ref().map(|&(address, _)| address), test_clock };
-let address = Arc::<OnceLock<_>>::default();
-let writer = start_writer(writer, Arc::clone(&address))?;
-let opened = OpenReplica { replica, outputs, writer: LogWriter::Thread(writer.clone()), disk };
-let (actors, handle) = wire(process, setup, opened, options.services).await;
-assert!(address.set(handle.parts.replica.address.clone()).is_ok(), "a node is wired once");
+    let profile = Profile {
+        cluster: identity.cluster,
+        id: ProcessId { node: identity.node, incarnation: identity.incarnation },
+        owner: identity.node.into(),
+        data_dir: options.data,
+        credential: None,
+        started,
+        timeout_factor: (links.is_some() || port.is_some())
+            .then(|| timeouts(options.relaxed).factor()),
+    };
+    let process = ProcessOptions {
+        running,
+        poison_events,
+        store: options.store,
+        ..ProcessOptions::new(profile, threads.runtimes(), clock, seed)
+    };
+    let setup = NodeSetup {
+        observer: options.observer,
+        reads_inline: false,
+        payload_bytes: options.payload_bytes,
+        retention: options.retention,
+        wipe_within: options.wipe_within,
+        carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
+        instances_address: port.as_ref().map(|&(address, _)| address),
+        test_clock,
+    };
+    let address = Arc::<OnceLock<_>>::default();
+    let writer = start_writer(writer, Arc::clone(&address))?;
+    let opened = OpenReplica { replica, outputs, writer: LogWriter::Thread(writer.clone()), disk };
+    let (actors, handle) = wire(process, setup, opened, options.services).await;
+    assert!(address.set(handle.parts.replica.address.clone()).is_ok(), "a node is wired once");
     if let Some(links) = &links
         && let Err(error) = connect(links, &handle, &threads).await
     {
         actors.stop().await;
         return Err(error);
     }
-    
+
     join_cells(&handle, options.cell, seed);
     start_monitors(&handle, &threads, options.scrub_interval);
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
-    let port = port.map(|(_, listener)| threads.core().spawn(port::accept(listener, handle.port())).abort_handle());
-Ok(RunningNode { handle, actors, writer, links, port, drain_timeout, threads })
+    let port = port.map(|(_, listener)| {
+        threads.core().spawn(port::accept(listener, handle.port())).abort_handle()
+    });
+    Ok(RunningNode { handle, actors, writer, links, port, drain_timeout, threads })
 }
 
 /// Begins to record the cell of this node in the log. The command is on its way before a service can have created a
@@ -308,10 +335,14 @@ fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
 /// Starts the tasks that watch over the resources, the threads and the files of a real node.
 fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
     let ServerParts { shortages, replica, storage, metrics, .. } = &*handle.parts;
-threads.monitor(Arc::clone(shortages));
+    threads.monitor(Arc::clone(shortages));
     threads.pubsub().spawn(hand_over_while_stuck(Arc::clone(replica), threads.core().clone()));
-    let files = Files { storage: Arc::clone(storage), replica: Arc::clone(replica), scrubbed_at: metrics.scrubbed_at.clone() };
-threads.core().spawn(scrub(files, scrub_interval));
+    let files = Files {
+        storage: Arc::clone(storage),
+        replica: Arc::clone(replica),
+        scrubbed_at: metrics.scrubbed_at.clone(),
+    };
+    threads.core().spawn(scrub(files, scrub_interval));
 }
 
 /// Starts the log thread, which tells the PubSub actor of each finished write.
@@ -346,7 +377,7 @@ async fn connect(
 ) -> Result<(), StartError> {
     let links = Arc::clone(links);
     let pubsub = handle.pubsub().address.clone();
-let report = move |event| pubsub.tell(ToPubSub::Link(event));
+    let report = move |event| pubsub.tell(ToPubSub::Link(event));
     let pubsub_thread = threads.pubsub().clone();
     Ok(on_links(threads, async move { links.start(pubsub_thread, report).await }).await??)
 }
@@ -463,8 +494,6 @@ impl RunningNode {
         self.handle.parts.instances.listens_on
     }
 
-
-
     /// Makes `/readyz` fail, so that load balancers stop sending requests.
     pub fn close_intake(&self) {
         self.handle.condition().set_draining();
@@ -560,8 +589,6 @@ fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), 
     }
 }
 
-
-
 fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
     StartError::System { what, reason: error.to_string() }
 }
@@ -573,5 +600,3 @@ fn stored_here(store: &dyn TopicStore, state: &StateMachine) -> Option<TopicName
     let read = groups.flat_map(|group| group.subscriptions).filter_map(|it| state.topic(it.topic));
     read.map(|topic| topic.name).find(|name| store.address_of(name).is_some())
 }
-
-

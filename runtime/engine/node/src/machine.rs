@@ -4,5 +4,3 @@ pub(crate) mod pool_sizes;
 pub(crate) mod shortages;
 pub(crate) mod suspensions;
 pub(crate) mod threads;
-
-

@@ -16,24 +16,41 @@ struct ShardLabel {
 /// The metrics of the log, of the replica, and of whole groups.
 #[derive(Debug)]
 pub(crate) struct NodeMetrics {
-registry: Registry,
-pub(crate) commit_seconds: Histogram, pub(crate) fsync_seconds: Histogram, pub(crate) store_flush_seconds: Histogram,
-pub(crate) log_bytes: Gauge, pub(crate) scrubbed_at: Gauge, pub(crate) scheduled_events: Gauge,
-pub(crate) dead_letters: Family<GroupLabel, Counter>, pub(crate) lost_events: Family<GroupLabel, Counter>,
-pub(crate) elections_won: Counter, shard_leader: Family<ShardLabel, Gauge>,
-/// The only gauge of `shard_leader`, because there is one shard.
-pub(crate) is_leader: Gauge,
+    registry: Registry,
+    pub(crate) commit_seconds: Histogram,
+    pub(crate) fsync_seconds: Histogram,
+    pub(crate) store_flush_seconds: Histogram,
+    pub(crate) log_bytes: Gauge,
+    pub(crate) scrubbed_at: Gauge,
+    pub(crate) scheduled_events: Gauge,
+    pub(crate) dead_letters: Family<GroupLabel, Counter>,
+    pub(crate) lost_events: Family<GroupLabel, Counter>,
+    pub(crate) elections_won: Counter,
+    shard_leader: Family<ShardLabel, Gauge>,
+    /// The only gauge of `shard_leader`, because there is one shard.
+    pub(crate) is_leader: Gauge,
 }
 
 impl NodeMetrics {
-pub(crate) fn new() -> Self {
-let shard_leader = Family::<ShardLabel, Gauge>::default();
-let mut metrics = Self { registry: new_registry(), commit_seconds: duration_histogram(), fsync_seconds: duration_histogram(), store_flush_seconds: duration_histogram(),
-log_bytes: Gauge::default(), scrubbed_at: Gauge::default(), scheduled_events: Gauge::default(), dead_letters: Family::default(), lost_events: Family::default(), elections_won: Counter::default(),
-is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }), shard_leader };
-metrics.register();
-metrics
-}
+    pub(crate) fn new() -> Self {
+        let shard_leader = Family::<ShardLabel, Gauge>::default();
+        let mut metrics = Self {
+            registry: new_registry(),
+            commit_seconds: duration_histogram(),
+            fsync_seconds: duration_histogram(),
+            store_flush_seconds: duration_histogram(),
+            log_bytes: Gauge::default(),
+            scrubbed_at: Gauge::default(),
+            scheduled_events: Gauge::default(),
+            dead_letters: Family::default(),
+            lost_events: Family::default(),
+            elections_won: Counter::default(),
+            is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
+            shard_leader,
+        };
+        metrics.register();
+        metrics
+    }
 
     fn register(&mut self) {
         let r = &mut self.registry;
@@ -59,18 +76,24 @@ metrics
         r.register("shard_leader", text, self.shard_leader.clone());
     }
 
-/// Creates the counters of a group, because Prometheus does not see the first increase of a
-/// counter that did not exist before it.
-pub(crate) fn add_group(&self, group: String) {
-let label = GroupLabel { group };
-for counters in [&self.dead_letters, &self.lost_events] { drop(counters.get_or_create(&label)); }
-}
+    /// Creates the counters of a group, because Prometheus does not see the first increase of a
+    /// counter that did not exist before it.
+    pub(crate) fn add_group(&self, group: String) {
+        let label = GroupLabel { group };
+        for counters in [&self.dead_letters, &self.lost_events] {
+            drop(counters.get_or_create(&label));
+        }
+    }
 
-/// Removes the counters of a group that was removed.
-pub(crate) fn remove_group(&self, group: String) {
-let label = GroupLabel { group };
-for counters in [&self.dead_letters, &self.lost_events] { counters.remove(&label); }
-}
+    /// Removes the counters of a group that was removed.
+    pub(crate) fn remove_group(&self, group: String) {
+        let label = GroupLabel { group };
+        for counters in [&self.dead_letters, &self.lost_events] {
+            counters.remove(&label);
+        }
+    }
 
-pub(crate) fn encode(&self) -> String { encode(&self.registry) }
+    pub(crate) fn encode(&self) -> String {
+        encode(&self.registry)
+    }
 }

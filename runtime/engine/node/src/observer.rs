@@ -19,10 +19,6 @@ pub trait Observer: IncidentSink {
     /// An event is stored that a handler of this group has emitted through an outbox. The time is monotonic.
     fn relayed(&self, _group: GroupId, _event: &NewEvent<'_>, _now: Duration) {}
 
-
-
-
-
     /// Keys were erased. The function gets the hash of a key.
     fn erased(&self, _is_erased: &dyn Fn(u64) -> bool) {}
 
@@ -31,7 +27,3 @@ pub trait Observer: IncidentSink {
 }
 
 impl Observer for () {}
-
-
-
-

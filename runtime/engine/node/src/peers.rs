@@ -37,43 +37,65 @@ pub type RequestHandler =
 
 /// A message to the PubSub actor of a node that concerns the other nodes.
 pub(crate) enum ToPeers {
-/// From another node: the only message that other nodes can send.
-Frame(Bytes),
-/// Asks one other node.
-Ask(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
-/// Asks for a reply once no linked process needs this node to shut down.
-WaitForLeaving(RpcReplyPort<()>),
+    /// From another node: the only message that other nodes can send.
+    Frame(Bytes),
+    /// Asks one other node.
+    Ask(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
+    /// Asks for a reply once no linked process needs this node to shut down.
+    WaitForLeaving(RpcReplyPort<()>),
 }
 
 /// The way to the other nodes.
 pub(crate) struct Peers {
-pub(crate) address: Address<ToPeers>,
-/// The links to other nodes; `None` on a lone node.
-pub(crate) carrier: Option<Arc<dyn Carrier>>,
-/// Answers HTTP requests that other nodes send to this node.
-pub(crate) http: OnceLock<RequestHandler>,
-/// Answers the questions of the admins of other nodes.
-pub(crate) admin: OnceLock<RequestHandler>,
-halted: Mutex<BTreeMap<NodeId, String>>,
-clock: Arc<dyn Clock>,
+    pub(crate) address: Address<ToPeers>,
+    /// The links to other nodes; `None` on a lone node.
+    pub(crate) carrier: Option<Arc<dyn Carrier>>,
+    /// Answers HTTP requests that other nodes send to this node.
+    pub(crate) http: OnceLock<RequestHandler>,
+    /// Answers the questions of the admins of other nodes.
+    pub(crate) admin: OnceLock<RequestHandler>,
+    halted: Mutex<BTreeMap<NodeId, String>>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Peers {
-pub(crate) fn new(address: Address<ToPeers>, carrier: Option<Arc<dyn Carrier>>, clock: Arc<dyn Clock>) -> Self {
-Self { address, carrier, http: OnceLock::new(), admin: OnceLock::new(), halted: Mutex::default(), clock }
-}
+    pub(crate) fn new(
+        address: Address<ToPeers>,
+        carrier: Option<Arc<dyn Carrier>>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self {
+            address,
+            carrier,
+            http: OnceLock::new(),
+            admin: OnceLock::new(),
+            halted: Mutex::default(),
+            clock,
+        }
+    }
 
-/// The state of the links to all known nodes.
-pub(crate) fn links(&self) -> Vec<LinkInfo> { self.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default() }
+    /// The state of the links to all known nodes.
+    pub(crate) fn links(&self) -> Vec<LinkInfo> {
+        self.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default()
+    }
 
-/// The nodes that have said that they halt, with their reasons.
-pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> { self.halted.lock().unwrap_or_else(PoisonError::into_inner) }
+    /// The nodes that have said that they halt, with their reasons.
+    pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.halted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 
-/// Sends a request to one node, and waits this long for its reply.
-pub(crate) async fn ask(&self, peer: NodeId, request: PeerRequest, waited_max: Duration) -> PeerResult { self.address.call_within(waited_max, |port| ToPeers::Ask(peer, request, port)).await? }
+    /// Sends a request to one node, and waits this long for its reply.
+    pub(crate) async fn ask(
+        &self,
+        peer: NodeId,
+        request: PeerRequest,
+        waited_max: Duration,
+    ) -> PeerResult {
+        self.address.call_within(waited_max, |port| ToPeers::Ask(peer, request, port)).await?
+    }
 
     /// Sends a request whose reply is JSON to all linked nodes. Returns the answers that arrive within `wait_max` and
-/// one round trip.
+    /// one round trip.
     pub(crate) async fn ask_all<T: DeserializeOwned>(
         &self,
         request: &PeerRequest,
@@ -85,11 +107,7 @@ pub(crate) async fn ask(&self, peer: NodeId, request: PeerRequest, waited_max: D
         for link in links.into_iter().filter(|link| link.is_up) {
             let (port, reply) = oneshot::channel();
             // If the node is stopping, the reply fails.
-self.address.tell(ToPeers::Ask(
-                link.peer,
-                request.clone(),
-                port.into(),
-            ));
+            self.address.tell(ToPeers::Ask(link.peer, request.clone(), port.into()));
             pending.push((link.peer, reply));
         }
         let deadline = self.clock.now() + wait_max + round_trip.min(ROUND_TRIP_WAIT_MAX);
@@ -103,11 +121,9 @@ self.address.tell(ToPeers::Ask(
         }
         answers
     }
-
 }
 
 fn parse<T: DeserializeOwned>(peer: NodeId, answer: &Bytes) -> Option<T> {
     let parsed = serde_json::from_slice(answer);
     parsed.inspect_err(|error| warn!(%peer, %error, "cannot decode the answer of a node")).ok()
 }
-

@@ -16,8 +16,8 @@ use tidings_actors::actors::pubsub::driver::Driver;
 use tidings_actors::messages::address::send_reply;
 use tidings_actors::messages::peer_message::PeerMessage;
 use tidings_actors::messages::to_pubsub::{CommandPort, ToPubSub};
-use tidings_core::{Leader, Output};
 use tidings_core::compression::CompressionJob;
+use tidings_core::{Leader, Output};
 use tidings_link::LinkEvent;
 use tidings_link::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;
@@ -47,175 +47,282 @@ const EXIT_REPLACE: i32 = 78;
 const HALT_NOTICE_DELAY: Duration = Duration::from_millis(500);
 
 /// A message to the PubSub actor of a node.
-pub(crate) enum ToNode { Common(ToPubSub), Replica(ToReplica), Peers(ToPeers), Instance(FromInstance) }
-
-impl ractor::Message for ToNode {
-fn serializable() -> bool { true }
-
-fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> { frame(message).map(|frame| Self::Peers(ToPeers::Frame(frame))) }
+pub(crate) enum ToNode {
+    Common(ToPubSub),
+    Replica(ToReplica),
+    Peers(ToPeers),
+    Instance(FromInstance),
 }
 
-impl From<ToPubSub> for ToNode { fn from(message: ToPubSub) -> Self { Self::Common(message) } }
+impl ractor::Message for ToNode {
+    fn serializable() -> bool {
+        true
+    }
 
-impl From<ToReplica> for ToNode { fn from(message: ToReplica) -> Self { Self::Replica(message) } }
+    fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> {
+        frame(message).map(|frame| Self::Peers(ToPeers::Frame(frame)))
+    }
+}
 
-impl From<ToPeers> for ToNode { fn from(message: ToPeers) -> Self { Self::Peers(message) } }
+impl From<ToPubSub> for ToNode {
+    fn from(message: ToPubSub) -> Self {
+        Self::Common(message)
+    }
+}
 
-impl From<FromInstance> for ToNode { fn from(message: FromInstance) -> Self { Self::Instance(message) } }
+impl From<ToReplica> for ToNode {
+    fn from(message: ToReplica) -> Self {
+        Self::Replica(message)
+    }
+}
+
+impl From<ToPeers> for ToNode {
+    fn from(message: ToPeers) -> Self {
+        Self::Peers(message)
+    }
+}
+
+impl From<FromInstance> for ToNode {
+    fn from(message: FromInstance) -> Self {
+        Self::Instance(message)
+    }
+}
 
 /// The state of the PubSub actor of a node.
 pub(crate) struct NodeRole {
-driver: Driver, node: NodeHandle, core: NodeProcess<CommandPort>, outputs: Vec<NodeOutput<CommandPort>>,
-disk: DiskWork, waiters: Waiters, backlogs: Backlogs, gate: Gate, answers: PeerAnswers, leaving: LeavingProcesses,
-/// How many nodes were removed from the cluster when that was last looked at.
-n_removed: usize,
+    driver: Driver,
+    node: NodeHandle,
+    core: NodeProcess<CommandPort>,
+    outputs: Vec<NodeOutput<CommandPort>>,
+    disk: DiskWork,
+    waiters: Waiters,
+    backlogs: Backlogs,
+    gate: Gate,
+    answers: PeerAnswers,
+    leaving: LeavingProcesses,
+    /// How many nodes were removed from the cluster when that was last looked at.
+    n_removed: usize,
 }
 
 impl NodeRole {
-pub(crate) fn new(driver: Driver, node: NodeHandle, core_parts: NodeParts, writer: LogWriter) -> Self {
-let ServerParts { replica, storage, peers, instances, bridges, shares, metrics, .. } = &*node.parts;
-let transport = driver.links.transport();
-let write_bytes = node.metrics().write_bytes.clone();
-let disk = DiskWork::new(writer, Arc::clone(storage), Arc::clone(replica), Arc::clone(metrics), write_bytes);
-let gate = Gate::new(node.process().clone(), Arc::clone(instances), Arc::clone(transport), Arc::clone(storage), Arc::clone(bridges), shares.clone());
-let answers = PeerAnswers { process: node.process().clone(), peers: Arc::clone(peers), bridges: Arc::clone(bridges), transport: Arc::clone(transport) };
-let mut outputs = Vec::new();
-let core = NodeProcess::new(core_parts, driver.clocks.now(), &mut outputs);
-Self { driver, node, core, outputs, disk, waiters: Waiters::default(), backlogs: Backlogs::default(), gate, answers, leaving: LeavingProcesses::default(), n_removed: 0 }
-}
+    pub(crate) fn new(
+        driver: Driver,
+        node: NodeHandle,
+        core_parts: NodeParts,
+        writer: LogWriter,
+    ) -> Self {
+        let ServerParts { replica, storage, peers, instances, bridges, shares, metrics, .. } =
+            &*node.parts;
+        let transport = driver.links.transport();
+        let write_bytes = node.metrics().write_bytes.clone();
+        let disk = DiskWork::new(
+            writer,
+            Arc::clone(storage),
+            Arc::clone(replica),
+            Arc::clone(metrics),
+            write_bytes,
+        );
+        let gate = Gate::new(
+            node.process().clone(),
+            Arc::clone(instances),
+            Arc::clone(transport),
+            Arc::clone(storage),
+            Arc::clone(bridges),
+            shares.clone(),
+        );
+        let answers = PeerAnswers {
+            process: node.process().clone(),
+            peers: Arc::clone(peers),
+            bridges: Arc::clone(bridges),
+            transport: Arc::clone(transport),
+        };
+        let mut outputs = Vec::new();
+        let core = NodeProcess::new(core_parts, driver.clocks.now(), &mut outputs);
+        Self {
+            driver,
+            node,
+            core,
+            outputs,
+            disk,
+            waiters: Waiters::default(),
+            backlogs: Backlogs::default(),
+            gate,
+            answers,
+            leaving: LeavingProcesses::default(),
+            n_removed: 0,
+        }
+    }
 
-fn receive_for_replica(&mut self, message: ToReplica) {
-match message {
-ToReplica::Input(input) => {
-if let NodeInput::Written(written) = &input { self.node.parts.observer.synced(written.duration); self.disk.count_written(written); }
-self.step(input);
-}
-ToReplica::Inspect(query) => query(&self.core),
-ToReplica::AskCommitIndex(port) => self.ask_commit_index(port),
-ToReplica::WaitUntilApplied(index, port) => self.waiters.wait_until_applied(index, port),
-ToReplica::WaitForGroup(wait, port) => self.waiters.add(wait, port, self.core.replica().state()),
-ToReplica::DescribeBacklogs(groups, port) => send_reply(port, self.backlogs.describe(&self.core, groups, self.node.now())),
-}
-}
+    fn receive_for_replica(&mut self, message: ToReplica) {
+        match message {
+            ToReplica::Input(input) => {
+                if let NodeInput::Written(written) = &input {
+                    self.node.parts.observer.synced(written.duration);
+                    self.disk.count_written(written);
+                }
+                self.step(input);
+            }
+            ToReplica::Inspect(query) => query(&self.core),
+            ToReplica::AskCommitIndex(port) => self.ask_commit_index(port),
+            ToReplica::WaitUntilApplied(index, port) => {
+                self.waiters.wait_until_applied(index, port)
+            }
+            ToReplica::WaitForGroup(wait, port) => {
+                self.waiters.add(wait, port, self.core.replica().state())
+            }
+            ToReplica::DescribeBacklogs(groups, port) => {
+                send_reply(port, self.backlogs.describe(&self.core, groups, self.node.now()))
+            }
+        }
+    }
 
-fn receive_from_instance(&mut self, message: FromInstance) {
-match message {
-FromInstance::Linked { link, event, permits } => {
-self.pass_gate(|gate, cx| gate.link_event(&link, event, cx));
-drop(permits);
-}
-FromInstance::Hosted(link, event) => {
-let host = self.node.id();
-self.pass_gate(|gate, cx| gate.relayed_event(host, link, event, cx));
-}
-}
-}
+    fn receive_from_instance(&mut self, message: FromInstance) {
+        match message {
+            FromInstance::Linked { link, event, permits } => {
+                self.pass_gate(|gate, cx| gate.link_event(&link, event, cx));
+                drop(permits);
+            }
+            FromInstance::Hosted(link, event) => {
+                let host = self.node.id();
+                self.pass_gate(|gate, cx| gate.relayed_event(host, link, event, cx));
+            }
+        }
+    }
 
-/// Lets the gate handle news from an instance, and gives the core the inputs that have got in.
-fn pass_gate(&mut self, handle: impl FnOnce(&mut Gate, GateContext<'_>)) {
-let Self { gate, core, driver, waiters, leaving, .. } = self;
-handle(gate, GateContext { core, clocks: &driver.clocks, waiters, leaving });
-while let Some(input) = self.gate.next_input() { self.step(input); }
-}
+    /// Lets the gate handle news from an instance, and gives the core the inputs that have got in.
+    fn pass_gate(&mut self, handle: impl FnOnce(&mut Gate, GateContext<'_>)) {
+        let Self { gate, core, driver, waiters, leaving, .. } = self;
+        handle(gate, GateContext { core, clocks: &driver.clocks, waiters, leaving });
+        while let Some(input) = self.gate.next_input() {
+            self.step(input);
+        }
+    }
 
-fn execute_outputs(&mut self) {
-let mut outputs = mem::take(&mut self.outputs);
-for output in outputs.drain(..) {
-match output {
-NodeOutput::Process(Output::Compress(job)) => self.compress(job),
-NodeOutput::Process(output) => self.driver.execute(output),
-NodeOutput::Write(job) => self.disk.write(job),
-NodeOutput::Run(task) => self.disk.run(task),
-NodeOutput::Damaged(damage) => self.halt(&damage),
-NodeOutput::Note(note) => self.handle_note(&note),
-}
-}
-self.outputs = outputs;
-}
+    fn execute_outputs(&mut self) {
+        let mut outputs = mem::take(&mut self.outputs);
+        for output in outputs.drain(..) {
+            match output {
+                NodeOutput::Process(Output::Compress(job)) => self.compress(job),
+                NodeOutput::Process(output) => self.driver.execute(output),
+                NodeOutput::Write(job) => self.disk.write(job),
+                NodeOutput::Run(task) => self.disk.run(task),
+                NodeOutput::Damaged(damage) => self.halt(&damage),
+                NodeOutput::Note(note) => self.handle_note(&note),
+            }
+        }
+        self.outputs = outputs;
+    }
 
-/// Compresses a batch on the core runtime, because the thread of this actor limits the rate of the whole cluster.
-fn compress(&self, job: CompressionJob) {
-let pubsub = self.node.pubsub().clone();
-self.node.core().spawn(async move { pubsub.tell(Input::Compressed(job.run())) });
-}
+    /// Compresses a batch on the core runtime, because the thread of this actor limits the rate of the whole cluster.
+    fn compress(&self, job: CompressionJob) {
+        let pubsub = self.node.pubsub().clone();
+        self.node.core().spawn(async move { pubsub.tell(Input::Compressed(job.run())) });
+    }
 
-fn halt(&self, damage: &Damage) {
-// The replica has logged the damage. The process exits, so the reason is also written to disk
-// for the next start.
-let marked = damage.is_loss().then(|| mark(&*self.node.parts.storage.disk, &damage.to_string()));
-if let Some(Err(error)) = marked { error!(%error, "could not mark the directory as damaged"); }
-self.node.condition().set_draining();
-// The other nodes would advise replacing a node that only needs a newer program.
-if !matches!(damage, Damage::Version(_)) { self.driver.links.send_to_all(&PeerMessage::Halted { reason: damage.to_string() }); }
-self.node.core().spawn(async { sleep(HALT_NOTICE_DELAY).await; std::process::exit(EXIT_REPLACE); });
-}
+    fn halt(&self, damage: &Damage) {
+        // The replica has logged the damage. The process exits, so the reason is also written to disk
+        // for the next start.
+        let marked =
+            damage.is_loss().then(|| mark(&*self.node.parts.storage.disk, &damage.to_string()));
+        if let Some(Err(error)) = marked {
+            error!(%error, "could not mark the directory as damaged");
+        }
+        self.node.condition().set_draining();
+        // The other nodes would advise replacing a node that only needs a newer program.
+        if !matches!(damage, Damage::Version(_)) {
+            self.driver.links.send_to_all(&PeerMessage::Halted { reason: damage.to_string() });
+        }
+        self.node.core().spawn(async {
+            sleep(HALT_NOTICE_DELAY).await;
+            std::process::exit(EXIT_REPLACE);
+        });
+    }
 }
 
 impl Role for NodeRole {
-type Msg = ToNode;
-type Input = NodeInput<CommandPort>;
+    type Msg = ToNode;
+    type Input = NodeInput<CommandPort>;
 
-fn driver(&mut self) -> &mut Driver { &mut self.driver }
+    fn driver(&mut self) -> &mut Driver {
+        &mut self.driver
+    }
 
-fn receive(&mut self, message: ToNode) {
-match message {
-ToNode::Common(message) => self.receive_common(message),
-ToNode::Replica(message) => self.receive_for_replica(message),
-ToNode::Peers(message) => self.receive_for_peers(message),
-ToNode::Instance(message) => self.receive_from_instance(message),
-}
-}
+    fn receive(&mut self, message: ToNode) {
+        match message {
+            ToNode::Common(message) => self.receive_common(message),
+            ToNode::Replica(message) => self.receive_for_replica(message),
+            ToNode::Peers(message) => self.receive_for_peers(message),
+            ToNode::Instance(message) => self.receive_from_instance(message),
+        }
+    }
 
-fn link_event(&mut self, event: LinkEvent) {
-match event {
-LinkEvent::Up(peer) => self.peer_linked(peer),
-LinkEvent::Down(peer) => self.peer_lost(peer),
-LinkEvent::Message { from, body } => {
-if let Some(message) = self.driver.links.decode(from, &body) { self.peer_message(from, message); }
-}
-}
-}
+    fn link_event(&mut self, event: LinkEvent) {
+        match event {
+            LinkEvent::Up(peer) => self.peer_linked(peer),
+            LinkEvent::Down(peer) => self.peer_lost(peer),
+            LinkEvent::Message { from, body } => {
+                if let Some(message) = self.driver.links.decode(from, &body) {
+                    self.peer_message(from, message);
+                }
+            }
+        }
+    }
 
-fn apply(&mut self, now: StepTime, input: NodeInput<CommandPort>) {
-self.core.step(now, input, &mut self.outputs);
-self.execute_outputs();
-let replica = self.core.replica();
-let state = replica.state();
-let parts = &self.node.parts;
-self.waiters.sweep(now.mono, state);
-parts.replica.cluster_time.update(replica.cluster_ms(now), now.mono);
-parts.metrics.scheduled_events.set(i64::try_from(state.n_scheduled()).unwrap_or(i64::MAX));
-parts.catalog.topics.set_limits(state.full_schedules(), state.disk_shares());
-}
+    fn apply(&mut self, now: StepTime, input: NodeInput<CommandPort>) {
+        self.core.step(now, input, &mut self.outputs);
+        self.execute_outputs();
+        let replica = self.core.replica();
+        let state = replica.state();
+        let parts = &self.node.parts;
+        self.waiters.sweep(now.mono, state);
+        parts.replica.cluster_time.update(replica.cluster_ms(now), now.mono);
+        parts.metrics.scheduled_events.set(i64::try_from(state.n_scheduled()).unwrap_or(i64::MAX));
+        parts.catalog.topics.set_limits(state.full_schedules(), state.disk_shares());
+    }
 
-fn deliver_some(&mut self, now: StepTime) -> bool {
-let has_delivered = self.core.deliver(now, &mut self.outputs);
-if has_delivered { self.execute_outputs(); }
-has_delivered
-}
+    fn deliver_some(&mut self, now: StepTime) -> bool {
+        let has_delivered = self.core.deliver(now, &mut self.outputs);
+        if has_delivered {
+            self.execute_outputs();
+        }
+        has_delivered
+    }
 
-fn agree_on_time(&mut self) {
-let replica = self.core.replica();
-let is_only_voter = replica.is_voter() && replica.members().values().filter(|&&votes| votes).count() == 1;
-self.driver.clocks.agree(is_only_voter, self.node.parts.storage.reader.newest_stored_ms());
-}
+    fn agree_on_time(&mut self) {
+        let replica = self.core.replica();
+        let is_only_voter =
+            replica.is_voter() && replica.members().values().filter(|&&votes| votes).count() == 1;
+        self.driver.clocks.agree(is_only_voter, self.node.parts.storage.reader.newest_stored_ms());
+    }
 
-fn wake_at(&self) -> Duration { self.core.wake_at() }
+    fn wake_at(&self) -> Duration {
+        self.core.wake_at()
+    }
 
-fn leader(&self) -> Leader { self.core.leader() }
+    fn leader(&self) -> Leader {
+        self.core.leader()
+    }
 
-fn member_lease_end(&self) -> Duration { self.core.member_lease_end() }
+    fn member_lease_end(&self) -> Duration {
+        self.core.member_lease_end()
+    }
 
-fn is_drained(&self) -> bool { self.core.is_drained() && !self.node.parts.instances.relay.hosts_instances() }
+    fn is_drained(&self) -> bool {
+        self.core.is_drained() && !self.node.parts.instances.relay.hosts_instances()
+    }
 
-fn after_message(&mut self, now: Duration) {
-let replica = self.core.replica();
-self.gate.check_links(now, replica.state());
-if self.node.parts.peers.carrier.is_some() {
-self.waiters.note_applied(replica.status().applied);
-if self.n_removed != replica.removed().count() { self.disconnect_removed_nodes(); }
-}
-}
+    fn after_message(&mut self, now: Duration) {
+        let replica = self.core.replica();
+        self.gate.check_links(now, replica.state());
+        if self.node.parts.peers.carrier.is_some() {
+            self.waiters.note_applied(replica.status().applied);
+            if self.n_removed != replica.removed().count() {
+                self.disconnect_removed_nodes();
+            }
+        }
+    }
 
-fn stopped(&mut self) { self.node.parts.instances.links.close_all("the node has stopped"); }
+    fn stopped(&mut self) {
+        self.node.parts.instances.links.close_all("the node has stopped");
+    }
 }

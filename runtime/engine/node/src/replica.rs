@@ -20,8 +20,8 @@ use tidings_actors::messages::to_pubsub::{CommandPort, CommandResult};
 use tidings_actors::status::condition::Condition;
 use tidings_core::Leader;
 use tidings_log::Reader;
-use tidings_node_core::{NodeInput, NodeProcess};
 use tidings_node_core::backlog::Backlog;
+use tidings_node_core::{NodeInput, NodeProcess};
 use tidings_replica::Replica;
 use tidings_state_machine::{StateMachine, SubscriptionView};
 use tidings_types::id::GroupId;
@@ -41,90 +41,129 @@ type Inspection = Box<dyn FnOnce(&NodeProcess<CommandPort>) + Send>;
 
 /// A message to the PubSub actor of a node that concerns its replica.
 pub(crate) enum ToReplica {
-/// An input of the core.
-Input(NodeInput<CommandPort>),
-Inspect(Inspection),
-/// Asks the leader, which can be this node, for the last committed entry.
-AskCommitIndex(RpcReplyPort<PeerResult>),
-/// Asks for a reply once this node has applied the log up to this entry.
-WaitUntilApplied(LogIndex, RpcReplyPort<()>),
-/// Asks for a reply once this node knows that a group has reached a goal.
-WaitForGroup(Wait, RpcReplyPort<WaitEnd>),
-/// Asks which events of these groups wait, and why.
-DescribeBacklogs(BTreeSet<GroupId>, RpcReplyPort<BTreeMap<GroupId, Backlog>>),
+    /// An input of the core.
+    Input(NodeInput<CommandPort>),
+    Inspect(Inspection),
+    /// Asks the leader, which can be this node, for the last committed entry.
+    AskCommitIndex(RpcReplyPort<PeerResult>),
+    /// Asks for a reply once this node has applied the log up to this entry.
+    WaitUntilApplied(LogIndex, RpcReplyPort<()>),
+    /// Asks for a reply once this node knows that a group has reached a goal.
+    WaitForGroup(Wait, RpcReplyPort<WaitEnd>),
+    /// Asks which events of these groups wait, and why.
+    DescribeBacklogs(BTreeSet<GroupId>, RpcReplyPort<BTreeMap<GroupId, Backlog>>),
 }
 
 /// The way to the replica. Its asynchronous methods fail if the node has stopped or does not answer.
 pub(crate) struct ReplicaClient {
-pub(crate) address: Address<ToReplica>,
-pub(crate) clock: Arc<dyn Clock>,
-pub(crate) cluster_time: ClusterTime,
-condition: Arc<Condition>,
-log: Reader,
-has_peers: bool,
+    pub(crate) address: Address<ToReplica>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) cluster_time: ClusterTime,
+    condition: Arc<Condition>,
+    log: Reader,
+    has_peers: bool,
 }
 
 impl ReplicaClient {
-pub(crate) fn new(address: Address<ToReplica>, clock: Arc<dyn Clock>, condition: Arc<Condition>, log: Reader, has_peers: bool) -> Self {
-Self { address, clock, cluster_time: ClusterTime::default(), condition, log, has_peers }
-}
+    pub(crate) fn new(
+        address: Address<ToReplica>,
+        clock: Arc<dyn Clock>,
+        condition: Arc<Condition>,
+        log: Reader,
+        has_peers: bool,
+    ) -> Self {
+        Self { address, clock, cluster_time: ClusterTime::default(), condition, log, has_peers }
+    }
 
-pub(crate) fn is_leader(&self) -> bool { self.condition.leader() == Leader::This }
+    pub(crate) fn is_leader(&self) -> bool {
+        self.condition.leader() == Leader::This
+    }
 
-/// Gives the core an input that has no result.
-pub(crate) fn tell(&self, input: NodeInput<CommandPort>) { self.address.tell(ToReplica::Input(input)); }
+    /// Gives the core an input that has no result.
+    pub(crate) fn tell(&self, input: NodeInput<CommandPort>) {
+        self.address.tell(ToReplica::Input(input));
+    }
 
-/// Gives the core an input, and waits until the log has its result.
-pub(crate) async fn submit(&self, input: impl FnOnce(CommandPort) -> NodeInput<CommandPort>) -> CommandResult { self.address.call(|reply| ToReplica::Input(input(reply))).await? }
+    /// Gives the core an input, and waits until the log has its result.
+    pub(crate) async fn submit(
+        &self,
+        input: impl FnOnce(CommandPort) -> NodeInput<CommandPort>,
+    ) -> CommandResult {
+        self.address.call(|reply| ToReplica::Input(input(reply))).await?
+    }
 
-/// Runs a closure on the core, between two steps of the actor.
-pub(crate) async fn inspect<T: Send + 'static>(&self, query: impl FnOnce(&NodeProcess<CommandPort>) -> T + Send + 'static) -> Result<T, CallError> {
-let inspect = |port| {
-let inspection = move |core: &NodeProcess<_>| send_reply(port, query(core));
-ToReplica::Inspect(Box::new(inspection))
-};
-self.address.call(inspect).await
-}
+    /// Runs a closure on the core, between two steps of the actor.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&NodeProcess<CommandPort>) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let inspect = |port| {
+            let inspection = move |core: &NodeProcess<_>| send_reply(port, query(core));
+            ToReplica::Inspect(Box::new(inspection))
+        };
+        self.address.call(inspect).await
+    }
 
-/// Runs a closure on the replica, between two steps of the actor.
-pub(crate) async fn inspect_replica<T: Send + 'static>(&self, query: impl FnOnce(&Replica) -> T + Send + 'static) -> Result<T, CallError> { self.inspect(|core| query(core.replica())).await }
+    /// Runs a closure on the replica, between two steps of the actor.
+    pub(crate) async fn inspect_replica<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Replica) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        self.inspect(|core| query(core.replica())).await
+    }
 
-/// Runs a closure on the replicated state, between two steps of the actor.
-pub(crate) async fn read_state<T: Send + 'static>(&self, query: impl FnOnce(&StateMachine) -> T + Send + 'static) -> Result<T, CallError> { self.inspect_replica(|replica| query(replica.state())).await }
+    /// Runs a closure on the replicated state, between two steps of the actor.
+    pub(crate) async fn read_state<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&StateMachine) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        self.inspect_replica(|replica| query(replica.state())).await
+    }
 
-/// Waits until this node has applied everything that the cluster had committed when this was called.
-pub(crate) async fn catch_up(&self) -> Result<(), CommandError> {
-let deadline = self.clock.now() + LEADER_WAIT_MAX;
-if !self.has_peers {
-// A lone node has applied its last entries only once it leads.
-while !self.is_leader() && self.clock.now() < deadline { sleep(RETRY_INTERVAL).await; }
-return self.is_leader().then_some(()).ok_or(CommandError::NotProposed);
-}
-loop {
-match self.address.call(ToReplica::AskCommitIndex).await? {
-Ok(PeerReply::CommitIndex(index)) => return self.wait_until_applied(index).await,
-_ if self.clock.now() >= deadline => return Err(CommandError::NotProposed),
-_ => sleep(RETRY_INTERVAL).await,
-}
-}
-}
+    /// Waits until this node has applied everything that the cluster had committed when this was called.
+    pub(crate) async fn catch_up(&self) -> Result<(), CommandError> {
+        let deadline = self.clock.now() + LEADER_WAIT_MAX;
+        if !self.has_peers {
+            // A lone node has applied its last entries only once it leads.
+            while !self.is_leader() && self.clock.now() < deadline {
+                sleep(RETRY_INTERVAL).await;
+            }
+            return self.is_leader().then_some(()).ok_or(CommandError::NotProposed);
+        }
+        loop {
+            match self.address.call(ToReplica::AskCommitIndex).await? {
+                Ok(PeerReply::CommitIndex(index)) => return self.wait_until_applied(index).await,
+                _ if self.clock.now() >= deadline => return Err(CommandError::NotProposed),
+                _ => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
 
-/// Waits until this node has applied an entry. A node with a full disk may take no entries for a long time. Its
-/// callers had better ask another node.
-async fn wait_until_applied(&self, index: LogIndex) -> Result<(), CommandError> {
-let applied = self.address.call(|port| ToReplica::WaitUntilApplied(index, port));
-if self.log.spare_bytes() > 0 { return Ok(applied.await?); }
-Ok(timeout(FULL_DISK_WAIT_MAX, applied).await.map_err(|_| CommandError::NotProposed)??)
-}
+    /// Waits until this node has applied an entry. A node with a full disk may take no entries for a long time. Its
+    /// callers had better ask another node.
+    async fn wait_until_applied(&self, index: LogIndex) -> Result<(), CommandError> {
+        let applied = self.address.call(|port| ToReplica::WaitUntilApplied(index, port));
+        if self.log.spare_bytes() > 0 {
+            return Ok(applied.await?);
+        }
+        Ok(timeout(FULL_DISK_WAIT_MAX, applied).await.map_err(|_| CommandError::NotProposed)??)
+    }
 }
 
 /// The position of a group; `None` if the group does not exist, or if the end of one of its topics says nothing
 /// yet, because the cell is still reading the backlog of that topic from the broker.
-pub(crate) fn group_position(state: &StateMachine, group: &GroupName, behind_broker: &[TopicName]) -> Option<GroupPosition> {
-let group = state.group(group)?;
-let position = |it: &SubscriptionView| TopicPosition { topic: it.topic, floor: it.floor, end: it.end };
-let topics: Vec<_> = group.subscriptions.iter().map(position).collect();
-let mut behind = behind_broker.iter().filter_map(|name| state.topic_id(name));
-if behind.any(|topic| topics.iter().any(|position| position.topic == topic)) { return None; }
-Some(GroupPosition { epoch: group.epoch, topics })
+pub(crate) fn group_position(
+    state: &StateMachine,
+    group: &GroupName,
+    behind_broker: &[TopicName],
+) -> Option<GroupPosition> {
+    let group = state.group(group)?;
+    let position =
+        |it: &SubscriptionView| TopicPosition { topic: it.topic, floor: it.floor, end: it.end };
+    let topics: Vec<_> = group.subscriptions.iter().map(position).collect();
+    let mut behind = behind_broker.iter().filter_map(|name| state.topic_id(name));
+    if behind.any(|topic| topics.iter().any(|position| position.topic == topic)) {
+        return None;
+    }
+    Some(GroupPosition { epoch: group.epoch, topics })
 }

@@ -30,7 +30,6 @@ struct Inner {
     generation: u64,
     /// The mistaken types, each with the time of its last event.
     mistakes: BTreeMap<(TopicId, UnhandledType), Duration>,
-    
 }
 
 /// The mistakes with types and schemas that a node has seen.
@@ -81,15 +80,7 @@ impl SchemaTable {
         }
     }
 
-
-
-
-
-    pub(crate) fn report(
-        &self,
-        now: Duration,
-        catalog: &Catalog,
-    ) -> SchemaReport {
+    pub(crate) fn report(&self, now: Duration, catalog: &Catalog) -> SchemaReport {
         let inner = self.lock();
         let recent = inner.mistakes.iter().filter(|(_, seen)| now < **seen + MISTAKE_SHOWN_FOR);
         let invalid = inner.rules.values().flat_map(|rules| rules.invalid_schemas());

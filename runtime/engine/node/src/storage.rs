@@ -19,19 +19,26 @@ use crate::storage::running_backups::RunningBackups;
 
 /// The log and the store of a node.
 pub(crate) struct Storage {
-pub(crate) disk: Arc<dyn Disk>, pub(crate) reader: Reader, pub(crate) store: Store,
-/// The runtime whose blocking pool waits for the disk.
-pub(crate) core: Handle,
-/// Whether events are read on the caller's thread. Tests need it, because a paused clock
-/// advances while another thread reads.
-pub(crate) reads_inline: bool,
-pub(crate) backups: RunningBackups,
-errors: Mutex<WriteErrors>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) reader: Reader,
+    pub(crate) store: Store,
+    /// The runtime whose blocking pool waits for the disk.
+    pub(crate) core: Handle,
+    /// Whether events are read on the caller's thread. Tests need it, because a paused clock
+    /// advances while another thread reads.
+    pub(crate) reads_inline: bool,
+    pub(crate) backups: RunningBackups,
+    errors: Mutex<WriteErrors>,
 }
 
 /// Why the last write of each kind has failed.
 #[derive(Clone, Default)]
-struct WriteErrors { checkpoint: Option<String>, archive: Option<String>, store: Option<String>, wipe: Option<String> }
+struct WriteErrors {
+    checkpoint: Option<String>,
+    archive: Option<String>,
+    store: Option<String>,
+    wipe: Option<String>,
+}
 
 /// The state of a node's log on disk.
 #[derive(Clone, Debug)]
@@ -58,9 +65,22 @@ pub struct LogReport {
 }
 
 impl Storage {
-pub(crate) fn new(disk: Arc<dyn Disk>, replica: &Replica, core: Handle, reads_inline: bool) -> Self {
-Self { disk, reader: replica.reader(), store: replica.store().clone(), core, reads_inline, backups: RunningBackups::default(), errors: Mutex::default() }
-}
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        replica: &Replica,
+        core: Handle,
+        reads_inline: bool,
+    ) -> Self {
+        Self {
+            disk,
+            reader: replica.reader(),
+            store: replica.store().clone(),
+            core,
+            reads_inline,
+            backups: RunningBackups::default(),
+            errors: Mutex::default(),
+        }
+    }
 
     /// Runs a read that can wait for the disk on the blocking pool, or inline in tests.
     pub(crate) async fn run_blocking<T: Send + 'static>(
@@ -70,29 +90,44 @@ Self { disk, reader: replica.reader(), store: replica.store().clone(), core, rea
         if self.reads_inline { Ok(read()) } else { self.core.spawn_blocking(read).await }
     }
 
-/// Keeps the error of the last write of each kind for the node's status.
-pub(crate) fn note_written(&self, written: &Written) {
-let mut errors = self.lock_errors();
-match written {
-Written::Checkpoint(outcome) => errors.checkpoint = outcome.clone().err(),
-Written::Archive(outcome) => errors.archive = outcome.clone().err(),
-Written::Wipe(outcome) => errors.wipe = outcome.as_ref().err().map(ToString::to_string),
-Written::Store(outcome) => errors.store = outcome.as_ref().err().map(ToString::to_string),
-}
-}
+    /// Keeps the error of the last write of each kind for the node's status.
+    pub(crate) fn note_written(&self, written: &Written) {
+        let mut errors = self.lock_errors();
+        match written {
+            Written::Checkpoint(outcome) => errors.checkpoint = outcome.clone().err(),
+            Written::Archive(outcome) => errors.archive = outcome.clone().err(),
+            Written::Wipe(outcome) => errors.wipe = outcome.as_ref().err().map(ToString::to_string),
+            Written::Store(outcome) => {
+                errors.store = outcome.as_ref().err().map(ToString::to_string)
+            }
+        }
+    }
 
-/// Keeps the error of a check of the store's file.
-pub(crate) fn note_store_error(&self, error: String) { self.lock_errors().store = Some(error); }
+    /// Keeps the error of a check of the store's file.
+    pub(crate) fn note_store_error(&self, error: String) {
+        self.lock_errors().store = Some(error);
+    }
 
-pub(crate) fn report(&self) -> LogReport {
-let Self { reader, store, .. } = self;
-let WriteErrors { checkpoint, archive, store: store_error, wipe } = self.lock_errors().clone();
-LogReport { n_bytes: reader.log_bytes(), space: reader.space(), lacks_descriptor: reader.lacks_descriptor(), damage: reader.damage(), repaired_files: reader.repaired_files().to_vec(),
-checkpoint_error: checkpoint, archive_error: archive, store_error, wipe_error: wipe, store_buffer_bytes: store.buffer_bytes() as u64 }
-}
+    pub(crate) fn report(&self) -> LogReport {
+        let Self { reader, store, .. } = self;
+        let WriteErrors { checkpoint, archive, store: store_error, wipe } =
+            self.lock_errors().clone();
+        LogReport {
+            n_bytes: reader.log_bytes(),
+            space: reader.space(),
+            lacks_descriptor: reader.lacks_descriptor(),
+            damage: reader.damage(),
+            repaired_files: reader.repaired_files().to_vec(),
+            checkpoint_error: checkpoint,
+            archive_error: archive,
+            store_error,
+            wipe_error: wipe,
+            store_buffer_bytes: store.buffer_bytes() as u64,
+        }
+    }
 
-fn lock_errors(&self) -> MutexGuard<'_, WriteErrors> {
-// Each error is replaced as a whole, so a poisoned lock is safe to use.
-self.errors.lock().unwrap_or_else(PoisonError::into_inner)
-}
+    fn lock_errors(&self) -> MutexGuard<'_, WriteErrors> {
+        // Each error is replaced as a whole, so a poisoned lock is safe to use.
+        self.errors.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

@@ -1,8 +1,8 @@
 //! The clock of a node in test mode, and the source of events for which it waits.
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tidings_actors::time::clock::SystemClock;
@@ -63,4 +63,3 @@ pub trait TestSource: std::fmt::Debug + Send + Sync {
     /// Succeeds if the source has no event after this position.
     fn check_ends_at(&self, position: u64) -> SourceCheck<'_>;
 }
-

@@ -134,15 +134,36 @@ impl TestCore {
         let mut outputs = Vec::new();
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let core = Box::new(ReplicaCore::open(options, recovered, now, &mut outputs)?);
-        let profile = Profile { cluster: identity.cluster, id: ProcessId { node, incarnation: identity.incarnation }, owner: node.into(), data_dir: data.clone(), credential: None, started: Duration::ZERO, timeout_factor: network.is_some().then_some(timeout_factor) };
-let runtimes = Runtimes { services: services_runtime.unwrap_or_else(Handle::current), ..Runtimes::all_on(&Handle::current()) };
-// Each start needs other producer ids, as on a real node.
-let seed = identity.incarnation.get() << 32 | u64::from(node.get());
-let process = ProcessOptions::new(profile, runtimes, Arc::<RuntimeClock>::clone(&clock), seed);
-let setup = NodeSetup { observer, reads_inline: true, payload_bytes: PAYLOAD_BYTES_DEFAULT, retention: Retention::FOREVER, wipe_within: WIPE_WITHIN, carrier: network.as_ref().map(|network| network.carrier(node)), instances_address: None, test_clock: None };
-let writer = LogWriter::Inline(Box::new(writer));
-let opened = OpenReplica { replica: core, outputs, writer, disk: shared };
-let (actors, handle) = wire(process, setup, opened, services).await;
+        let profile = Profile {
+            cluster: identity.cluster,
+            id: ProcessId { node, incarnation: identity.incarnation },
+            owner: node.into(),
+            data_dir: data.clone(),
+            credential: None,
+            started: Duration::ZERO,
+            timeout_factor: network.is_some().then_some(timeout_factor),
+        };
+        let runtimes = Runtimes {
+            services: services_runtime.unwrap_or_else(Handle::current),
+            ..Runtimes::all_on(&Handle::current())
+        };
+        // Each start needs other producer ids, as on a real node.
+        let seed = identity.incarnation.get() << 32 | u64::from(node.get());
+        let process =
+            ProcessOptions::new(profile, runtimes, Arc::<RuntimeClock>::clone(&clock), seed);
+        let setup = NodeSetup {
+            observer,
+            reads_inline: true,
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            retention: Retention::FOREVER,
+            wipe_within: WIPE_WITHIN,
+            carrier: network.as_ref().map(|network| network.carrier(node)),
+            instances_address: None,
+            test_clock: None,
+        };
+        let writer = LogWriter::Inline(Box::new(writer));
+        let opened = OpenReplica { replica: core, outputs, writer, disk: shared };
+        let (actors, handle) = wire(process, setup, opened, services).await;
         if let Some(network) = &network {
             network.join(handle.clone());
         }

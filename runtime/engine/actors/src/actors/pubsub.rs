@@ -18,7 +18,7 @@ use std::mem;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, Message};
-use tidings_core::{Leader, member};
+use tidings_core::{Input, Leader, member};
 use tidings_link::LinkEvent;
 use tidings_types::seam::StepTime;
 

@@ -1,5 +1,6 @@
 //! The handle of an instance, which answers its probes.
 
+use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 

@@ -8,11 +8,10 @@ use tokio::join;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use crate::actors::pubsub::links::ask;
 use crate::error::CommandError;
 use crate::instance::handle::InstanceHandle;
 use crate::instance::leader_view::LeaderView;
-use crate::instance::question::{InstanceReport, Program, Question, ReportAnswer};
+use crate::instance::question::{InstanceReport, Program, Question, ReportAnswer, ask};
 use crate::process::ProcessHandle;
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -11,13 +11,12 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::sleep;
 
-use crate::actors::pubsub::links::ask;
 use crate::catalog::Catalog;
 use crate::cluster::{
     BoxFuture, Cluster, Goal, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
-use crate::instance::question::{ClusterView, Question};
+use crate::instance::question::{ClusterView, Question, ask};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
 
 /// The [`Cluster`] of an instance.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_core::worker_batches::BatchReport;
-use tidings_core::{Leader, Note, Output, Process, PublishedBatch, member};
+use tidings_core::{Input, Leader, Note, Output, Process, PublishedBatch, member};
 use tidings_link::LinkEvent;
 use tidings_types::id::GroupId;
 use tidings_types::seam::StepTime;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_types::id::ProcessId;
-use tidings_types::offset::{CommitMark, LogIndex};
+use tidings_types::layout::entry::CommitMark;
+use tidings_types::offset::LogIndex;
 
 use crate::time::clock_agreement::ClockReading;
 

@@ -37,11 +37,6 @@ impl NodeHandle {
 
     /// Tells operators that a backup has gone ahead without its record in the audit topic.
     pub fn note_unaudited_backup(&self, message: &str) {
-        self.parts.observer.incident(
-            self.wall_ms(),
-            IncidentKind::BackupNotAudited,
-            None,
-            message,
-        );
+        self.parts.observer.incident(self.wall_ms(), IncidentKind::BackupNotAudited, None, message);
     }
 }

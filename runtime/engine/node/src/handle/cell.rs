@@ -11,12 +11,6 @@ use tokio::time::sleep;
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
-
-
-
-
-
-
     /// Records the cell of this node in the log. The process ends if the log has another cell, which a node that is
     /// new or behind cannot know when it starts.
     pub(crate) async fn join_cells(self, settings: Option<CellSettings>, seed: u64) {
@@ -25,7 +19,8 @@ impl NodeHandle {
                 Ok(()) | Err(CommandError::Call(CallError::Stopped)) => return,
                 Err(CommandError::Refused(refused)) => {
                     return self
-                        .condition().fail(ServiceFailure::WrongCell { reason: refused.to_string() });
+                        .condition()
+                        .fail(ServiceFailure::WrongCell { reason: refused.to_string() });
                 }
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }

@@ -42,7 +42,7 @@ pub struct DeliveryHold {
 impl Drop for DeliveryHold {
     fn drop(&mut self) {
         let input = NodeInput::HoldDelivery { group: self.group, is_on_hold: false };
-self.replica.tell(ToReplica::Input(input));
+        self.replica.tell(ToReplica::Input(input));
     }
 }
 
@@ -61,8 +61,10 @@ impl Drop for KeyHold {
 }
 
 impl NodeHandle {
-/// Returns access to the actions of operators that are no commands in the log.
-pub fn control(&self) -> Control { Control { node: self.clone() } }
+    /// Returns access to the actions of operators that are no commands in the log.
+    pub fn control(&self) -> Control {
+        Control { node: self.clone() }
+    }
 }
 
 impl Control {
@@ -70,11 +72,13 @@ impl Control {
     /// service. An instance gets the request within a second.
     pub fn restart_service(&self, name: &GroupName) -> Vec<NodeId> {
         let node = &self.node;
-let is_here = node.registry().restart(name, node.id());
-let mut processes = Vec::from_iter(is_here.then_some(node.id()));
-if node.is_leader() { processes.extend(node.parts.instances.links.request_restart(name)); }
-processes
-}
+        let is_here = node.registry().restart(name, node.id());
+        let mut processes = Vec::from_iter(is_here.then_some(node.id()));
+        if node.is_leader() {
+            processes.extend(node.parts.instances.links.request_restart(name));
+        }
+        processes
+    }
 
     /// Starts no further event of a group, if this node leads. Events in flight are finished.
     pub fn hold_delivery(&self, group: GroupId) -> DeliveryHold {
@@ -107,7 +111,12 @@ processes
     /// [`CommandError::NotProposed`] if this node does not lead. After [`CommandError::Unknown`] or
     /// [`CommandError::Call`] the change may have been made.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), CommandError> {
-        self.node.parts.replica.submit(|reply| NodeInput::ChangeReplicas { change, reply }).await.map(drop)
+        self.node
+            .parts
+            .replica
+            .submit(|reply| NodeInput::ChangeReplicas { change, reply })
+            .await
+            .map(drop)
     }
 
     /// Sets or removes the state of a key in a stateful group, and waits until that is committed. Returns whether
@@ -117,7 +126,12 @@ processes
     /// [`CommandError::NotProposed`] if this node does not lead, or is busy. [`CommandError::Refused`] if the group
     /// is not stateful. After other errors the change may have been made.
     pub async fn edit_state(&self, group: GroupId, edit: StateEdit) -> Result<bool, CommandError> {
-        let reply = self.node.parts.replica.submit(|reply| NodeInput::EditState { group, edit, reply }).await?;
+        let reply = self
+            .node
+            .parts
+            .replica
+            .submit(|reply| NodeInput::EditState { group, edit, reply })
+            .await?;
         Ok(reply == CommandReply::StateEdited { had_row: true })
     }
 
@@ -164,12 +178,8 @@ processes
     ) -> BTreeMap<NodeId, T> {
         self.node.parts.peers.ask_all(&admin_request(question), wait_max).await
     }
-
-
 }
 
 fn admin_request(question: &impl Serialize) -> PeerRequest {
     PeerRequest::Admin(serde_json::to_vec(question).expect("questions are plain data").into())
 }
-
-

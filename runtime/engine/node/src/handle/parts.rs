@@ -25,15 +25,33 @@ use crate::test_mode::TestMode;
 
 /// The parts to which a node's handle gives access. Code that needs only a few of them keeps those, and no handle.
 pub(crate) struct ServerParts {
-pub(crate) pubsub: PubSubClient, pub(crate) catalog: Arc<Catalog>,
-pub(crate) replica: Arc<ReplicaClient>, pub(crate) storage: Arc<Storage>, pub(crate) peers: Arc<Peers>, pub(crate) instances: Arc<Instances>, pub(crate) bridges: Arc<Bridges>,
-pub(crate) credentials: CredentialTable, pub(crate) shares: Shares, pub(crate) turns: Turns, pub(crate) schemas: SchemaTable,
-pub(crate) metrics: Arc<NodeMetrics>, pub(crate) observer: Arc<dyn Observer>, pub(crate) shortages: Arc<Shortages>, pub(crate) suspensions: Arc<Suspensions>,
-pub(crate) retention: Retention, pub(crate) wipe_within: Duration,
-/// Set if a test can advance the time of this node.
-pub(crate) test_mode: Option<TestMode>,
+    pub(crate) pubsub: PubSubClient,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) replica: Arc<ReplicaClient>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) instances: Arc<Instances>,
+    pub(crate) bridges: Arc<Bridges>,
+    pub(crate) credentials: CredentialTable,
+    pub(crate) shares: Shares,
+    pub(crate) turns: Turns,
+    pub(crate) schemas: SchemaTable,
+    pub(crate) metrics: Arc<NodeMetrics>,
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) shortages: Arc<Shortages>,
+    pub(crate) suspensions: Arc<Suspensions>,
+    pub(crate) retention: Retention,
+    pub(crate) wipe_within: Duration,
+    /// Set if a test can advance the time of this node.
+    pub(crate) test_mode: Option<TestMode>,
 }
 
 impl ServerParts {
-pub(crate) fn reader(&self) -> EventReader { EventReader { storage: Arc::clone(&self.storage), replica: Arc::clone(&self.replica), catalog: Arc::clone(&self.catalog) } }
+    pub(crate) fn reader(&self) -> EventReader {
+        EventReader {
+            storage: Arc::clone(&self.storage),
+            replica: Arc::clone(&self.replica),
+            catalog: Arc::clone(&self.catalog),
+        }
+    }
 }

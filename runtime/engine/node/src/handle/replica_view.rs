@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_actors::cluster::{BoxFuture, Cluster, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd};
+use tidings_actors::cluster::{
+    BoxFuture, Cluster, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd,
+};
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_state_machine::StateMachine;
@@ -27,72 +29,97 @@ use crate::storage::reader::FORGET_SEARCH_BYTES;
 const SERVED_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Cluster for ServerParts {
-fn catch_up(&self) -> BoxFuture<'_, Result<(), CommandError>> { Box::pin(self.replica.catch_up()) }
+    fn catch_up(&self) -> BoxFuture<'_, Result<(), CommandError>> {
+        Box::pin(self.replica.catch_up())
+    }
 
-fn learn_topic(&self, _: &TopicName, _: TopicId) {}
+    fn learn_topic(&self, _: &TopicName, _: TopicId) {}
 
-fn learn_group(&self, _: &GroupName, _: GroupId) {}
+    fn learn_group(&self, _: &GroupName, _: GroupId) {}
 
-/// Does not wait, because a node has the cell in its settings.
-fn learn_cell(&self) -> BoxFuture<'_, Result<(), CommandError>> { Box::pin(async { Ok(()) }) }
+    /// Does not wait, because a node has the cell in its settings.
+    fn learn_cell(&self) -> BoxFuture<'_, Result<(), CommandError>> {
+        Box::pin(async { Ok(()) })
+    }
 
-fn forget_retired_types<'a>(&'a self, group: &'a GroupName, handled: &'a EventFilters, add_handled: Command) -> BoxFuture<'a, Result<(), CommandError>> { Box::pin(self.forget_types_except(group, handled, add_handled)) }
+    fn forget_retired_types<'a>(
+        &'a self,
+        group: &'a GroupName,
+        handled: &'a EventFilters,
+        add_handled: Command,
+    ) -> BoxFuture<'a, Result<(), CommandError>> {
+        Box::pin(self.forget_types_except(group, handled, add_handled))
+    }
 
-fn is_subscribed<'a>(&'a self, group: &'a GroupName, topic: &'a TopicName) -> BoxFuture<'a, Result<bool, CommandError>> {
-let here = move || {
-let group = group.clone();
-let topic = topic.clone();
-self.replica.read_state(move |state| state.find_subscription(&group, &topic).is_some())
-};
-Box::pin(async move {
-if here().await? { return Ok(true); }
-// The group may be new, and this node may not have applied that yet.
-self.replica.catch_up().await?;
-Ok(here().await?)
-})
-}
+    fn is_subscribed<'a>(
+        &'a self,
+        group: &'a GroupName,
+        topic: &'a TopicName,
+    ) -> BoxFuture<'a, Result<bool, CommandError>> {
+        let here = move || {
+            let group = group.clone();
+            let topic = topic.clone();
+            self.replica.read_state(move |state| state.find_subscription(&group, &topic).is_some())
+        };
+        Box::pin(async move {
+            if here().await? {
+                return Ok(true);
+            }
+            // The group may be new, and this node may not have applied that yet.
+            self.replica.catch_up().await?;
+            Ok(here().await?)
+        })
+    }
 
-fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>> {
-Box::pin(async {
-let (port, ended) = oneshot::channel();
-self.replica.address.send(ToReplica::WaitForGroup(wait, port.into()))?;
-ended.await.map_err(|_| CallError::Stopped)
-})
-}
+    fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>> {
+        Box::pin(async {
+            let (port, ended) = oneshot::channel();
+            self.replica.address.send(ToReplica::WaitForGroup(wait, port.into()))?;
+            ended.await.map_err(|_| CallError::Stopped)
+        })
+    }
 
-fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>> {
-Box::pin(async {
-self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
-let lookup = self.replica.read_state(|state| KeyLookup::resolve(query, state)).await;
-let (_, reading) = lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?;
-Ok(reading)
-})
-}
+    fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>> {
+        Box::pin(async {
+            self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
+            let lookup = self.replica.read_state(|state| KeyLookup::resolve(query, state)).await;
+            let (_, reading) =
+                lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?;
+            Ok(reading)
+        })
+    }
 
-fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {
-Box::pin(async {
-// This comes first, so that the state has the backlog of each topic that is not behind.
-let behind_broker = self.topics_behind_broker().await?;
-self.replica.catch_up().await.ok()?;
-let find = move |state: &StateMachine| group_position(state, &group, &behind_broker);
-self.replica.read_state(find).await.ok()?
-})
-}
+    fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {
+        Box::pin(async {
+            // This comes first, so that the state has the backlog of each topic that is not behind.
+            let behind_broker = self.topics_behind_broker().await?;
+            self.replica.catch_up().await.ok()?;
+            let find = move |state: &StateMachine| group_position(state, &group, &behind_broker);
+            self.replica.read_state(find).await.ok()?
+        })
+    }
 
-fn served_elsewhere(&self, names: BTreeSet<GroupName>) -> BoxFuture<'_, Result<Vec<(GroupId, GroupName)>, CommandError>> {
-Box::pin(async {
-let find = move |state: &StateMachine| names.iter().filter_map(|name| state.group(name)).collect();
-let mut groups: Vec<_> = self.replica.read_state(find).await?;
-let served: BTreeMap<NodeId, Vec<GroupName>> = self.peers.ask_all(&PeerRequest::ServedGroups, SERVED_TIMEOUT).await;
-groups.retain(|group| {
-        let mut of_members = group.members.iter().filter_map(|member| served.get(&member.node));
-        // An instance whose handlers block too stays in the group, because this node has left.
-        of_members.any(|names| names.contains(&group.name))
-            || group.members.iter().any(|member| member.node.is_instance())
-    });
-    Ok(groups.into_iter().map(|group| (group.id, group.name)).collect())
-})
-}
+    fn served_elsewhere(
+        &self,
+        names: BTreeSet<GroupName>,
+    ) -> BoxFuture<'_, Result<Vec<(GroupId, GroupName)>, CommandError>> {
+        Box::pin(async {
+            let find = move |state: &StateMachine| {
+                names.iter().filter_map(|name| state.group(name)).collect()
+            };
+            let mut groups: Vec<_> = self.replica.read_state(find).await?;
+            let served: BTreeMap<NodeId, Vec<GroupName>> =
+                self.peers.ask_all(&PeerRequest::ServedGroups, SERVED_TIMEOUT).await;
+            groups.retain(|group| {
+                let mut of_members =
+                    group.members.iter().filter_map(|member| served.get(&member.node));
+                // An instance whose handlers block too stays in the group, because this node has left.
+                of_members.any(|names| names.contains(&group.name))
+                    || group.members.iter().any(|member| member.node.is_instance())
+            });
+            Ok(groups.into_iter().map(|group| (group.id, group.name)).collect())
+        })
+    }
 }
 
 impl ServerParts {
@@ -108,49 +135,52 @@ impl ServerParts {
         }
     }
 
-/// The pending events of a type that the group forgets are acknowledged without a handler, which is a loss.
-async fn forget_types_except(
-    &self,
-    group: &GroupName,
-    handled: &EventFilters,
-    add_handled: Command,
-) -> Result<(), CommandError> {
-    let name = group.clone();
-    let known = self.replica.read_state(move |state| state.group(&name)).await?;
-    let Some(known) = known else { return Ok(()) };
-    let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);
-    let retired =
-        known.filters.select(|it| !(handled.covers(it) || (has_timers && it.kind() == TIMER_TYPE)));
-    // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
-    if !retired.patterns().is_empty() {
-        self.run(add_handled).await?;
-    }
-    for filter in retired.iter() {
-        warn!(
-            %group,
-            event_type = filter.kind(),
-            topic = %filter.topic,
-            "the service no longer handles this type; its pending and later events are skipped"
-        );
-        let group = known.id;
-        let filters = EventFilters::from(vec![filter.clone()]);
-        let unsettled =
-            self.reader().unsettled_of_type(group, &filters, handled, FORGET_SEARCH_BYTES).await?;
-        match self
-            .run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events })
-            .await
-        {
-            // Another node with the same bridge has been faster.
-            Ok(()) | Err(CommandError::Refused(Refused::NoSuchType)) => {}
-            Err(error) => return Err(error),
+    /// The pending events of a type that the group forgets are acknowledged without a handler, which is a loss.
+    async fn forget_types_except(
+        &self,
+        group: &GroupName,
+        handled: &EventFilters,
+        add_handled: Command,
+    ) -> Result<(), CommandError> {
+        let name = group.clone();
+        let known = self.replica.read_state(move |state| state.group(&name)).await?;
+        let Some(known) = known else { return Ok(()) };
+        let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);
+        let retired = known
+            .filters
+            .select(|it| !(handled.covers(it) || (has_timers && it.kind() == TIMER_TYPE)));
+        // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
+        if !retired.patterns().is_empty() {
+            self.run(add_handled).await?;
         }
+        for filter in retired.iter() {
+            warn!(
+                %group,
+                event_type = filter.kind(),
+                topic = %filter.topic,
+                "the service no longer handles this type; its pending and later events are skipped"
+            );
+            let group = known.id;
+            let filters = EventFilters::from(vec![filter.clone()]);
+            let unsettled = self
+                .reader()
+                .unsettled_of_type(group, &filters, handled, FORGET_SEARCH_BYTES)
+                .await?;
+            match self
+                .run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events })
+                .await
+            {
+                // Another node with the same bridge has been faster.
+                Ok(()) | Err(CommandError::Refused(Refused::NoSuchType)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Runs a command, and waits until this node has applied it.
-async fn run(&self, command: Command) -> Result<(), CommandError> {
-self.pubsub.run(command).await?;
-self.replica.catch_up().await.map_err(|_| CommandError::Unknown)
-}
+    /// Runs a command, and waits until this node has applied it.
+    async fn run(&self, command: Command) -> Result<(), CommandError> {
+        self.pubsub.run(command).await?;
+        self.replica.catch_up().await.map_err(|_| CommandError::Unknown)
+    }
 }

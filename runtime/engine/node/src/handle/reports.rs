@@ -89,8 +89,6 @@ pub struct NodeReport {
     pub bridges: BTreeMap<GroupName, BridgeInfo>,
 }
 
-
-
 /// Handlers block all threads of the services.
 #[derive(Clone, Debug)]
 pub struct BlockedThreads {
@@ -101,8 +99,10 @@ pub struct BlockedThreads {
 }
 
 impl NodeHandle {
-/// Returns access to the facts that the node knows about itself.
-pub fn reports(&self) -> Reports { Reports { node: self.clone() } }
+    /// Returns access to the facts that the node knows about itself.
+    pub fn reports(&self) -> Reports {
+        Reports { node: self.clone() }
+    }
 }
 
 impl Reports {
@@ -114,19 +114,40 @@ impl Reports {
     /// As [`Reports::node`], with only the services within a scope.
     pub fn node_within(&self, scope: &Scope) -> NodeReport {
         let node = &self.node;
-let ServerParts { peers, credentials, .. } = &*node.parts;
-let Profile { cluster, id, .. } = *node.profile();
-let condition = node.condition();
-let carrier = peers.carrier.as_ref();
-let blockage = condition.blockage();
-let halted = peers.lock_halted().clone();
-NodeReport {
-identity: Identity { cluster, node: id.node, incarnation: id.incarnation }, data_dir: node.profile().data_dir.clone(), uptime: self.uptime(), is_draining: condition.is_draining(), is_drained: condition.is_drained(),
-clock: condition.clock_status(), shortages: node.parts.shortages.current(), leader: condition.leader(), elections_won: node.parts.metrics.elections_won.get(), address: carrier.map(|carrier| carrier.address()),
-instances_address: node.parts.instances.listens_on, links: peers.links(), certificates: carrier.and_then(|carrier| carrier.certificates()), halted, log: node.parts.storage.report(),
-exceeded_shares: node.parts.shares.refusals(|name| credentials.get(name).is_some()), span_export_error: spans::export_error(), services: node.selected_summaries(|services| scope.groups_in(services)),
-unbuilt_read_model: node.read_models().first_unbuilt().filter(|_| node.topic_store().is_some()),
-blocked_threads: (blockage.silent >= SERVICES_SILENT_MAX).then(|| BlockedThreads { duration: blockage.silent, handlers: blockage.culprits() }), bridges: node.parts.bridges.describe(node.wall_ms()),
+        let ServerParts { peers, credentials, .. } = &*node.parts;
+        let Profile { cluster, id, .. } = *node.profile();
+        let condition = node.condition();
+        let carrier = peers.carrier.as_ref();
+        let blockage = condition.blockage();
+        let halted = peers.lock_halted().clone();
+        NodeReport {
+            identity: Identity { cluster, node: id.node, incarnation: id.incarnation },
+            data_dir: node.profile().data_dir.clone(),
+            uptime: self.uptime(),
+            is_draining: condition.is_draining(),
+            is_drained: condition.is_drained(),
+            clock: condition.clock_status(),
+            shortages: node.parts.shortages.current(),
+            leader: condition.leader(),
+            elections_won: node.parts.metrics.elections_won.get(),
+            address: carrier.map(|carrier| carrier.address()),
+            instances_address: node.parts.instances.listens_on,
+            links: peers.links(),
+            certificates: carrier.and_then(|carrier| carrier.certificates()),
+            halted,
+            log: node.parts.storage.report(),
+            exceeded_shares: node.parts.shares.refusals(|name| credentials.get(name).is_some()),
+            span_export_error: spans::export_error(),
+            services: node.selected_summaries(|services| scope.groups_in(services)),
+            unbuilt_read_model: node
+                .read_models()
+                .first_unbuilt()
+                .filter(|_| node.topic_store().is_some()),
+            blocked_threads: (blockage.silent >= SERVICES_SILENT_MAX).then(|| BlockedThreads {
+                duration: blockage.silent,
+                handlers: blockage.culprits(),
+            }),
+            bridges: node.parts.bridges.describe(node.wall_ms()),
         }
     }
 
@@ -142,10 +163,11 @@ blocked_threads: (blockage.silent >= SERVICES_SILENT_MAX).then(|| BlockedThreads
 
     /// The instances whose reports name a group or a topic within a scope.
     pub fn instances_within(&self, scope: &Scope) -> BTreeSet<NodeId> {
-        let reports = self.node.parts.instances.links.reports().into_iter().filter(|(_, report)| {
-            !scope.groups_in(&report.services).is_empty()
-                || !scope.topics_in(&report.publishers).is_empty()
-        });
+        let reports =
+            self.node.parts.instances.links.reports().into_iter().filter(|(_, report)| {
+                !scope.groups_in(&report.services).is_empty()
+                    || !scope.topics_in(&report.publishers).is_empty()
+            });
         reports.map(|(id, _)| id).collect()
     }
 
@@ -227,14 +249,8 @@ blocked_threads: (blockage.silent >= SERVICES_SILENT_MAX).then(|| BlockedThreads
     /// The metrics that the actors keep, as OpenMetrics text without the line that ends it.
     pub fn metrics(&self) -> String {
         let groups = &self.node.catalog().groups;
-let metrics = &self.node.parts.metrics;
-groups.ids().into_iter().for_each(|group| metrics.add_group(groups.name_of(group)));
-self.node.encode_metrics() + &metrics.encode()
+        let metrics = &self.node.parts.metrics;
+        groups.ids().into_iter().for_each(|group| metrics.add_group(groups.name_of(group)));
+        self.node.encode_metrics() + &metrics.encode()
     }
 }
-
-
-
-
-
-

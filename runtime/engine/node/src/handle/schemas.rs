@@ -20,7 +20,7 @@ impl NodeHandle {
     ///
     /// All but the smallest checks run in [turns](crate::shared::turns) of `credential`, and can be cancelled between them.
     ///
-    
+
     /// # Errors
     /// If the node has stopped, or needs the leader and does not reach it.
     pub async fn check_events(
@@ -58,10 +58,6 @@ impl NodeHandle {
         let rules = self.rules(topic).await?;
         Ok(self.check_in_turns(&rules, events, usize::MAX, None).await.keys)
     }
-
-
-
-
 
     async fn check_in_turns(
         &self,

@@ -23,7 +23,6 @@ use crate::handle::NodeHandle;
 
 pub use tidings_state_machine::ErasedKeys;
 
-
 /// An upper bound for the bytes that a further section adds to a command, without its events.
 const SECTION_OVERHEAD_BYTES: usize = 64;
 

@@ -44,7 +44,9 @@ pub enum AdvanceError {
 impl NodeHandle {
     /// Makes [`NodeHandle::advance_time`] wait for the events of a source. Only the first call has an effect.
     pub fn set_test_source(&self, source: Box<dyn TestSource>) {
-        if let Some(test_mode) = &self.parts.test_mode { test_mode.source.get_or_init(|| source); }
+        if let Some(test_mode) = &self.parts.test_mode {
+            test_mode.source.get_or_init(|| source);
+        }
     }
 
     /// Skips this much time, with a stop for each timer, retry and scheduled event. Returns once the node is idle.
@@ -106,7 +108,9 @@ impl NodeHandle {
     async fn describe_work(&self, group: Option<GroupId>) -> Result<String, CallError> {
         let Some(group) = group else { return Ok("events are still being published".to_owned()) };
         let (running, backlog) = self
-            .parts.replica.inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
+            .parts
+            .replica
+            .inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
             .await?;
         let name = self.catalog().groups.name_of(group);
         let n_events = backlog.n_events + backlog.n_unread;

@@ -2,8 +2,8 @@
 //!
 //! It is no actor, because it runs no code of users. The PubSub actor cannot tell it from other workers.
 
-use std::mem;
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tidings_actors::delivery::worker_inbox::{InboxOwner, WorkerInbox};
 use tidings_actors::messages::report_sender::ReportSender;
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::ProcessHandle;
-use tidings_actors::service::{HandlerPolicy, WorkerParts};
 use tidings_actors::service::row_edits::row_of;
+use tidings_actors::service::{HandlerPolicy, WorkerParts};
 use tidings_actors::status::registry::{ChildState, ChildStatus};
-use tidings_actors::telemetry::spans::{AttemptNames, ProcessSpans, self};
-use tidings_core::{Input, member};
+use tidings_actors::telemetry::spans::{self, AttemptNames, ProcessSpans};
 use tidings_core::supervision::Restart;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
@@ -98,7 +98,7 @@ impl ClientWorker {
             crashed_keys: Vec::new(),
             inbox: Some(Arc::clone(&inbox)),
         };
-        pubsub.address.tell( ToPubSub::WorkerUp { group, worker, inbox });
+        pubsub.address.tell(ToPubSub::WorkerUp { group, worker, inbox });
         Self { parts, consumer, status, run: None, lent_at: Duration::ZERO, spans: BTreeMap::new() }
     }
 

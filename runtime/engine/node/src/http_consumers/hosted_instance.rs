@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_actors::instance::{heartbeat, role};
 use tidings_actors::instance::question::Program;
+use tidings_actors::instance::{heartbeat, role};
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
@@ -79,14 +79,18 @@ impl HostedInstance {
         };
         let process = ProcessId { node: instance, incarnation };
         let relay = &node.parts.instances.relay;
-let transport = Arc::new(RelayTransport { relay: Arc::clone(relay), process });
-let (actors, _) = role::start(options(node, process), transport).await;
-let handle = actors.process().clone();
-let own = handle.pubsub().address.clone();
-let of_node = node.parts.instances.address.clone();
-relay.attach(process, move |event| own.tell(ToPubSub::Link(event)), move |link, event| of_node.tell(FromInstance::Hosted(link, event)));
+        let transport = Arc::new(RelayTransport { relay: Arc::clone(relay), process });
+        let (actors, _) = role::start(options(node, process), transport).await;
+        let handle = actors.process().clone();
+        let own = handle.pubsub().address.clone();
+        let of_node = node.parts.instances.address.clone();
+        relay.attach(
+            process,
+            move |event| own.tell(ToPubSub::Link(event)),
+            move |link, event| of_node.tell(FromInstance::Hosted(link, event)),
+        );
         info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
-        
+
         let (is_needed, dropped) = oneshot::channel();
         node.core().spawn(run(node.clone(), actors, client, dropped));
         Ok(Self {
@@ -109,10 +113,15 @@ relay.attach(process, move |event| own.tell(ToPubSub::Link(event)), move |link, 
 }
 
 fn options(node: &NodeHandle, id: ProcessId) -> ProcessOptions {
-let profile = Profile { id, owner: GroupOwner::Process(id.node), started: SystemClock.now(), ..node.profile().clone() };
-let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
-// The clock of a node in a test can jump, but its clients live in real time.
-ProcessOptions::new(profile, Runtimes::all_on(node.core()), Arc::new(SystemClock), seed)
+    let profile = Profile {
+        id,
+        owner: GroupOwner::Process(id.node),
+        started: SystemClock.now(),
+        ..node.profile().clone()
+    };
+    let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
+    // The clock of a node in a test can jump, but its clients live in real time.
+    ProcessOptions::new(profile, Runtimes::all_on(node.core()), Arc::new(SystemClock), seed)
 }
 
 async fn run(
@@ -122,7 +131,7 @@ async fn run(
     dropped: oneshot::Receiver<()>,
 ) {
     let process = actors.process().profile().id;
-let ProcessId { node: instance, incarnation } = process;
+    let ProcessId { node: instance, incarnation } = process;
     let drained = async {
         let _ = dropped.await;
         actors.drain(INSTANCE_SILENT_MAX).await
@@ -163,8 +172,7 @@ async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
             !services.is_empty() && services.values().all(works) && client.services.iter().all(has)
         });
         let is_ready = is_ready && !instance.read_models().is_any_behind();
-        let report =
-            heartbeat::report(instance, client.program.clone(), is_ready);
+        let report = heartbeat::report(instance, client.program.clone(), is_ready);
         if let Err(error) = heartbeat::send(instance, report).await {
             debug!(%error, "heartbeat failed");
         }

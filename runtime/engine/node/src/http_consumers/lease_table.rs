@@ -1,7 +1,7 @@
 //! The leases of one consumer: it grants them from the batches of its workers, takes their outcomes, and ends them.
 
-use std::mem;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,10 @@ use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
 use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::plan::Plan;
-use crate::http_consumers::request::{Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome, Reply};
+use crate::http_consumers::request::{
+    Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
+    LeasedEvent, Outcome, Reply,
+};
 
 /// The bytes of events and states at which a lease takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
+use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;

@@ -15,8 +15,8 @@ use tidings_actors::status::read_models::CatchUpRound;
 use tidings_actors::status::registry::{ServiceState, ServiceStatus};
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{ClientState, CrashRequest};
-use tidings_core::{Input, member};
 use tidings_core::supervision::Strategy;
+use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::Command;
@@ -25,8 +25,8 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::handle::NodeHandle;
-use crate::http_consumers::joining;
 use crate::http_consumers::hosted_instance::HostedInstance;
+use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
 
@@ -61,9 +61,7 @@ pub(super) async fn run(
     }
     let is_restarted = Arc::<AtomicBool>::default();
     let restart = Arc::clone(&is_restarted);
-    instance
-        .registry()
-        .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
+    instance.registry().add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
     if let Some((group, first)) = join(node, hosted, consumer, requests).await {
         instance.registry().change(name, |status| status.group = Some(group));
         instance.read_models().end_join(name);
@@ -307,11 +305,7 @@ impl Service<'_> {
             return;
         }
         let message = format!("instance {} has crashed or lost its connection", instance.id());
-        node.note_incident(
-            IncidentKind::InstanceLost,
-            Some(consumer.group.as_str()),
-            message,
-        );
+        node.note_incident(IncidentKind::InstanceLost, Some(consumer.group.as_str()), message);
         if let Err(error) = node.pubsub().run(Command::ReportCrash { events }).await {
             warn!(group = %consumer.group, %error, "reporting the crash of a client failed");
         }

@@ -31,14 +31,16 @@ pub(crate) enum Answer {
 
 /// The facts beside the replicated state from which the leader answers.
 pub(crate) struct Sources<'a> {
-pub(crate) links: &'a InstanceLinks, pub(crate) bridges: &'a Bridges,
-/// Wall time of the last erasure, or 0.
-pub(crate) erased_at_ms: u64,
+    pub(crate) links: &'a InstanceLinks,
+    pub(crate) bridges: &'a Bridges,
+    /// Wall time of the last erasure, or 0.
+    pub(crate) erased_at_ms: u64,
 }
 
 /// Answers the question of an instance; `None` if the instance is closed or its credential is revoked.
 pub(crate) fn answer(
-    sources: &Sources<'_>, replica: &Replica,
+    sources: &Sources<'_>,
+    replica: &Replica,
     instance: NodeId,
     question: Question,
 ) -> Option<Answer> {
@@ -52,7 +54,11 @@ pub(crate) fn answer(
     Some(Answer::Ready(match question {
         Question::Key(query) => {
             let is_allowed = permissions.may_join(&query.group);
-            match if is_allowed { KeyLookup::resolve(query, state) } else { Err(ReadStateError::Forbidden) } {
+            match if is_allowed {
+                KeyLookup::resolve(query, state)
+            } else {
+                Err(ReadStateError::Forbidden)
+            } {
                 Ok(lookup) => return Some(Answer::Key(lookup)),
                 Err(error) => json!(Err::<(), _>(error)),
             }
@@ -78,7 +84,11 @@ pub(crate) fn answer(
     }))
 }
 
-fn take_report(sources: &Sources<'_>, instance: NodeId, mut report: InstanceReport) -> ReportAnswer {
+fn take_report(
+    sources: &Sources<'_>,
+    instance: NodeId,
+    mut report: InstanceReport,
+) -> ReportAnswer {
     let texts_since_ms = report.started_ms.max(report.erased_at_ms);
     let erased_at_ms = Some(sources.erased_at_ms).filter(|&at_ms| at_ms > texts_since_ms);
     if erased_at_ms.is_some() {
@@ -117,7 +127,7 @@ fn view(
     ClusterView {
         cell,
         nodes: replica.members().into_keys().collect(),
-        
+
         full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
         disk_shares,
         topics: topics.into_iter().filter_map(describe).collect(),

@@ -43,165 +43,249 @@ const WAIT_HELD_MAX: Duration = Duration::from_secs(2);
 
 /// The part of the PubSub actor that talks to instances. The inputs that it lets in wait until the actor takes them.
 pub(crate) struct Gate {
-process: ProcessHandle, instances: Arc<Instances>, transport: Arc<dyn Transport>, storage: Arc<Storage>, bridges: Arc<Bridges>, shares: Shares,
-inputs: VecDeque<NodeInput<CommandPort>>,
-/// When the links are checked again.
-check_at: Duration,
+    process: ProcessHandle,
+    instances: Arc<Instances>,
+    transport: Arc<dyn Transport>,
+    storage: Arc<Storage>,
+    bridges: Arc<Bridges>,
+    shares: Shares,
+    inputs: VecDeque<NodeInput<CommandPort>>,
+    /// When the links are checked again.
+    check_at: Duration,
 }
 
 /// The other parts of the PubSub actor, as far as the message of an instance needs them.
-pub(crate) struct GateContext<'a> { pub(crate) core: &'a NodeProcess<CommandPort>, pub(crate) clocks: &'a Clocks, pub(crate) waiters: &'a mut Waiters, pub(crate) leaving: &'a mut LeavingProcesses }
+pub(crate) struct GateContext<'a> {
+    pub(crate) core: &'a NodeProcess<CommandPort>,
+    pub(crate) clocks: &'a Clocks,
+    pub(crate) waiters: &'a mut Waiters,
+    pub(crate) leaving: &'a mut LeavingProcesses,
+}
 
 impl Gate {
-pub(crate) const fn new(process: ProcessHandle, instances: Arc<Instances>, transport: Arc<dyn Transport>, storage: Arc<Storage>, bridges: Arc<Bridges>, shares: Shares) -> Self {
-Self { process, instances, transport, storage, bridges, shares, inputs: VecDeque::new(), check_at: Duration::ZERO }
-}
+    pub(crate) const fn new(
+        process: ProcessHandle,
+        instances: Arc<Instances>,
+        transport: Arc<dyn Transport>,
+        storage: Arc<Storage>,
+        bridges: Arc<Bridges>,
+        shares: Shares,
+    ) -> Self {
+        Self {
+            process,
+            instances,
+            transport,
+            storage,
+            bridges,
+            shares,
+            inputs: VecDeque::new(),
+            check_at: Duration::ZERO,
+        }
+    }
 
-/// Takes the next input for the core.
-pub(crate) fn next_input(&mut self) -> Option<NodeInput<CommandPort>> { self.inputs.pop_front() }
+    /// Takes the next input for the core.
+    pub(crate) fn next_input(&mut self) -> Option<NodeInput<CommandPort>> {
+        self.inputs.pop_front()
+    }
 
-pub(crate) fn link_event(&mut self, link: &Arc<InstanceLink>, event: InstanceEvent, cx: GateContext<'_>) {
-let instance = link.instance;
-let links = &self.instances.links;
-let check = || link.check(cx.core.replica().state(), self.process.wall_ms());
-match event {
-InstanceEvent::Up => {
-if let Err(reason) = check() { return link.sender.close(reason); }
-if let Some(replaced) = links.insert(link) {
-replaced.sender.close("the instance has connected again");
-self.inputs.push_back(Input::LinkDown(instance).into());
-}
-debug!(%instance, address = link.address, "instance connected");
-let input = Input::LinkUp { peer: instance, version: ClusterVersion::FIRST };
-self.inputs.push_back(input.into());
-}
-_ if !links.is_up(link) => {}
-InstanceEvent::Message(message) => match check() {
-Ok(()) => self.message(instance, message, cx),
-Err(reason) => link.sender.close(reason),
-},
-InstanceEvent::Screened(message) => match check() {
-Ok(()) => self.inputs.push_back(NodeInput::Screened { from: instance, message }),
-Err(reason) => link.sender.close(reason),
-},
-InstanceEvent::Down(end) => {
-links.set_down(instance);
-cx.leaving.forget(instance);
-debug!(%instance, reason = end.reason, "instance disconnected");
-if end.is_broken && cx.core.leader() == Leader::This {
-let message = format!("instance {instance} at {} has crashed or lost its connection", link.address);
-self.process.note_incident(IncidentKind::InstanceLost, None, message);
-}
-let input = if end.is_broken { Input::LinkBroken(instance) } else { Input::LinkDown(instance) };
-self.inputs.push_back(input.into());
-}
-}
-}
+    pub(crate) fn link_event(
+        &mut self,
+        link: &Arc<InstanceLink>,
+        event: InstanceEvent,
+        cx: GateContext<'_>,
+    ) {
+        let instance = link.instance;
+        let links = &self.instances.links;
+        let check = || link.check(cx.core.replica().state(), self.process.wall_ms());
+        match event {
+            InstanceEvent::Up => {
+                if let Err(reason) = check() {
+                    return link.sender.close(reason);
+                }
+                if let Some(replaced) = links.insert(link) {
+                    replaced.sender.close("the instance has connected again");
+                    self.inputs.push_back(Input::LinkDown(instance).into());
+                }
+                debug!(%instance, address = link.address, "instance connected");
+                let input = Input::LinkUp { peer: instance, version: ClusterVersion::FIRST };
+                self.inputs.push_back(input.into());
+            }
+            _ if !links.is_up(link) => {}
+            InstanceEvent::Message(message) => match check() {
+                Ok(()) => self.message(instance, message, cx),
+                Err(reason) => link.sender.close(reason),
+            },
+            InstanceEvent::Screened(message) => match check() {
+                Ok(()) => self.inputs.push_back(NodeInput::Screened { from: instance, message }),
+                Err(reason) => link.sender.close(reason),
+            },
+            InstanceEvent::Down(end) => {
+                links.set_down(instance);
+                cx.leaving.forget(instance);
+                debug!(%instance, reason = end.reason, "instance disconnected");
+                if end.is_broken && cx.core.leader() == Leader::This {
+                    let message = format!(
+                        "instance {instance} at {} has crashed or lost its connection",
+                        link.address
+                    );
+                    self.process.note_incident(IncidentKind::InstanceLost, None, message);
+                }
+                let input = if end.is_broken {
+                    Input::LinkBroken(instance)
+                } else {
+                    Input::LinkDown(instance)
+                };
+                self.inputs.push_back(input.into());
+            }
+        }
+    }
 
-/// Treats a link that `host` relays like a connection of its instance.
-pub(crate) fn relayed_event(&mut self, host: NodeId, id: RelayedLink, event: RelayedEvent, cx: GateContext<'_>) {
-let ProcessId { node: instance, incarnation } = id.process;
-let open = self.instances.links.get(instance);
-let (link, event) = match (event, open.filter(|it| it.sender.relayed() == Some((host, id)))) {
-(RelayedEvent::Open, _) => {
-let relay = Arc::clone(&self.instances.relay);
-let sender = LinkSender::Relay { relay, host, link: id };
-let address = format!("HTTP via {host}");
-let link = InstanceLink { instance, incarnation, verifier: None, address, sender };
-(Arc::new(link), InstanceEvent::Up)
-}
-(RelayedEvent::Message(body), Some(link)) => match decode_shared(&body) {
-Ok(message) => (link, InstanceEvent::Message(message)),
-Err(error) => return self.transport.close_invalid(instance, &error.to_string()),
-},
-// Only the host can tell whether the client has crashed.
-(RelayedEvent::Close, Some(link)) => {
-let reason = format!("{host} no longer relays the link");
-(link, InstanceEvent::Down(End { reason, is_broken: false }))
-}
-(_, None) => return,
-};
-self.link_event(&link, event, cx);
-}
+    /// Treats a link that `host` relays like a connection of its instance.
+    pub(crate) fn relayed_event(
+        &mut self,
+        host: NodeId,
+        id: RelayedLink,
+        event: RelayedEvent,
+        cx: GateContext<'_>,
+    ) {
+        let ProcessId { node: instance, incarnation } = id.process;
+        let open = self.instances.links.get(instance);
+        let (link, event) = match (event, open.filter(|it| it.sender.relayed() == Some((host, id))))
+        {
+            (RelayedEvent::Open, _) => {
+                let relay = Arc::clone(&self.instances.relay);
+                let sender = LinkSender::Relay { relay, host, link: id };
+                let address = format!("HTTP via {host}");
+                let link = InstanceLink { instance, incarnation, verifier: None, address, sender };
+                (Arc::new(link), InstanceEvent::Up)
+            }
+            (RelayedEvent::Message(body), Some(link)) => match decode_shared(&body) {
+                Ok(message) => (link, InstanceEvent::Message(message)),
+                Err(error) => return self.transport.close_invalid(instance, &error.to_string()),
+            },
+            // Only the host can tell whether the client has crashed.
+            (RelayedEvent::Close, Some(link)) => {
+                let reason = format!("{host} no longer relays the link");
+                (link, InstanceEvent::Down(End { reason, is_broken: false }))
+            }
+            (_, None) => return,
+        };
+        self.link_event(&link, event, cx);
+    }
 
-/// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due.
-pub(crate) fn check_links(&mut self, now: Duration, state: &StateMachine) {
-if now < self.check_at { return; }
-self.check_at = now + CHECK_INTERVAL;
-self.instances.relay.follow(self.process.condition().leader());
-for link in self.instances.links.sweep(state) {
-if let Err(reason) = link.check(state, self.process.wall_ms()) { link.sender.close(reason); }
-}
-}
+    /// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due.
+    pub(crate) fn check_links(&mut self, now: Duration, state: &StateMachine) {
+        if now < self.check_at {
+            return;
+        }
+        self.check_at = now + CHECK_INTERVAL;
+        self.instances.relay.follow(self.process.condition().leader());
+        for link in self.instances.links.sweep(state) {
+            if let Err(reason) = link.check(state, self.process.wall_ms()) {
+                link.sender.close(reason);
+            }
+        }
+    }
 
-/// Handles a message from an instance, which can send only some kinds of messages. The core authorizes each
-/// `PeerMessage::Process`.
-fn message(&mut self, from: NodeId, message: PeerMessage, cx: GateContext<'_>) {
-match message {
-PeerMessage::Process(message) => self.inputs.push_back(Input::Message { from, message }.into()),
-PeerMessage::ShuttingDown { is_drained } => cx.leaving.set_drained(from, is_drained),
-PeerMessage::AskTime { asked } => self.transport.send_message(from, cx.clocks.tell_time(asked)),
-PeerMessage::Request { id, request: PeerRequest::Instance(question) } => self.answer(from, id, &question, cx),
-_ => self.transport.close_invalid(from, "only nodes may send this message"),
-}
-}
+    /// Handles a message from an instance, which can send only some kinds of messages. The core authorizes each
+    /// `PeerMessage::Process`.
+    fn message(&mut self, from: NodeId, message: PeerMessage, cx: GateContext<'_>) {
+        match message {
+            PeerMessage::Process(message) => {
+                self.inputs.push_back(Input::Message { from, message }.into())
+            }
+            PeerMessage::ShuttingDown { is_drained } => cx.leaving.set_drained(from, is_drained),
+            PeerMessage::AskTime { asked } => {
+                self.transport.send_message(from, cx.clocks.tell_time(asked))
+            }
+            PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
+                self.answer(from, id, &question, cx)
+            }
+            _ => self.transport.close_invalid(from, "only nodes may send this message"),
+        }
+    }
 
-fn answer(&self, from: NodeId, id: u64, question: &[u8], cx: GateContext<'_>) {
-if question.len() > QUESTION_BYTES_MAX {
-let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
-return self.transport.close_invalid(from, &reason);
-}
-// A newer instance may know more questions. Its link stays, because its deliveries use the link too.
-let question = serde_json::from_slice(question).ok();
-let Some(question) = question.filter(|_| cx.core.leader() == Leader::This) else { return self.transport.decline(from, id); };
-let leader = cx.core.replica();
-let sources = Sources { links: &self.instances.links, bridges: &self.bridges, erased_at_ms: self.process.condition().erased_at_ms() };
-match answer(&sources, leader, from, question) {
-Some(Answer::Ready(answer)) => self.transport.reply(from, id, answer.to_string().into()),
-Some(Answer::Later(wait)) => self.answer_later(from, id, wait, leader.state(), cx.waiters),
-Some(Answer::Key(lookup)) if leader.has_leader_lease(cx.clocks.now()) => self.answer_from_store(from, id, lookup, leader),
-Some(Answer::Key(_)) | None => self.transport.decline(from, id),
-}
-}
+    fn answer(&self, from: NodeId, id: u64, question: &[u8], cx: GateContext<'_>) {
+        if question.len() > QUESTION_BYTES_MAX {
+            let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
+            return self.transport.close_invalid(from, &reason);
+        }
+        // A newer instance may know more questions. Its link stays, because its deliveries use the link too.
+        let question = serde_json::from_slice(question).ok();
+        let Some(question) = question.filter(|_| cx.core.leader() == Leader::This) else {
+            return self.transport.decline(from, id);
+        };
+        let leader = cx.core.replica();
+        let sources = Sources {
+            links: &self.instances.links,
+            bridges: &self.bridges,
+            erased_at_ms: self.process.condition().erased_at_ms(),
+        };
+        match answer(&sources, leader, from, question) {
+            Some(Answer::Ready(answer)) => {
+                self.transport.reply(from, id, answer.to_string().into())
+            }
+            Some(Answer::Later(wait)) => {
+                self.answer_later(from, id, wait, leader.state(), cx.waiters)
+            }
+            Some(Answer::Key(lookup)) if leader.has_leader_lease(cx.clocks.now()) => {
+                self.answer_from_store(from, id, lookup, leader)
+            }
+            Some(Answer::Key(_)) | None => self.transport.decline(from, id),
+        }
+    }
 
-/// Answers a question when its wait has ended. The instance asks again if the wait has not ended in time, or if too
-/// many calls of its credential wait.
-fn answer_later(&self, to: NodeId, id: u64, wait: Wait, state: &StateMachine, waiters: &mut Waiters) {
-let credential = state.instance(to).and_then(|instance| instance.credential.as_ref());
-let Some((credential, link)) = credential.zip(self.instances.links.get(to)) else { return };
-let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
-if held.grow(1).is_err() { return self.transport.decline(to, id); }
-let (port, ended) = oneshot::channel();
-waiters.add(wait, port.into(), state);
-let instances = Arc::clone(&self.instances);
-let transport = Arc::clone(&self.transport);
-self.process.core().spawn(async move {
-let end = timeout(WAIT_HELD_MAX, ended).await.ok().and_then(Result::ok);
-// Another instance may have its id by now.
-if instances.links.is_up(&link) { transport.reply(to, id, serde_json::json!(end).to_string().into()); }
-drop(held);
-});
-}
+    /// Answers a question when its wait has ended. The instance asks again if the wait has not ended in time, or if too
+    /// many calls of its credential wait.
+    fn answer_later(
+        &self,
+        to: NodeId,
+        id: u64,
+        wait: Wait,
+        state: &StateMachine,
+        waiters: &mut Waiters,
+    ) {
+        let credential = state.instance(to).and_then(|instance| instance.credential.as_ref());
+        let Some((credential, link)) = credential.zip(self.instances.links.get(to)) else { return };
+        let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        if held.grow(1).is_err() {
+            return self.transport.decline(to, id);
+        }
+        let (port, ended) = oneshot::channel();
+        waiters.add(wait, port.into(), state);
+        let instances = Arc::clone(&self.instances);
+        let transport = Arc::clone(&self.transport);
+        self.process.core().spawn(async move {
+            let end = timeout(WAIT_HELD_MAX, ended).await.ok().and_then(Result::ok);
+            // Another instance may have its id by now.
+            if instances.links.is_up(&link) {
+                transport.reply(to, id, serde_json::json!(end).to_string().into());
+            }
+            drop(held);
+        });
+    }
 
-/// Answers a question with the state of a key from the store. The instance asks again if the store has not reached
-/// the entry that is committed now, or if too many reads of its credential are under way.
-fn answer_from_store(&self, to: NodeId, id: u64, lookup: KeyLookup, leader: &Replica) {
-let commit = leader.status().commit;
-let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
-let credential = credential.expect("it has got an answer");
-let mut read = self.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
-if read.grow(1).is_err() { return self.transport.decline(to, id); }
-let storage = Arc::clone(&self.storage);
-let transport = Arc::clone(&self.transport);
-self.process.core().spawn(async move {
-match lookup.read(&storage).await {
-Ok((applied, _)) if applied < commit => transport.decline(to, id),
-result => {
-let answer = serde_json::json!(result.map(|(_, reading)| reading));
-transport.reply(to, id, answer.to_string().into());
-}
-}
-drop(read);
-});
-}
+    /// Answers a question with the state of a key from the store. The instance asks again if the store has not reached
+    /// the entry that is committed now, or if too many reads of its credential are under way.
+    fn answer_from_store(&self, to: NodeId, id: u64, lookup: KeyLookup, leader: &Replica) {
+        let commit = leader.status().commit;
+        let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
+        let credential = credential.expect("it has got an answer");
+        let mut read = self.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
+        if read.grow(1).is_err() {
+            return self.transport.decline(to, id);
+        }
+        let storage = Arc::clone(&self.storage);
+        let transport = Arc::clone(&self.transport);
+        self.process.core().spawn(async move {
+            match lookup.read(&storage).await {
+                Ok((applied, _)) if applied < commit => transport.decline(to, id),
+                result => {
+                    let answer = serde_json::json!(result.map(|(_, reading)| reading));
+                    transport.reply(to, id, answer.to_string().into());
+                }
+            }
+            drop(read);
+        });
+    }
 }

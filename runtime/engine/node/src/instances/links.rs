@@ -89,16 +89,14 @@ impl InstanceLink {
 pub(crate) enum InstanceEvent {
     Up,
     Message(PeerMessage),
-/// A message for the core.
-Screened(Screened),
-Down(End),
+    /// A message for the core.
+    Screened(Screened),
+    Down(End),
 }
 
 impl InstanceEvent {
     /// Screens a message on the calling thread, so that the PubSub actor need not visit its events.
-    pub(crate) fn received(
-        message: PeerMessage
-    ) -> Self {
+    pub(crate) fn received(message: PeerMessage) -> Self {
         match message {
             PeerMessage::Process(message) => Self::Screened(Screened::new(message)),
             message => Self::Message(message),

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use tidings_actors::error::CommandError;
 use tidings_actors::process::ProcessHandle;
 use tidings_link::bind_socket;
-use tidings_link::instances::{Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel};
+use tidings_link::instances::{
+    Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel,
+};
 use tidings_link::log_limit::LogLimit;
 use tidings_replica::Replica;
 use tidings_types::codec::decode_shared;
@@ -20,15 +22,17 @@ use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
 use tidings_types::id::ProcessId;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX};
+use tidings_types::limits::{
+    CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
+};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::instances::{FromInstance, Instances};
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
+use crate::instances::{FromInstance, Instances};
 use crate::replica::ReplicaClient;
 
 /// Connections that have not proved a credential yet. For a further one, the oldest is closed.
@@ -42,7 +46,11 @@ const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
 
 /// The parts of a node that admit instances.
 #[derive(Clone)]
-pub(crate) struct Port { pub(crate) process: ProcessHandle, pub(crate) replica: Arc<ReplicaClient>, pub(crate) instances: Arc<Instances> }
+pub(crate) struct Port {
+    pub(crate) process: ProcessHandle,
+    pub(crate) replica: Arc<ReplicaClient>,
+    pub(crate) instances: Arc<Instances>,
+}
 
 /// Opens the port for instances. It must be called on the runtime that runs [`accept`].
 pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
@@ -92,10 +100,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Port) {
 }
 
 /// Decides on the instance at the other side of a connection, and starts the task of its link.
-pub(crate) async fn admit(
-    port: &Port,
-    mut connection: Connection,
-) -> Result<(), HandshakeError> {
+pub(crate) async fn admit(port: &Port, mut connection: Connection) -> Result<(), HandshakeError> {
     let greeting = Greeting { cluster: port.process.profile().cluster, node: port.process.id() };
     let applicant = Applicant::greet(&mut connection, greeting).await?;
     let decision = decide(port, &applicant).await;
@@ -110,10 +115,7 @@ pub(crate) async fn admit(
 
 /// Decides whether an applicant is admitted. An instance that this node knows is admitted without a leader, so that it
 /// can link to all nodes during an election. A final refusal needs the leader, because this node may be behind.
-async fn decide(
-    port: &Port,
-    applicant: &Applicant,
-) -> Result<(Admission, Verifier), Refusal> {
+async fn decide(port: &Port, applicant: &Applicant) -> Result<(Admission, Verifier), Refusal> {
     if let Ok(admitted) = look_up(port, applicant).await {
         return Ok(admitted);
     }
@@ -124,7 +126,10 @@ async fn decide(
     }
     let credential = applicant.credential.clone();
     let nonce = applicant.nonce;
-    match port.process.run(Command::OpenInstance { credential: Some(credential), nonce, host: None }).await
+    match port
+        .process
+        .run(Command::OpenInstance { credential: Some(credential), nonce, host: None })
+        .await
     {
         Ok(_) | Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
             look_up(port, applicant).await
@@ -136,10 +141,7 @@ async fn decide(
 
 /// Looks for the open instance of an applicant; [`Refusal::Closed`] if the credential is valid and the instance is not
 /// open.
-async fn look_up(
-    port: &Port,
-    applicant: &Applicant,
-) -> Result<(Admission, Verifier), Refusal> {
+async fn look_up(port: &Port, applicant: &Applicant) -> Result<(Admission, Verifier), Refusal> {
     let name = applicant.credential.clone();
     let nonce = applicant.nonce;
     let wall_ms = port.process.wall_ms();
@@ -158,8 +160,11 @@ async fn look_up(
     let verifier =
         verifier.ok_or_else(|| Refusal::Credential { name: applicant.credential.clone() })?;
     let ProcessId { node: instance, incarnation } = open.ok_or(Refusal::Closed)?;
-    let timeout_factor =
-        port.process.profile().timeout_factor.expect("a node that admits instances has member leases");
+    let timeout_factor = port
+        .process
+        .profile()
+        .timeout_factor
+        .expect("a node that admits instances has member leases");
     Ok((Admission { instance, incarnation, timeout_factor, nodes }, verifier))
 }
 
@@ -177,8 +182,8 @@ async fn run_link(
     let sender = LinkSender::Socket(sender);
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
     let report = |event, permits| {
-let message = FromInstance::Linked { link: Arc::clone(&link), event, permits };
-if port.instances.address.send(message).is_err() {
+        let message = FromInstance::Linked { link: Arc::clone(&link), event, permits };
+        if port.instances.address.send(message).is_err() {
             link.sender.close("the node is stopping");
         }
     };

@@ -8,9 +8,9 @@
 //! A hosted instance has one link, to the leader that its host knows. Nodes trust each other, so that link needs no
 //! handshake. All instances of a host share one window, so that together they cannot overrun the link of the nodes.
 
-use std::{fmt, mem};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, mem};
 
 use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_actors::messages::transport::Transport;
@@ -90,7 +90,11 @@ impl Relay {
     /// Moves the links to this leader, and opens the links again that it has closed.
     pub(crate) fn follow(&self, leader: Leader) {
         let mut links = self.lock();
-        links.leader = match leader { Leader::This => Some(self.node), Leader::Peer(leader) => Some(leader), Leader::Unknown => None };
+        links.leader = match leader {
+            Leader::This => Some(self.node),
+            Leader::Peer(leader) => Some(leader),
+            Leader::Unknown => None,
+        };
         self.link_all(&mut links);
     }
 
@@ -229,18 +233,8 @@ impl Transport for RelayTransport {
         }
     }
 
-
-
-
-
-
-
-
-
     fn version_of(&self, peer: NodeId) -> ClusterVersion {
         let of_host = self.relay.carrier.as_ref().filter(|_| peer != self.relay.node);
         of_host.map_or(ClusterVersion::NEWEST, |carrier| carrier.version_of(peer))
     }
-
-
 }

@@ -35,8 +35,8 @@ use crate::instances::relay::Relay;
 use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
 use crate::peers::{Peers, ToPeers};
-use crate::pubsub::{NodeRole, ToNode};
 use crate::pubsub::transport::NodeTransport;
+use crate::pubsub::{NodeRole, ToNode};
 use crate::replica::ReplicaClient;
 use crate::schemas::SchemaTable;
 use crate::storage::Storage;
@@ -52,59 +52,112 @@ const POISON_EVENTS_LOGGED_MAX: usize = 100;
 
 /// An opened replica, its first outputs, and its files.
 pub(crate) struct OpenReplica {
-pub(crate) replica: Box<Replica>, pub(crate) outputs: Vec<tidings_replica::Output>, pub(crate) writer: LogWriter, pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) replica: Box<Replica>,
+    pub(crate) outputs: Vec<tidings_replica::Output>,
+    pub(crate) writer: LogWriter,
+    pub(crate) disk: Arc<dyn Disk>,
 }
 
 /// The values from which the parts that only a node has are built.
 pub(crate) struct NodeSetup {
-pub(crate) observer: Arc<dyn Observer>,
-/// Whether events are read on the caller's thread, as tests need it.
-pub(crate) reads_inline: bool,
-pub(crate) payload_bytes: usize, pub(crate) retention: Retention, pub(crate) wipe_within: Duration,
-/// The links to other nodes; `None` on a lone node.
-pub(crate) carrier: Option<Arc<dyn Carrier>>,
-/// Where the node listens for instances.
-pub(crate) instances_address: Option<SocketAddr>,
-/// The source of the node's time, if a test can advance it.
-pub(crate) test_clock: Option<Arc<SkippingClock>>,
+    pub(crate) observer: Arc<dyn Observer>,
+    /// Whether events are read on the caller's thread, as tests need it.
+    pub(crate) reads_inline: bool,
+    pub(crate) payload_bytes: usize,
+    pub(crate) retention: Retention,
+    pub(crate) wipe_within: Duration,
+    /// The links to other nodes; `None` on a lone node.
+    pub(crate) carrier: Option<Arc<dyn Carrier>>,
+    /// Where the node listens for instances.
+    pub(crate) instances_address: Option<SocketAddr>,
+    /// The source of the node's time, if a test can advance it.
+    pub(crate) test_clock: Option<Arc<SkippingClock>>,
 }
 
 /// Starts the PubSub actor, the monitors, and then the supervisor of each service.
-pub(crate) async fn wire(options: ProcessOptions, setup: NodeSetup, opened: OpenReplica, services: Vec<ServiceSpec>) -> (ProcessActors, NodeHandle) {
-let id = options.profile.id.node;
-let core = options.runtimes.core.clone();
-let poison_events = options.poison_events.clone();
-let options = ProcessOptions { incidents: Arc::<dyn Observer>::clone(&setup.observer), ..options };
-let bridges = Bridges::among(&services);
-let new_role = move |builder: ProcessBuilder, actor: &ActorRef<ToNode>| {
-let OpenReplica { replica, outputs, writer, disk } = opened;
-let storage = Storage::new(disk, &replica, core, setup.reads_inline);
-let payload_bytes = setup.payload_bytes;
-let parts = Arc::new(server_parts(id, &builder, actor, setup, storage, bridges));
-let transport = NodeTransport { carrier: parts.peers.carrier.clone(), instances: Arc::clone(&parts.instances) };
-let (driver, process) = builder.build(Arc::<ServerParts>::clone(&parts), Arc::new(transport));
-let node = NodeHandle::new(driver.process().clone(), parts);
-note_tail_cut(&node, &replica);
-let core_parts = NodeParts { process, replica, replica_outputs: outputs, payload_bytes, tracked_events: TRACKED_POOL_EVENTS };
-let role = NodeRole::new(driver, node.clone(), core_parts, writer);
-role.read_names();
-(role, node)
-};
-let (mut actors, node) = ProcessActors::start(options, new_role).await;
-start_monitors(&node, poison_events);
-let message = format!("{id} started, version {}", env!("CARGO_PKG_VERSION"));
-node.note_incident(IncidentKind::NodeStarted, None, message);
-actors.start_services(services, OnHang::Continue).await;
-(actors, node)
+pub(crate) async fn wire(
+    options: ProcessOptions,
+    setup: NodeSetup,
+    opened: OpenReplica,
+    services: Vec<ServiceSpec>,
+) -> (ProcessActors, NodeHandle) {
+    let id = options.profile.id.node;
+    let core = options.runtimes.core.clone();
+    let poison_events = options.poison_events.clone();
+    let options =
+        ProcessOptions { incidents: Arc::<dyn Observer>::clone(&setup.observer), ..options };
+    let bridges = Bridges::among(&services);
+    let new_role = move |builder: ProcessBuilder, actor: &ActorRef<ToNode>| {
+        let OpenReplica { replica, outputs, writer, disk } = opened;
+        let storage = Storage::new(disk, &replica, core, setup.reads_inline);
+        let payload_bytes = setup.payload_bytes;
+        let parts = Arc::new(server_parts(id, &builder, actor, setup, storage, bridges));
+        let transport = NodeTransport {
+            carrier: parts.peers.carrier.clone(),
+            instances: Arc::clone(&parts.instances),
+        };
+        let (driver, process) =
+            builder.build(Arc::<ServerParts>::clone(&parts), Arc::new(transport));
+        let node = NodeHandle::new(driver.process().clone(), parts);
+        note_tail_cut(&node, &replica);
+        let core_parts = NodeParts {
+            process,
+            replica,
+            replica_outputs: outputs,
+            payload_bytes,
+            tracked_events: TRACKED_POOL_EVENTS,
+        };
+        let role = NodeRole::new(driver, node.clone(), core_parts, writer);
+        role.read_names();
+        (role, node)
+    };
+    let (mut actors, node) = ProcessActors::start(options, new_role).await;
+    start_monitors(&node, poison_events);
+    let message = format!("{id} started, version {}", env!("CARGO_PKG_VERSION"));
+    node.note_incident(IncidentKind::NodeStarted, None, message);
+    actors.start_services(services, OnHang::Continue).await;
+    (actors, node)
 }
 
-fn server_parts(id: NodeId, builder: &ProcessBuilder, actor: &ActorRef<ToNode>, setup: NodeSetup, storage: Storage, bridges: Bridges) -> ServerParts {
-let NodeSetup { observer, retention, wipe_within, carrier, instances_address, test_clock, .. } = setup;
-let replica = ReplicaClient::new(Address::of(actor), builder.clock(), Arc::clone(&builder.condition), storage.reader.clone(), carrier.is_some());
-let relay = Relay::new(id, carrier.clone());
-ServerParts { pubsub: builder.pubsub.clone(), catalog: Arc::clone(&builder.catalog), replica: Arc::new(replica), storage: Arc::new(storage), peers: Arc::new(Peers::new(Address::of(actor), carrier, builder.clock())),
-instances: Arc::new(Instances::new(Address::of(actor), instances_address, relay)), bridges: Arc::new(bridges), credentials: CredentialTable::default(), shares: Shares::default(), turns: Turns::new(), schemas: SchemaTable::default(),
-metrics: Arc::new(NodeMetrics::new()), observer, shortages: Arc::default(), suspensions: Arc::default(), retention, wipe_within, test_mode: test_clock.map(|clock| TestMode { clock, source: OnceLock::new() }) }
+fn server_parts(
+    id: NodeId,
+    builder: &ProcessBuilder,
+    actor: &ActorRef<ToNode>,
+    setup: NodeSetup,
+    storage: Storage,
+    bridges: Bridges,
+) -> ServerParts {
+    let NodeSetup {
+        observer, retention, wipe_within, carrier, instances_address, test_clock, ..
+    } = setup;
+    let replica = ReplicaClient::new(
+        Address::of(actor),
+        builder.clock(),
+        Arc::clone(&builder.condition),
+        storage.reader.clone(),
+        carrier.is_some(),
+    );
+    let relay = Relay::new(id, carrier.clone());
+    ServerParts {
+        pubsub: builder.pubsub.clone(),
+        catalog: Arc::clone(&builder.catalog),
+        replica: Arc::new(replica),
+        storage: Arc::new(storage),
+        peers: Arc::new(Peers::new(Address::of(actor), carrier, builder.clock())),
+        instances: Arc::new(Instances::new(Address::of(actor), instances_address, relay)),
+        bridges: Arc::new(bridges),
+        credentials: CredentialTable::default(),
+        shares: Shares::default(),
+        turns: Turns::new(),
+        schemas: SchemaTable::default(),
+        metrics: Arc::new(NodeMetrics::new()),
+        observer,
+        shortages: Arc::default(),
+        suspensions: Arc::default(),
+        retention,
+        wipe_within,
+        test_mode: test_clock.map(|clock| TestMode { clock, source: OnceLock::new() }),
+    }
 }
 
 /// Records an incident if the node has cut off the end of its log. A lone node goes on at once after a cut, so it never
@@ -113,7 +166,8 @@ fn note_tail_cut(node: &NodeHandle, replica: &Replica) {
     if let Some(cut) = replica.tail_cut().filter(|cut| cut.is_pending) {
         let message = format!(
             "{} cut off its log after entry {}: the rest was an unfinished write or damaged",
-            node.id(), cut.last
+            node.id(),
+            cut.last
         );
         node.note_incident(IncidentKind::TailCut, None, message);
     }
@@ -121,10 +175,12 @@ fn note_tail_cut(node: &NodeHandle, replica: &Replica) {
 
 /// Starts the tasks that watch over the disk, the last crash and suspensions.
 fn start_monitors(node: &NodeHandle, poison_events: Vec<PoisonEvent>) {
-let ServerParts { storage, replica, suspensions, .. } = &*node.parts;
-if !poison_events.is_empty() { node.core().spawn(log_poison_events(node.clone(), poison_events)); }
-node.core().spawn(recheck_damage(Arc::clone(storage), Arc::clone(replica)));
-node.core().spawn(Arc::clone(suspensions).watch(node.process().clone()));
+    let ServerParts { storage, replica, suspensions, .. } = &*node.parts;
+    if !poison_events.is_empty() {
+        node.core().spawn(log_poison_events(node.clone(), poison_events));
+    }
+    node.core().spawn(recheck_damage(Arc::clone(storage), Arc::clone(replica)));
+    node.core().spawn(Arc::clone(suspensions).watch(node.process().clone()));
 }
 
 /// Logs the events that ran when the last process crashed, once the log has them. By then, the
@@ -155,11 +211,11 @@ async fn log_poison_events(node: NodeHandle, poison_events: Vec<PoisonEvent>) {
 /// Waits for other processes that are shutting down and need this node for a majority. They get
 /// the time that this node's own drain has left, or at least [`PEERS_DRAIN_TIMEOUT`].
 pub(crate) async fn wait_for_leaving(peers: &Peers, drain_time_left: Duration) {
-let wait = PEERS_DRAIN_TIMEOUT.max(drain_time_left);
-// Nodes that are stopped together do not get their signals at the same moment.
-sleep(PEERS_NOTICE_DELAY).await;
-// After a timeout, the other nodes have to find another majority.
-if let Err(error) = peers.address.call_within(wait, ToPeers::WaitForLeaving).await {
-warn!(%error, "stopping before other nodes have drained; they may repeat events");
-}
+    let wait = PEERS_DRAIN_TIMEOUT.max(drain_time_left);
+    // Nodes that are stopped together do not get their signals at the same moment.
+    sleep(PEERS_NOTICE_DELAY).await;
+    // After a timeout, the other nodes have to find another majority.
+    if let Err(error) = peers.address.call_within(wait, ToPeers::WaitForLeaving).await {
+        warn!(%error, "stopping before other nodes have drained; they may repeat events");
+    }
 }

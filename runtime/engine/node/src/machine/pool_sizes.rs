@@ -31,8 +31,6 @@ impl PoolSizes {
             turns_max: (n_cores / 2).clamp(4, 16),
         }
     }
-
-
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 //! A monitor tries once a second to get each resource that services can use up, so a shortage is
 //! reported even while the node needs nothing. The rest is counted where it happens.
 
-use std::thread;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::Duration;
 
 use tidings_resources::descriptors;

@@ -35,11 +35,13 @@ struct Suspension {
 }
 
 impl Suspensions {
-/// Notes regularly that the node runs, until it stops. It must run on the threads that serve HTTP.
-pub(crate) async fn watch(self: Arc<Self>, process: ProcessHandle) {
-while process.is_running() { self.note_running(process.now()); sleep(RUNNING_INTERVAL).await; }
-}
-
+    /// Notes regularly that the node runs, until it stops. It must run on the threads that serve HTTP.
+    pub(crate) async fn watch(self: Arc<Self>, process: ProcessHandle) {
+        while process.is_running() {
+            self.note_running(process.now());
+            sleep(RUNNING_INTERVAL).await;
+        }
+    }
 
     /// Notes that the process runs. Returns the start of the suspension from which it still recovers, if there is one.
     pub(crate) fn note_running(&self, now: Duration) -> Option<Duration> {

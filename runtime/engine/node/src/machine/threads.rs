@@ -13,20 +13,21 @@ use crate::machine::shortages::Shortages;
 /// The threads of a node, which stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
 pub(crate) struct NodeThreads {
-own: Threads,
-/// Encodes, encrypts and sends the messages between nodes. It runs nothing else, so no client can delay a heartbeat.
-links: Option<SingleThread>,
+    own: Threads,
+    /// Encodes, encrypts and sends the messages between nodes. It runs nothing else, so no client can delay a heartbeat.
+    links: Option<SingleThread>,
 }
 
 impl NodeThreads {
-/// Starts the threads. With one core, a thread for the links would only cost wake-ups.
-pub(crate) fn start(has_peers: bool) -> io::Result<Self> {
-let needs_thread = has_peers && n_cores() > 1;
-let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
-let sizes = PoolSizes::of_node(n_cores());
-let own = Threads::start(sizes.n_core_threads, sizes.blocking_threads_max + sizes.turns_max)?;
-Ok(Self { own, links })
-}
+    /// Starts the threads. With one core, a thread for the links would only cost wake-ups.
+    pub(crate) fn start(has_peers: bool) -> io::Result<Self> {
+        let needs_thread = has_peers && n_cores() > 1;
+        let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
+        let sizes = PoolSizes::of_node(n_cores());
+        let own =
+            Threads::start(sizes.n_core_threads, sizes.blocking_threads_max + sizes.turns_max)?;
+        Ok(Self { own, links })
+    }
 
     /// Looks for shortages until the threads stop. The caller's runtime is the runtime of the
     /// services.
@@ -35,15 +36,23 @@ Ok(Self { own, links })
         self.core().spawn(shortages.monitor(runtimes));
     }
 
-/// These threads, with the caller's runtime for the services.
-pub(crate) fn runtimes(&self) -> Runtimes { self.own.runtimes() }
+    /// These threads, with the caller's runtime for the services.
+    pub(crate) fn runtimes(&self) -> Runtimes {
+        self.own.runtimes()
+    }
 
-/// The runtime for the PubSub actor.
-pub(crate) const fn pubsub(&self) -> &Handle { self.own.pubsub() }
+    /// The runtime for the PubSub actor.
+    pub(crate) const fn pubsub(&self) -> &Handle {
+        self.own.pubsub()
+    }
 
-/// The runtime for the links to nodes.
-pub(crate) fn links(&self) -> &Handle { self.links.as_ref().map_or(self.pubsub(), SingleThread::runtime) }
+    /// The runtime for the links to nodes.
+    pub(crate) fn links(&self) -> &Handle {
+        self.links.as_ref().map_or(self.pubsub(), SingleThread::runtime)
+    }
 
-/// The runtime for HTTP, reads and everything else.
-pub(crate) fn core(&self) -> &Handle { self.own.core() }
+    /// The runtime for HTTP, reads and everything else.
+    pub(crate) fn core(&self) -> &Handle {
+        self.own.core()
+    }
 }

@@ -46,8 +46,8 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testkit::{TestCore, TestOptions};
     use crate::testkit::network::TestNetwork;
+    use crate::testkit::{TestCore, TestOptions};
 
     /// No thread drives the stuck runtime.
     #[tokio::test(start_paused = true)]
@@ -64,8 +64,11 @@ mod tests {
         let first = leader();
         let stuck = Builder::new_current_thread().build().unwrap();
         for (watched, stays) in [(Handle::current(), true), (stuck.handle().clone(), false)] {
-            let _ =
-                timeout(5 * CHECK_INTERVAL, hand_over_while_stuck(Arc::clone(&first.parts.replica), watched)).await;
+            let _ = timeout(
+                5 * CHECK_INTERVAL,
+                hand_over_while_stuck(Arc::clone(&first.parts.replica), watched),
+            )
+            .await;
             assert_eq!(leader().id() == first.id(), stays);
         }
         stuck.shutdown_background();

@@ -14,7 +14,8 @@ use crate::handle::parts::ServerParts;
 use crate::pubsub::NodeRole;
 
 impl NodeRole {
-    pub(super) fn handle_note(&mut self, note: &NodeNote) { match note {
+    pub(super) fn handle_note(&mut self, note: &NodeNote) {
+        match note {
             &NodeNote::Role { is_leader, .. } => {
                 info!(is_leader, "replica role changed");
                 self.node.parts.metrics.is_leader.set(i64::from(is_leader));
@@ -25,12 +26,12 @@ impl NodeRole {
                 }
             }
             NodeNote::Applied(effects) => {
-let state = self.core.replica().state();
-self.node.parts.credentials.update(state);
-self.waiters.apply_effects(effects, state);
-self.handle_effects(effects);
-}
-            
+                let state = self.core.replica().state();
+                self.node.parts.credentials.update(state);
+                self.waiters.apply_effects(effects, state);
+                self.handle_effects(effects);
+            }
+
             &NodeNote::Delivery(Notice::Isolating { group, member, topic, offset }) => {
                 let group = self.node.catalog().groups.name_of(group);
                 let event = format!("{}@{}", self.node.catalog().topic_text(topic), offset.get());
@@ -42,19 +43,20 @@ self.handle_effects(effects);
                 self.node.note_incident(IncidentKind::EventIsolated, Some(&group), message);
             }
             NodeNote::Delivery(_) => {}
-NodeNote::SnapshotInstalled => { self.backlogs.clear(); self.note_snapshot(self.core.replica().state()); }
-            
+            NodeNote::SnapshotInstalled => {
+                self.backlogs.clear();
+                self.note_snapshot(self.core.replica().state());
+            }
+
             NodeNote::ShareExceeded(credential, exceeded) => {
                 self.node.parts.shares.note_refusal(credential.clone(), *exceeded);
             }
-            
         }
-        self.node.parts.observer.note(note, &**self.node.clock(), &|group| self.node.catalog().groups.name_of(group));
+        self.node
+            .parts
+            .observer
+            .note(note, &**self.node.clock(), &|group| self.node.catalog().groups.name_of(group));
     }
-
-
-
-
 
     /// Takes the names and the erasures from the state of a snapshot. A snapshot has no effects. The erasures that this
     /// node has missed are pending in its state.
@@ -62,16 +64,14 @@ NodeNote::SnapshotInstalled => { self.backlogs.clear(); self.note_snapshot(self.
         self.read_names();
         if !state.erasures().is_empty() {
             let is_erased = |hash| state.erasures().iter().any(|it| it.scope.has_key_hash(hash));
-            self.forget_erased( &is_erased);
+            self.forget_erased(&is_erased);
         }
     }
-
-
 
     /// Takes the names of all groups and topics, and which bridges are paused, from the replica's state.
     /// Later changes follow as effects.
     pub(crate) fn read_names(&self) {
-let state = self.core.replica().state();
+        let state = self.core.replica().state();
         self.node.catalog().topics.replace(state.topics().map(|topic| (topic.name, topic.id)));
         self.node.parts.schemas.invalidate();
         self.node.parts.credentials.update(state);
@@ -85,7 +85,9 @@ let state = self.core.replica().state();
     fn handle_effects(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
-                Effect::TopicCreated { topic, name } => self.node.catalog().topics.insert(name.clone(), *topic),
+                Effect::TopicCreated { topic, name } => {
+                    self.node.catalog().topics.insert(name.clone(), *topic)
+                }
                 Effect::TopicRemoved { topic } => {
                     self.node.catalog().topics.remove(*topic);
                     self.node.parts.schemas.invalidate();
@@ -97,27 +99,34 @@ let state = self.core.replica().state();
                 }
                 Effect::GroupRemoved { group } => {
                     let name = self.node.catalog().groups.name_of(*group);
-self.node.metrics().remove_group(name.clone());
-self.node.parts.metrics.remove_group(name);
+                    self.node.metrics().remove_group(name.clone());
+                    self.node.parts.metrics.remove_group(name);
                     self.node.catalog().groups.remove(*group);
                     self.node.parts.schemas.invalidate();
                 }
                 // A group that replays a topic has a seek as its effect.
-                Effect::SchemasChanged | Effect::SeekApplied(_) => self.node.parts.schemas.invalidate(),
+                Effect::SchemasChanged | Effect::SeekApplied(_) => {
+                    self.node.parts.schemas.invalidate()
+                }
                 // Otherwise every node would report it, and again after each restart.
-                Effect::ShareExceeded(credential, exceeded) if self.node.condition().leader() == Leader::This => {
+                Effect::ShareExceeded(credential, exceeded)
+                    if self.node.condition().leader() == Leader::This =>
+                {
                     self.node.parts.shares.note_refusal(credential.clone(), *exceeded);
                 }
                 Effect::Erased(erasure) => {
-self.backlogs.clear();
-                    self.forget_erased( &|hash| {
-                        erasure.scope.has_key_hash(hash)
-                    });
+                    self.backlogs.clear();
+                    self.forget_erased(&|hash| erasure.scope.has_key_hash(hash));
                 }
                 &Effect::Paused { group, is_paused } => self.paused_by_operator(group, is_paused),
                 Effect::Settled { group, dead: true, range, .. } => {
                     let label = GroupLabel { group: self.node.catalog().groups.name_of(*group) };
-                    self.node.parts.metrics.dead_letters.get_or_create(&label).inc_by(range.len.into());
+                    self.node
+                        .parts
+                        .metrics
+                        .dead_letters
+                        .get_or_create(&label)
+                        .inc_by(range.len.into());
                 }
                 &Effect::Lost { group, topic, n_events } => {
                     let group = self.node.catalog().groups.name_of(group);
@@ -146,17 +155,23 @@ self.backlogs.clear();
     }
 
     /// Forgets the texts that may quote the events of an erasure. `is_erased` gets the hash of a key.
-fn forget_erased(&self, is_erased: &dyn Fn(u64) -> bool) {
-let ServerParts { observer, instances, bridges, .. } = &*self.node.parts;
-observer.erased(is_erased);
-instances.links.forget_error_texts();
-bridges.forget_error_texts();
-self.node.forget_erased(self.node.wall_ms(), is_erased);
-}
+    fn forget_erased(&self, is_erased: &dyn Fn(u64) -> bool) {
+        let ServerParts { observer, instances, bridges, .. } = &*self.node.parts;
+        observer.erased(is_erased);
+        instances.links.forget_error_texts();
+        bridges.forget_error_texts();
+        self.node.forget_erased(self.node.wall_ms(), is_erased);
+    }
 
-fn note_missed(&self, group: GroupId, topic: TopicId, n_events: u64) {
+    fn note_missed(&self, group: GroupId, topic: TopicId, n_events: u64) {
         // The offsets of a copy say nothing about the topic at the broker.
-        if self.node.catalog().topics.name(topic).is_some_and(|name| name.source() != TopicSource::Publishers) {
+        if self
+            .node
+            .catalog()
+            .topics
+            .name(topic)
+            .is_some_and(|name| name.source() != TopicSource::Publishers)
+        {
             return;
         }
         let group = self.node.catalog().groups.name_of(group);

@@ -21,80 +21,109 @@ use crate::peers::answers::commit_index;
 use crate::pubsub::NodeRole;
 
 impl NodeRole {
-pub(super) fn receive_for_peers(&mut self, message: ToPeers) {
-match message {
-ToPeers::Frame(frame) => {
-let carrier = self.node.parts.peers.carrier.as_ref();
-if let Some(event) = carrier.and_then(|carrier| carrier.receive(frame)) { self.link_event(event); }
-}
-ToPeers::Ask(peer, request, port) => self.driver.links.ask(peer, request, port),
-ToPeers::WaitForLeaving(port) => self.leaving.wait(port),
-}
-}
+    pub(super) fn receive_for_peers(&mut self, message: ToPeers) {
+        match message {
+            ToPeers::Frame(frame) => {
+                let carrier = self.node.parts.peers.carrier.as_ref();
+                if let Some(event) = carrier.and_then(|carrier| carrier.receive(frame)) {
+                    self.link_event(event);
+                }
+            }
+            ToPeers::Ask(peer, request, port) => self.driver.links.ask(peer, request, port),
+            ToPeers::WaitForLeaving(port) => self.leaving.wait(port),
+        }
+    }
 
-pub(super) fn peer_linked(&mut self, peer: NodeId) {
-self.node.parts.instances.relay.reset_window(peer);
-self.node.parts.peers.lock_halted().remove(&peer);
-self.node.note_incident(IncidentKind::NodeReachable, None, format!("{peer} is reachable"));
-let input = self.driver.link_up(peer);
-self.step(input);
-self.disconnect_removed_nodes();
-}
+    pub(super) fn peer_linked(&mut self, peer: NodeId) {
+        self.node.parts.instances.relay.reset_window(peer);
+        self.node.parts.peers.lock_halted().remove(&peer);
+        self.node.note_incident(IncidentKind::NodeReachable, None, format!("{peer} is reachable"));
+        let input = self.driver.link_up(peer);
+        self.step(input);
+        self.disconnect_removed_nodes();
+    }
 
-pub(super) fn peer_lost(&mut self, peer: NodeId) {
-let input = self.driver.link_down(peer);
-self.node.note_incident(IncidentKind::NodeUnreachable, None, format!("{peer} is unreachable"));
-self.leaving.forget(peer);
-self.node.parts.instances.relay.reset_window(peer);
-for link in self.node.parts.instances.links.relayed_by(peer) { self.pass_gate(|gate, cx| gate.relayed_event(peer, link, RelayedEvent::Close, cx)); }
-self.step(input);
-self.disconnect_removed_nodes();
-}
+    pub(super) fn peer_lost(&mut self, peer: NodeId) {
+        let input = self.driver.link_down(peer);
+        self.node.note_incident(
+            IncidentKind::NodeUnreachable,
+            None,
+            format!("{peer} is unreachable"),
+        );
+        self.leaving.forget(peer);
+        self.node.parts.instances.relay.reset_window(peer);
+        for link in self.node.parts.instances.links.relayed_by(peer) {
+            self.pass_gate(|gate, cx| gate.relayed_event(peer, link, RelayedEvent::Close, cx));
+        }
+        self.step(input);
+        self.disconnect_removed_nodes();
+    }
 
-pub(super) fn peer_message(&mut self, from: NodeId, message: PeerMessage) {
-let relay = &self.node.parts.instances.relay;
-match message {
-PeerMessage::Process(message) => self.step(Input::Message { from, message }),
-PeerMessage::Request { id, request } => {
-if matches!(request, PeerRequest::CommitIndex(_)) { self.step(NodeInput::AnnounceCommit); }
-self.answers.answer(from, id, request, &self.core, self.driver.clocks.now());
-}
-PeerMessage::Reply { id, reply } => self.driver.links.replied(from, id, reply),
-PeerMessage::ShuttingDown { is_drained } => self.leaving.set_drained(from, is_drained),
-PeerMessage::Removed => self.removed(from),
-PeerMessage::AskTime { asked } => self.driver.links.transport().send_message(from, self.driver.clocks.tell_time(asked)),
-PeerMessage::Time { asked, reading } => { self.driver.clocks.time_told(from, asked, reading); self.agree_on_time(); }
-PeerMessage::Halted { reason } => { self.node.parts.peers.lock_halted().insert(from, cut_message(&reason).to_owned()); }
-PeerMessage::FromHosted(link, event) => { relay.received(from, &event); self.pass_gate(|gate, cx| gate.relayed_event(from, link, event, cx)); }
-PeerMessage::ToHosted(link, event) => { relay.received(from, &event); relay.pass_to_instance(link, event); }
-PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
-}
-}
+    pub(super) fn peer_message(&mut self, from: NodeId, message: PeerMessage) {
+        let relay = &self.node.parts.instances.relay;
+        match message {
+            PeerMessage::Process(message) => self.step(Input::Message { from, message }),
+            PeerMessage::Request { id, request } => {
+                if matches!(request, PeerRequest::CommitIndex(_)) {
+                    self.step(NodeInput::AnnounceCommit);
+                }
+                self.answers.answer(from, id, request, &self.core, self.driver.clocks.now());
+            }
+            PeerMessage::Reply { id, reply } => self.driver.links.replied(from, id, reply),
+            PeerMessage::ShuttingDown { is_drained } => self.leaving.set_drained(from, is_drained),
+            PeerMessage::Removed => self.removed(from),
+            PeerMessage::AskTime { asked } => self
+                .driver
+                .links
+                .transport()
+                .send_message(from, self.driver.clocks.tell_time(asked)),
+            PeerMessage::Time { asked, reading } => {
+                self.driver.clocks.time_told(from, asked, reading);
+                self.agree_on_time();
+            }
+            PeerMessage::Halted { reason } => {
+                self.node.parts.peers.lock_halted().insert(from, cut_message(&reason).to_owned());
+            }
+            PeerMessage::FromHosted(link, event) => {
+                relay.received(from, &event);
+                self.pass_gate(|gate, cx| gate.relayed_event(from, link, event, cx));
+            }
+            PeerMessage::ToHosted(link, event) => {
+                relay.received(from, &event);
+                relay.pass_to_instance(link, event);
+            }
+            PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
+        }
+    }
 
-/// Asks the leader for the last committed entry, or answers if this node leads.
-pub(super) fn ask_commit_index(&mut self, port: RpcReplyPort<PeerResult>) {
-let replica = self.core.replica();
-let mark = replica.commit_mark();
-match self.core.leader() {
-Leader::This => {
-let reply = commit_index(replica, mark, self.driver.clocks.now());
-send_reply(port, reply.ok_or(CommandError::NotProposed));
-}
-leader => self.driver.links.ask_leader(leader, PeerRequest::CommitIndex(mark), port),
-}
-}
+    /// Asks the leader for the last committed entry, or answers if this node leads.
+    pub(super) fn ask_commit_index(&mut self, port: RpcReplyPort<PeerResult>) {
+        let replica = self.core.replica();
+        let mark = replica.commit_mark();
+        match self.core.leader() {
+            Leader::This => {
+                let reply = commit_index(replica, mark, self.driver.clocks.now());
+                send_reply(port, reply.ok_or(CommandError::NotProposed));
+            }
+            leader => self.driver.links.ask_leader(leader, PeerRequest::CommitIndex(mark), port),
+        }
+    }
 
-/// Disconnects the nodes that were removed from the cluster. A removed node that is still
-/// linked is told of its removal, and a removed node without a link is forgotten.
-pub(super) fn disconnect_removed_nodes(&mut self) {
-let Some(carrier) = &self.node.parts.peers.carrier else { return };
-let removed: BTreeSet<NodeId> = self.core.replica().removed().collect();
-self.n_removed = removed.len();
-let links = &self.driver.links;
-for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
-if links.linked().contains(&link.peer) { links.transport().send_message(link.peer, PeerMessage::Removed); } else { carrier.forget(link.peer); }
-}
-}
+    /// Disconnects the nodes that were removed from the cluster. A removed node that is still
+    /// linked is told of its removal, and a removed node without a link is forgotten.
+    pub(super) fn disconnect_removed_nodes(&mut self) {
+        let Some(carrier) = &self.node.parts.peers.carrier else { return };
+        let removed: BTreeSet<NodeId> = self.core.replica().removed().collect();
+        self.n_removed = removed.len();
+        let links = &self.driver.links;
+        for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
+            if links.linked().contains(&link.peer) {
+                links.transport().send_message(link.peer, PeerMessage::Removed);
+            } else {
+                carrier.forget(link.peer);
+            }
+        }
+    }
 
     /// Handles the news that this node was removed from its cluster. This node was removed, so no node sends it events
     /// any more. It must not start again either.
@@ -109,7 +138,4 @@ if links.linked().contains(&link.peer) { links.transport().send_message(link.pee
         }
         std::process::exit(EXIT_REPLACE);
     }
-
 }
-
-

@@ -19,7 +19,8 @@ pub(crate) struct Backlogs(BTreeMap<GroupId, (Duration, Backlog)>);
 
 impl Backlogs {
     /// The backlogs of these groups; none unless this node leads.
-    pub(crate) fn describe<R>(&mut self,
+    pub(crate) fn describe<R>(
+        &mut self,
         process: &NodeProcess<R>,
         groups: BTreeSet<GroupId>,
         now: Duration,
@@ -46,6 +47,4 @@ impl Backlogs {
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
-
-
 }

@@ -18,32 +18,24 @@ use tidings_types::offset::{LogIndex, TopicOffset};
 /// How often all callers are looked at, to drop the callers that have given up.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-
-
-
-
-
-
-    /// The end of a wait, or else the event for which it goes on.
-    fn check(wait: &Wait, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
-        let Some((group, topic)) = state.find_subscription(wait: &Wait.group, wait: &Wait.topic) else {
-            return Ok(WaitEnd::NotSubscribed);
-        };
-        match wait.goal {
-            Goal::Subscribed => Ok(WaitEnd::Reached),
-            Goal::Settled(offset) => match state.event_state(group, topic, offset) {
-                EventState::Settled => Ok(WaitEnd::Reached),
-                _ => Err(TopicOffset { topic, offset }),
-            },
-            Goal::Answered { offset, id, ref caller } => {
-                let caller = caller.as_ref().map(CredentialName::as_str);
-                let request = TopicOffset { topic, offset };
-                state.answer(group, request, id, caller).map(WaitEnd::Answered).ok_or(request)
-            }
+/// The end of a wait, or else the event for which it goes on.
+fn check(wait: &Wait, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
+    let Some((group, topic)) = state.find_subscription(&wait.group, &wait.topic) else {
+        return Ok(WaitEnd::NotSubscribed);
+    };
+    match wait.goal {
+        Goal::Subscribed => Ok(WaitEnd::Reached),
+        Goal::Settled(offset) => match state.event_state(group, topic, offset) {
+            EventState::Settled => Ok(WaitEnd::Reached),
+            _ => Err(TopicOffset { topic, offset }),
+        },
+        Goal::Answered { offset, id, ref caller } => {
+            let caller = caller.as_ref().map(CredentialName::as_str);
+            let request = TopicOffset { topic, offset };
+            state.answer(group, request, id, caller).map(WaitEnd::Answered).ok_or(request)
         }
     }
-
-
+}
 
 /// An event, and a number that tells its callers apart.
 type WaiterKey = (TopicOffset, u64);
@@ -55,8 +47,8 @@ pub(crate) struct Waiters {
     waiting: BTreeMap<WaiterKey, (Wait, RpcReplyPort<WaitEnd>)>,
     n_added: u64,
     sweep_at: Duration,
-/// Callers that wait until this node has applied a log entry.
-until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
+    /// Callers that wait until this node has applied a log entry.
+    until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
 }
 
 impl Waiters {
@@ -70,18 +62,20 @@ impl Waiters {
         }
     }
 
-        pub(crate) fn wait_until_applied(&mut self, index: LogIndex, port: RpcReplyPort<()>) {
+    pub(crate) fn wait_until_applied(&mut self, index: LogIndex, port: RpcReplyPort<()>) {
         // Callers that have stopped waiting.
         self.until_applied.retain(|(_, port)| !port.is_closed());
         self.until_applied.push((index, port));
     }
 
-/// Ends the waits for the entries up to this one.
-pub(crate) fn note_applied(&mut self, applied: LogIndex) {
-for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) { send_reply(port, ()); }
-}
+    /// Ends the waits for the entries up to this one.
+    pub(crate) fn note_applied(&mut self, applied: LogIndex) {
+        for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) {
+            send_reply(port, ());
+        }
+    }
 
-/// Ends the waits that these effects have decided. `state` includes the effects.
+    /// Ends the waits that these effects have decided. `state` includes the effects.
     pub(crate) fn apply_effects(&mut self, effects: &[Effect], state: &StateMachine) {
         if self.waiting.is_empty() {
             return;

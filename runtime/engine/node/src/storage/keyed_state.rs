@@ -22,7 +22,10 @@ pub(crate) struct KeyLookup {
 
 impl KeyLookup {
     /// Finds the ids in the replicated state.
-    pub(crate) fn resolve(query: KeyQuery, state: &StateMachine) -> Result<KeyLookup, ReadStateError> {
+    pub(crate) fn resolve(
+        query: KeyQuery,
+        state: &StateMachine,
+    ) -> Result<KeyLookup, ReadStateError> {
         let group = state.group(&query.group).filter(|group| group.state.is_some());
         let group = group.ok_or(ReadStateError::NotStateful)?.id;
         state.check_key(group, query.key.as_bytes())?;
@@ -30,8 +33,7 @@ impl KeyLookup {
         let dead_letter =
             event.map(|(topic, offset)| DeadLetterKey { topic, position: offset.into(), offset });
         Ok(Self { group, key: query.key.into(), dead_letter })
-}
-
+    }
 
     /// Reads the store of this node. Also returns the last entry that the result includes.
     pub(crate) async fn read(
@@ -39,12 +41,16 @@ impl KeyLookup {
         storage: &Storage,
     ) -> Result<(LogIndex, KeyReading), ReadStateError> {
         let store = storage.store.clone();
-        storage.run_blocking(move || self.read_from(&store)).await.map_err(ReadStateError::unavailable)?
+        storage
+            .run_blocking(move || self.read_from(&store))
+            .await
+            .map_err(ReadStateError::unavailable)?
     }
 
     fn read_from(self, store: &Store) -> Result<(LogIndex, KeyReading), ReadStateError> {
         let get = |table, key: Bytes| {
-            let Read { applied, value } = store.get(table, &[key]).map_err(ReadStateError::unavailable)?;
+            let Read { applied, value } =
+                store.get(table, &[key]).map_err(ReadStateError::unavailable)?;
             Ok::<_, ReadStateError>((applied, value.into_iter().flatten().next()))
         };
         let (applied, row) = get(Table::State(self.group), self.key)?;
@@ -56,7 +62,8 @@ impl KeyLookup {
         if let Some(key) = self.dead_letter
             && let (_, Some(row)) = get(Table::DeadLetters(self.group), key.encode())?
         {
-            reading.dead_letter = Some(DeadLetterRow::parse(&row).map_err(ReadStateError::unavailable)?.message);
+            reading.dead_letter =
+                Some(DeadLetterRow::parse(&row).map_err(ReadStateError::unavailable)?.message);
         }
         Ok((applied, reading))
     }

@@ -56,7 +56,9 @@ pub struct StoredEvent {
 /// [`ReadError::Log`] or [`ReadError::OutOfDescriptors`] if the disk cannot be read.
 #[derive(Clone)]
 pub struct EventReader {
-    pub(crate) storage: Arc<Storage>, pub(crate) replica: Arc<ReplicaClient>, pub(crate) catalog: Arc<Catalog>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) replica: Arc<ReplicaClient>,
+    pub(crate) catalog: Arc<Catalog>,
 }
 
 impl EventReader {

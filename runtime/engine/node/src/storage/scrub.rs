@@ -29,24 +29,25 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The files of a node, and the replica that knows which events they must have.
 pub(crate) struct Files {
-pub(crate) storage: Arc<Storage>, pub(crate) replica: Arc<ReplicaClient>,
-/// Shows when all files were last checked.
-pub(crate) scrubbed_at: Gauge,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) replica: Arc<ReplicaClient>,
+    /// Shows when all files were last checked.
+    pub(crate) scrubbed_at: Gauge,
 }
 
 /// Repeats the reads that have found damage, until the node stops.
 pub(crate) async fn recheck_damage(storage: Arc<Storage>, replica: Arc<ReplicaClient>) {
-let mut has_failed = false;
-while replica.address.takes_messages() {
-let reader = storage.reader.clone();
-let recheck = move || reader.recheck_damage();
-let result = storage.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
-if let (Err(error), false) = (&result, has_failed) {
-warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
-}
-has_failed = result.is_err();
-sleep(RECHECK_INTERVAL).await;
-}
+    let mut has_failed = false;
+    while replica.address.takes_messages() {
+        let reader = storage.reader.clone();
+        let recheck = move || reader.recheck_damage();
+        let result = storage.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
+        if let (Err(error), false) = (&result, has_failed) {
+            warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
+        }
+        has_failed = result.is_err();
+        sleep(RECHECK_INTERVAL).await;
+    }
 }
 
 /// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
@@ -69,7 +70,11 @@ pub(crate) async fn scrub(files: Files, interval: Duration) {
 async fn check_inventory(files: &Files, reader: &Reader) {
     let log = reader.clone();
     let store = files.storage.store.clone();
-    let _ = files.storage.core.spawn_blocking(move || (log.check_inventory(), store.check_file())).await;
+    let _ = files
+        .storage
+        .core
+        .spawn_blocking(move || (log.check_inventory(), store.check_file()))
+        .await;
     check_retained(files, reader).await;
 }
 
@@ -77,7 +82,8 @@ async fn check_inventory(files: &Files, reader: &Reader) {
 /// that could be checked.
 async fn check_retained(files: &Files, reader: &Reader) {
     // A node that is behind can lack events that later entries trim.
-    if !incomplete_topics(files, reader).await.is_empty() && files.replica.catch_up().await.is_ok() {
+    if !incomplete_topics(files, reader).await.is_empty() && files.replica.catch_up().await.is_ok()
+    {
         for (topic, offsets) in incomplete_topics(files, reader).await {
             reader.check_retained(topic, offsets);
         }
@@ -127,7 +133,9 @@ async fn scrub_store(files: &Files) -> io::Result<()> {
     let mut start = Bytes::new();
     loop {
         let store = files.storage.store.clone();
-        match files.storage.core
+        match files
+            .storage
+            .core
             .spawn_blocking(move || store.scrub(start, STORE_STEP_BYTES as usize))
             .await?
         {

@@ -1,15 +1,15 @@
 //! Runs an instance in a test. It has the real handshake and links, over streams in memory.
 
-use std::{fmt, io};
 use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
-use tidings_actors::instance::{InstanceOptions, RunningInstance, StartError, start_on};
 use tidings_actors::instance::handle::InstanceHandle;
 use tidings_actors::instance::uplink::{Dialer, IoFuture};
+use tidings_actors::instance::{InstanceOptions, RunningInstance, StartError, start_on};
 use tidings_actors::process::Runtimes;
 use tidings_actors::time::clock::RuntimeClock;
 use tidings_actors::time::clock_agreement::difference_ms;
@@ -30,7 +30,8 @@ const CUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An instance in memory.
 pub struct TestInstanceCore {
     /// Access to the instance.
-    pub handle: InstanceHandle, running: RunningInstance,
+    pub handle: InstanceHandle,
+    running: RunningInstance,
     cut: Arc<Cut>,
 }
 
@@ -52,14 +53,14 @@ impl TestInstanceCore {
         options: InstanceOptions,
     ) -> Result<Self, StartError> {
         let clock = RuntimeClock::start();
-        
+
         let cut = Arc::default();
         clock.set_wall_clock(difference_ms(network.wall_ms(), clock.wall_ms()));
         let runtimes = Runtimes::all_on(&Handle::current());
         let dialer = TestDialer { network: network.clone(), cut: Arc::clone(&cut) };
         let options = InstanceOptions { drain_timeout: Duration::from_secs(60), ..options };
-let running = start_on(options, Arc::new(clock), runtimes, dialer).await?;
-Ok(Self { handle: running.handle.clone(), running, cut })
+        let running = start_on(options, Arc::new(clock), runtimes, dialer).await?;
+        Ok(Self { handle: running.handle.clone(), running, cut })
     }
 
     /// Holds back all bytes from and to the instance, or lets them pass again.
@@ -74,17 +75,15 @@ Ok(Self { handle: running.handle.clone(), running, cut })
         self.cut.ends_connections.store(true, Ordering::Relaxed);
     }
 
-
-
     /// Stops the instance after its handlers have finished and their outcomes are committed.
     pub async fn drain(self) {
         self.running.finish_handlers().await;
-self.running.stop().await;
+        self.running.stop().await;
     }
 
     /// Stops the instance like SIGKILL.
     pub async fn crash(self) {
-self.running.crash().await;
+        self.running.crash().await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Links between test nodes in one process.
 
-use std::fmt;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -146,9 +146,17 @@ impl State {
         }
     }
 
-fn tell(&self, to: NodeId, event: LinkEvent) { if let Some(node) = self.running.get(&to) { node.pubsub().address.tell(ToPubSub::Link(event)); } }
+    fn tell(&self, to: NodeId, event: LinkEvent) {
+        if let Some(node) = self.running.get(&to) {
+            node.pubsub().address.tell(ToPubSub::Link(event));
+        }
+    }
 
-fn pass_frame(&self, to: NodeId, frame: Bytes) { if let Some(node) = self.running.get(&to) { node.parts.peers.address.tell(ToPeers::Frame(frame)); } }
+    fn pass_frame(&self, to: NodeId, frame: Bytes) {
+        if let Some(node) = self.running.get(&to) {
+            node.parts.peers.address.tell(ToPeers::Frame(frame));
+        }
+    }
 }
 
 impl fmt::Debug for TestNetwork {

@@ -13,7 +13,7 @@ use tidings_api::routes::{
 use tidings_api::{BINARY, ExportStateQuery};
 use tidings_types::id::TopicId;
 use tidings_types::layout::entry::Checksum;
-use tidings_types::offset::CommitMark;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::api::{Api, ApiResult, Call, cleared};

@@ -40,7 +40,8 @@ impl Scope {
     }
 
     /// The entries of the groups within the scope.
-    pub fn groups_in<'a, K: Borrow<str> + Ord, V>(&self,
+    pub fn groups_in<'a, K: Borrow<str> + Ord, V>(
+        &self,
         by_group: &'a BTreeMap<K, V>,
     ) -> Vec<(&'a K, &'a V)> {
         match self {
