@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use tidings::Event;
 use tidings_core::PublishedBatch;
 use tidings_core::declaration::Declaration;
-use tidings_core::dispatcher::{Clocks, Dispatcher};
 use tidings_core::error::BatchResult;
 use tidings_core::producer::Producer;
 use tidings_core::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, WorkerBatches,
 };
+use tidings_node_core::dispatcher::{Clocks, Dispatcher};
 use tidings_replica::Proposal;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::{Accepted, BatchReply, Effect, OffsetRange};

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 26] = [
+const LAYERS: [(&str, &str); 27] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -24,6 +24,7 @@ const LAYERS: [(&str, &str); 26] = [
     ("runtime/storage/replica", "tidings-replica"),
     ("runtime/storage/backup", "tidings-backup"),
     ("runtime/engine/core", "tidings-core"),
+    ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/link", "tidings-link"),
     ("runtime/engine/node", "tidings-node"),
     ("runtime/operate/admin", "tidings-admin"),
@@ -175,7 +176,8 @@ fn crates_use_only_those_below() {
     // The fuzz targets and the benchmarks may use every crate.
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "checker", "log", "store", "state-machine", "replica", "core"];
+        let cores =
+            ["types", "checker", "log", "store", "state-machine", "replica", "core", "node-core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_log::{LogOptions, MemoryDisk, Writer};
-use tidings_replica::{Input, Output, Proposal, RecoveredLog, Replica, StepTime};
+use tidings_replica::{Input, Output, Proposal, RecoveredLog, Replica};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
     ClusterId, GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId,
@@ -19,6 +19,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::seam::StepTime;
 
 /// Segment size: a few entries.
 pub const SEGMENT: u64 = 64 << 10;

@@ -10,7 +10,8 @@ use tidings_core::session::ToMember;
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
 use tidings_core::{Input, Message, Output, Parts, Process, member};
 use tidings_log::{MemoryDisk, Writer};
-use tidings_replica::{RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
+use tidings_replica::{RecoveredLog, Replica, ReplicaOptions};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::event::NewEvent;
@@ -18,7 +19,7 @@ use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId, Wo
 use tidings_types::layout::command::{Command, CredentialChange, GroupStart};
 use tidings_types::limits::TICK;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::seam::SplitMix;
+use tidings_types::seam::{SplitMix, StepTime};
 use tidings_types::sync::ByteGate;
 use tidings_types::version::ClusterVersion;
 
@@ -49,13 +50,13 @@ pub struct Platform {
     pub held: Vec<Held>,
     /// The number of events that the honest instance has handled.
     pub n_handled: u64,
-    leader: Process<()>,
+    leader: NodeProcess<()>,
     honest: Process<()>,
     batches: Arc<OpenBatches>,
     disk: MemoryDisk,
     writer: Writer,
     now: StepTime,
-    inputs: VecDeque<(NodeId, Input<()>)>,
+    inputs: VecDeque<(NodeId, NodeInput<()>)>,
 }
 
 impl Platform {
@@ -71,26 +72,25 @@ impl Platform {
             .expect("it is fresh");
         let batches = Arc::<OpenBatches>::default();
         let mut out = Vec::new();
-        let parts = |node, incarnation, replica, batches| Parts {
+        let parts = |node, incarnation, batches| Parts {
             node,
             incarnation,
-            replica,
             timeout_factor: Some(1),
             poison_events: Vec::new(),
-            // So little that events are deferred, and stay unread.
-            payload_bytes: 4_096,
-            tracked_events: 64,
             batches,
             rng: SplitMix::new(7),
         };
         let first = Incarnation::new(1);
-        let leader = Process::new(
-            parts(LEADER, first, Some((Box::new(replica), opened)), Arc::default()),
-            now,
-            &mut out,
-        );
-        let unopened =
-            Process::new(parts(HONEST, first, None, Arc::default()), now, &mut Vec::new());
+        let of_leader = NodeParts {
+            process: parts(LEADER, first, Arc::default()),
+            replica: Box::new(replica),
+            replica_outputs: opened,
+            // So little that events are deferred, and stay unread.
+            payload_bytes: 4_096,
+            tracked_events: 64,
+        };
+        let leader = NodeProcess::new(of_leader, now, &mut out);
+        let unopened = Process::new(parts(HONEST, first, Arc::default()), now);
         let held = Vec::new();
         let inputs = VecDeque::new();
         let mut platform = Self {
@@ -104,12 +104,11 @@ impl Platform {
             now,
             inputs,
         };
-        platform.execute(LEADER, out);
+        platform.execute_of_leader(out);
         platform.tick();
         setup().into_iter().for_each(|command| platform.command(command));
-        let honest =
-            parts(HONEST, platform.incarnation(HONEST), None, Arc::clone(&platform.batches));
-        platform.honest = Process::new(honest, platform.now, &mut Vec::new());
+        let honest = parts(HONEST, platform.incarnation(HONEST), Arc::clone(&platform.batches));
+        platform.honest = Process::new(honest, platform.now);
         platform.step(HONEST, Input::LinkUp { peer: LEADER, version: ClusterVersion::NEWEST });
         for peer in HOSTILE.into_iter().chain([HONEST]) {
             platform.step(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
@@ -126,7 +125,7 @@ impl Platform {
     }
 
     pub fn state(&self) -> &StateMachine {
-        self.leader.replica().expect("a node has a replica").state()
+        self.leader.replica().state()
     }
 
     /// The default if the instance is closed.
@@ -182,73 +181,86 @@ impl Platform {
 
     /// Processes one input and everything that follows from it.
     fn step(&mut self, at: NodeId, input: Input<()>) {
-        self.inputs.push_back((at, input));
+        self.inputs.push_back((at, input.into()));
         while let Some((at, input)) = self.inputs.pop_front() {
-            let process = if at == LEADER { &mut self.leader } else { &mut self.honest };
-            let mut out = Vec::new();
-            process.step(self.now, input, &mut out);
-            while process.deliver(self.now, &mut out) {}
-            self.execute(at, out);
+            match input {
+                NodeInput::Process(input) if at == HONEST => {
+                    let mut out = Vec::new();
+                    self.honest.step(self.now, input, &mut out);
+                    while self.honest.deliver(self.now, &mut out) {}
+                    out.into_iter().for_each(|output| self.execute(HONEST, output));
+                }
+                input => {
+                    let mut out = Vec::new();
+                    self.leader.step(self.now, input, &mut out);
+                    while self.leader.deliver(self.now, &mut out) {}
+                    self.execute_of_leader(out);
+                }
+            }
         }
     }
 
-    fn execute(&mut self, at: NodeId, out: Vec<Output<()>>) {
+    fn execute_of_leader(&mut self, out: Vec<NodeOutput<()>>) {
         for output in out {
-            let next = match output {
-                Output::Write(job) => {
+            match output {
+                NodeOutput::Process(output) => self.execute(LEADER, output),
+                NodeOutput::Write(job) => {
                     self.writer.prepare().expect("a disk without an end");
-                    (
-                        at,
-                        Input::Written(
-                            self.writer.write(vec![job]).expect("a disk without faults"),
-                        ),
-                    )
+                    let written = self.writer.write(vec![job]).expect("a disk without faults");
+                    self.inputs.push_back((LEADER, NodeInput::Written(written)));
                 }
-                Output::Compress(job) => (at, Input::Compressed(job.run())),
-                Output::Run(task) => {
-                    let replica = self.leader.replica().expect("a node has a replica");
-                    (at, Input::TaskDone(task.run(&self.disk, &replica.reader(), replica.store())))
+                NodeOutput::Run(task) => {
+                    let replica = self.leader.replica();
+                    let result = task.run(&self.disk, &replica.reader(), replica.store());
+                    self.inputs.push_back((LEADER, NodeInput::TaskDone(result)));
                 }
-                Output::Send { to: to @ (LEADER | HONEST), message } => {
-                    (to, Input::Message { from: at, message })
-                }
-                Output::Send { to: instance, message: Message::ToMember { message, .. } } => {
-                    if let ToMember::Deliver { group, batch, deliveries, .. } = message {
-                        assert!(
-                            group != AUDIT && deliveries.iter().all(|it| it.topic != PRIVATE),
-                            "{instance} reads foreign events"
-                        );
-                        self.held.push(Held { instance, group, batch, deliveries });
-                    }
-                    continue;
-                }
-                Output::CloseLink { peer, reason } => {
-                    assert!(HOSTILE.contains(&peer), "the link to {peer} is closed: {reason}");
-                    self.inputs.push_back((at, Input::LinkDown(peer)));
-                    (at, Input::LinkUp { peer, version: ClusterVersion::NEWEST })
-                }
-                Output::Deliver { group, worker, batch, deliveries } => {
-                    self.n_handled += deliveries.len() as u64;
-                    let outcomes =
-                        deliveries.iter().map(|it| outcome(it, DeliveryResult::Done)).collect();
-                    let report = BatchReport {
-                        batch,
-                        outcomes,
-                        n_returned: 0,
-                        is_last: true,
-                        duration: Duration::ZERO,
-                    };
-                    (at, Input::Member(member::Input::Report { group, worker, report }))
-                }
-                Output::Published(batch) => {
-                    batch.result.expect("the honest instance can publish");
-                    continue;
-                }
-                Output::Damaged(damage) => panic!("the leader halts: {damage}"),
-                _ => continue,
-            };
-            self.inputs.push_back(next);
+                NodeOutput::Damaged(damage) => panic!("the leader halts: {damage}"),
+                NodeOutput::Note(_) => {}
+            }
         }
+    }
+
+    fn execute(&mut self, at: NodeId, output: Output<()>) {
+        let (to, input) = match output {
+            Output::Compress(job) => (at, Input::Compressed(job.run())),
+            Output::Send { to: to @ (LEADER | HONEST), message } => {
+                (to, Input::Message { from: at, message })
+            }
+            Output::Send { to: instance, message: Message::ToMember { message, .. } } => {
+                if let ToMember::Deliver { group, batch, deliveries, .. } = message {
+                    assert!(
+                        group != AUDIT && deliveries.iter().all(|it| it.topic != PRIVATE),
+                        "{instance} reads foreign events"
+                    );
+                    self.held.push(Held { instance, group, batch, deliveries });
+                }
+                return;
+            }
+            Output::CloseLink { peer, reason } => {
+                assert!(HOSTILE.contains(&peer), "the link to {peer} is closed: {reason}");
+                self.inputs.push_back((at, Input::LinkDown(peer).into()));
+                (at, Input::LinkUp { peer, version: ClusterVersion::NEWEST })
+            }
+            Output::Deliver { group, worker, batch, deliveries } => {
+                self.n_handled += deliveries.len() as u64;
+                let outcomes =
+                    deliveries.iter().map(|it| outcome(it, DeliveryResult::Done)).collect();
+                let report = BatchReport {
+                    batch,
+                    outcomes,
+                    n_returned: 0,
+                    is_last: true,
+                    duration: Duration::ZERO,
+                };
+                (at, Input::Member(member::Input::Report { group, worker, report }))
+            }
+            Output::Published(batch) => {
+                batch.result.expect("the honest instance can publish");
+                return;
+            }
+            _ => return,
+        };
+        self.inputs.push_back((to, input.into()));
     }
 }
 

@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;
+use tidings_core::Message;
 use tidings_core::compression::CompressedBatch;
-use tidings_core::{Message, Task, TaskResult};
+use tidings_node_core::{Task, TaskResult};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
 

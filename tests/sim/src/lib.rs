@@ -37,6 +37,8 @@ mod links;
 
 mod event_queue;
 
+mod process;
+
 mod node;
 
 mod simulation;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tidings_core::error::BatchResult;
 use tidings_core::producer::OpenBatches;
-use tidings_core::{Input, Process, Task};
 use tidings_log::{Reader, WriteJob, Writer};
+use tidings_node_core::{NodeInput, NodeProcess, Task};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::command::PoisonEvent;
@@ -17,6 +17,7 @@ use tidings_types::sync::{BatchCell, ByteGate};
 use crate::disk::SimDisk;
 use crate::event_queue::ProcessEvent;
 use crate::links::Admission;
+use crate::process::AnyProcess;
 use crate::workers::{GroupEvent, Worker, WorkerKey};
 
 /// Rate of an exact clock.
@@ -101,7 +102,7 @@ impl Node {
     }
 
     pub(crate) fn replica(&self) -> Option<&Replica> {
-        self.running.as_ref()?.process.replica()
+        self.running.as_ref()?.process.as_node().map(NodeProcess::replica)
     }
 
     /// Whether its replica has reported that it leads.
@@ -145,11 +146,11 @@ pub(crate) struct OpenCall {
 
 /// A running process with its publishers, workers and log thread. All of it is lost in a crash.
 pub(crate) struct Running {
-    pub(crate) process: Process<Caller>,
+    pub(crate) process: AnyProcess<Caller>,
     /// Until when its workers may start events. Set after the outputs of a step, as in a real node.
     pub(crate) member_lease_end: Duration,
     /// Inputs that it has not handled yet, like messages to an actor.
-    pub(crate) inputs: VecDeque<Input<Caller>>,
+    pub(crate) inputs: VecDeque<NodeInput<Caller>>,
     /// Time of the next wake-up.
     pub(crate) wakes_at_us: Option<u64>,
     /// Whether delivery is postponed.

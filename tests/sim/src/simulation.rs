@@ -49,9 +49,10 @@ use std::time::Duration;
 
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message};
-use tidings_replica::StepTime;
+use tidings_node_core::NodeInput;
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::offset::LogIndex;
+use tidings_types::seam::StepTime;
 
 use crate::check::{Agreement, Leaders, Steps};
 use crate::event_queue::{EventQueue, ProcessEvent, SimEvent};
@@ -307,7 +308,7 @@ impl Simulation {
             ProcessEvent::CheckpointWritten => self.checkpoint_written(at),
             ProcessEvent::Read(task) => self.run_now(at, task),
             ProcessEvent::Compressed(batch) => self.send_input(at, Input::Compressed(batch)),
-            ProcessEvent::StoreRead(result) => self.send_input(at, Input::TaskDone(result)),
+            ProcessEvent::StoreRead(result) => self.send_input(at, NodeInput::TaskDone(result)),
             ProcessEvent::Raft { from, bytes } => {
                 self.trace.note(u64::from(crc32c::crc32c(&bytes)));
                 self.send_input(at, Input::Message { from, message: Message::Raft(bytes) });

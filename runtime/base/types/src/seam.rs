@@ -14,6 +14,15 @@ pub trait Clock: Send + Sync + 'static {
     fn wall_ms(&self) -> u64;
 }
 
+/// The time of a step, read by the driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StepTime {
+    /// Monotonic time of this process.
+    pub mono: Duration,
+    /// Wall time in milliseconds since 1970. Cluster time follows it slowly.
+    pub wall_ms: u64,
+}
+
 /// A duration in whole milliseconds.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

@@ -140,7 +140,8 @@ pub fn parse_named(name: &ScheduleName, timing: &Timing) -> Result<Cron, Schedul
     Cron::parse(timing).map_err(|error| ScheduleRefused::invalid(name.as_str(), &error))
 }
 
-pub(crate) fn timestamp(wall_ms: u64) -> Option<Timestamp> {
+/// A wall time in milliseconds since 1970 as a timestamp; `None` if it is out of range.
+pub fn timestamp(wall_ms: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(wall_ms.try_into().ok()?).ok()
 }
 

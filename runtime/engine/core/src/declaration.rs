@@ -87,7 +87,8 @@ impl Declaration {
         !self.batched.is_empty() && filter().is_none_or(|it| self.batched.position(it).is_some())
     }
 
-    pub(crate) fn filter_sets(&self) -> impl Iterator<Item = &EventFilters> {
+    /// The filters of the events that the service handles, ignores, and takes in batches.
+    pub fn filter_sets(&self) -> impl Iterator<Item = &EventFilters> {
         self.handled.iter().chain([&self.ignored, &self.batched])
     }
 }

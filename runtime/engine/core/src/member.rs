@@ -72,7 +72,7 @@ pub enum Input {
 
 /// The group member of a process, for all of its groups.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub struct Member {
     incarnation: Incarnation,
     /// Scales the ping interval and the lease. `None` on a lone node, which needs neither.
     timeout_factor: Option<u32>,
@@ -121,9 +121,9 @@ impl Service {
 }
 
 impl Member {
-    /// A member without a connection. The [`failure_detector`](crate::failure_detector) must have
+    /// A member without a connection. The leader's failure detector must have
     /// the same `timeout_factor`: 1, or more for longer timeouts.
-    pub(crate) const fn new(incarnation: Incarnation, timeout_factor: u32) -> Self {
+    pub const fn new(incarnation: Incarnation, timeout_factor: u32) -> Self {
         Self {
             incarnation,
             timeout_factor: Some(timeout_factor),
@@ -143,27 +143,27 @@ impl Member {
     }
 
     /// The member of a lone node. No other node can lead, so it needs no pings and no lease.
-    pub(crate) const fn alone(incarnation: Incarnation) -> Self {
+    pub const fn alone(incarnation: Incarnation) -> Self {
         let mut member = Self::new(incarnation, 1);
         member.timeout_factor = None;
         member
     }
 
     /// Until when workers may start events, by the monotonic clock of this process.
-    pub(crate) fn member_lease_end(&self) -> Duration {
+    pub fn member_lease_end(&self) -> Duration {
         let Some(timeout_factor) = self.timeout_factor else { return Duration::MAX };
         self.lease_start.map_or(Duration::ZERO, |sent| sent + MEMBER_LEASE * timeout_factor)
     }
 
     /// Whether no event is in flight and every outcome is confirmed. Then a drained process may
     /// stop.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.groups.values().all(|service| service.batches.is_empty())
     }
 
     /// Whether a stopping service has settled all of its events, and can get no more: the leader has
     /// replied to a ping that followed the news.
-    pub(crate) fn is_drained(&self, group: GroupId) -> bool {
+    pub fn is_drained(&self, group: GroupId) -> bool {
         let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| sent > *since);
         self.groups.get(&group).is_none_or(|service| {
             service.batches.is_empty() && service.drains_since.as_ref().is_some_and(knows_leader)
@@ -171,31 +171,30 @@ impl Member {
     }
 
     /// The batches that are at a worker or wait for a worker.
-    #[cfg(test)]
-    pub(crate) fn running_batches(&self) -> Vec<BatchId> {
+    pub fn running_batches(&self) -> Vec<BatchId> {
         let batches = self.groups.values().flat_map(|service| &service.batches);
         batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
     }
 
     /// Takes the next message for the leader. It may be dropped if the connection is closed.
-    pub(crate) fn next_message(&mut self) -> Option<(SessionId, ToLeader)> {
+    pub fn next_message(&mut self) -> Option<(SessionId, ToLeader)> {
         self.to_leader.pop_front()
     }
 
     /// Takes the time at which the member has asked for [`Member::wake`].
-    pub(crate) const fn take_wake_at(&mut self) -> Option<Duration> {
+    pub const fn take_wake_at(&mut self) -> Option<Duration> {
         self.wake_at.take()
     }
 
     /// Does everything that is due, and asks for the next wake-up.
-    pub(crate) fn wake<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) {
+    pub fn wake<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) {
         self.return_overdue(now, out);
         self.ping_if_due(now);
     }
 
     /// Tells the leader that a service has started, or has resumed after a drain. Comes after the reply to the command
     /// that makes this process a member of the group.
-    pub(crate) fn service_up<R>(
+    pub fn service_up<R>(
         &mut self,
         now: Duration,
         group: GroupId,
@@ -215,7 +214,7 @@ impl Member {
     ///
     /// # Panics
     /// If a worker reports on more events than were delivered to it.
-    pub(crate) fn step<R>(&mut self, now: Duration, input: Input, out: &mut Vec<Output<R>>) {
+    pub fn step<R>(&mut self, now: Duration, input: Input, out: &mut Vec<Output<R>>) {
         match input {
             Input::ServiceDraining { group } => self.drain(now, group, out),
             Input::Drain => {
@@ -289,13 +288,13 @@ impl Member {
     }
 
     /// Ends the session, because the connection to the leader is closed. Further messages would be lost.
-    pub(crate) const fn end_session(&mut self) {
+    pub const fn end_session(&mut self) {
         self.session = None;
     }
 
     /// Starts a session with the leader to which the process has connected. Opens a new session, also if the same node
     /// leads again in a new term.
-    pub(crate) fn start_session(&mut self, now: Duration) {
+    pub fn start_session(&mut self, now: Duration) {
         self.n_sessions += 1;
         let incarnation = self.incarnation;
         let number = self.n_sessions;
@@ -311,7 +310,7 @@ impl Member {
 
     /// Gives up all events if no link could carry the resume. That takes many emitted
     /// events and a log that has not committed for long. Returns whether it has given them up.
-    pub(crate) fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
+    pub fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
         let is_too_large = self.resume().iter().map(Resume::n_bytes).sum() > RESUME_BYTES_MAX;
         if is_too_large {
             for group in self.groups.keys().copied().collect::<Vec<_>>() {
@@ -367,7 +366,7 @@ impl Member {
 
     /// Handles a message from the leader. Messages must arrive in order. Returns the group and the
     /// number of removals if this process was removed from a group, so that it can join again.
-    pub(crate) fn leader_message<R>(
+    pub fn leader_message<R>(
         &mut self,
         now: Duration,
         session: SessionId,
@@ -431,7 +430,7 @@ impl Member {
 
     /// Notes that this process was removed from a group for the n-th time; 0 if the group is deleted. It starts none of
     /// the events that it holds.
-    pub(crate) fn removed<R>(
+    pub fn removed<R>(
         &mut self,
         now: Duration,
         group: GroupId,

@@ -16,11 +16,11 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_replica::CommitMark;
 use tidings_types::codec::shared_bytes;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::share::ShareExceeded;
 
 use crate::session::{SessionId, ToLeader, ToMember};

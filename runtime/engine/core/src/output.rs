@@ -3,31 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_log::WriteJob;
-use tidings_replica::Damage;
 use tidings_types::credential::Forbidden;
-use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
-use tidings_types::name::{CredentialName, TopicName};
-use tidings_types::offset::Offset;
-use tidings_types::share::ShareExceeded;
+use tidings_types::name::TopicName;
 use tidings_types::sync::{BatchCell, Permit};
 
 use crate::compression::CompressionJob;
 use crate::error::BatchResult;
 use crate::message::{CommandResult, Message};
 use crate::session::BadMessage;
-use crate::task::Task;
-use crate::worker_batches::{BatchId, Delivery, Outcome, Recall};
+use crate::worker_batches::{BatchId, Delivery, Recall};
 
 /// An action that the process requests. Actions must be carried out in order.
 #[derive(Debug)]
 pub enum Output<R> {
-    /// Hand this job to the log thread. Its result returns as [`Input::Written`](crate::Input::Written).
-    Write(WriteJob),
-    /// Run this task on another thread. Its result returns as [`Input::TaskDone`](crate::Input::TaskDone).
-    Run(Task),
-    /// Run this job; in a node, on another thread. Its result returns as [`Input::Compressed`](crate::Input::Compressed).
+    /// Run this job on another thread. Its result returns as [`Input::Compressed`](crate::Input::Compressed).
     Compress(CompressionJob),
     /// Give the callers of a batch their result.
     Published(PublishedBatch),
@@ -58,8 +48,6 @@ pub enum Output<R> {
     Send { to: NodeId, message: Message },
     /// Close the link to a process, because it has sent an invalid message.
     CloseLink { peer: NodeId, reason: BadMessage },
-    /// The replica has found damage: mark the data directory, and end the process.
-    Damaged(Damage),
     /// A notice for names, logs, metrics and checks. No decision of the process depends on it.
     Note(Note),
 }
@@ -80,20 +68,8 @@ pub struct PublishedBatch {
 /// Something that has happened in the process, for logs, metrics and checks.
 #[derive(Debug)]
 pub enum Note {
-    /// The replica has started or stopped leading.
-    Role {
-        is_leader: bool,
-        /// All groups, if it leads.
-        groups: Vec<GroupSnapshot>,
-    },
-    /// Log entries were applied. Comes before the replies to their commands.
-    Applied(Arc<Vec<Effect>>),
-    /// The state was replaced by the state of a snapshot.
-    SnapshotInstalled,
     /// The name of a topic. Comes before the first delivery of one of its events.
     TopicNamed(TopicId, TopicName),
-    /// A notice from the dispatcher.
-    Delivery(Notice),
     /// This process was removed from a group. It joins again.
     RemovedFromGroup(GroupId),
     /// This process has dropped its unconfirmed outcomes, because they were too large to be sent.
@@ -104,35 +80,4 @@ pub enum Note {
     RejoinForbidden(GroupId, Forbidden),
     /// This process is a member again after a removal.
     Rejoined(GroupId),
-    /// This leader has refused or throttled a credential.
-    ShareExceeded(CredentialName, ShareExceeded),
-}
-
-/// Information for logs, metrics and the delivery history.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
-    /// The outcomes of a worker's report, with the events that its handlers emitted.
-    Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Vec<Outcome> },
-    /// A process takes no other events until this event, which was running in two crashes, has run there alone.
-    Isolating { group: GroupId, member: NodeId, topic: TopicId, offset: Offset },
-    /// Delivery to a group is paused, completely or in part.
-    Paused { group: GroupId, reason: PauseReason },
-    /// The cause of a pause is gone.
-    Resumed { group: GroupId, reason: PauseReason },
-}
-
-/// Why delivery to a group is paused.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PauseReason {
-    /// The group has read as many unsettled events as it may. No further events are read until some
-    /// of them are settled.
-    TooManyBlocked,
-    /// The quota of dead letters is used up. Events that would become dead letters block their keys.
-    DeadLettersFull,
-    /// Events of this type fail, and none succeeds. Retries wait, and first attempts continue.
-    BreakerOpen { event_type: String, last_error: String },
-    /// Events cannot be read. The read is repeated until it succeeds.
-    ReadFailed { topic: TopicId, at: Offset, message: String },
-    /// The rows or the timers of a stateful group cannot be read. The read is repeated until it succeeds.
-    StoreFailed { message: String },
 }

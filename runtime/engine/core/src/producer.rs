@@ -67,7 +67,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= PRODUCER_IDLE_MAX.as_secs());
 
 /// Whether a token identifies a proposal of a producer.
-pub(crate) const fn is_proposal(token: Token) -> bool {
+pub const fn is_proposal(token: Token) -> bool {
     token.get() >= PROPOSAL_TOKEN_MIN
 }
 

@@ -215,19 +215,27 @@ pub enum BadMessage {
 }
 
 /// Limit of batch ids. No dispatcher comes near it.
-pub(crate) const BATCHES_MAX: u64 = 1 << 62;
+pub const BATCHES_MAX: u64 = 1 << 62;
 
 /// Bytes that a delivery adds to its event, approximately.
 const DELIVERY_OVERHEAD_BYTES: usize = 64;
 
-pub(crate) const fn check_workers(n_workers: u32) -> Result<(), BadMessage> {
+/// Checks the number of workers that a member names for a group.
+///
+/// # Errors
+/// [`BadMessage::TooManyWorkers`].
+pub const fn check_workers(n_workers: u32) -> Result<(), BadMessage> {
     match n_workers as usize {
         0..=GROUP_WORKERS_MAX => Ok(()),
         _ => Err(BadMessage::TooManyWorkers { n_workers }),
     }
 }
 
-pub(crate) const fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
+/// Checks the size of a service's batches.
+///
+/// # Errors
+/// [`BadMessage::BatchSize`].
+pub const fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
     match declaration.batching.size {
         1..=DELIVERY_EVENTS_MAX => Ok(()),
         size => Err(BadMessage::BatchSize { size }),
@@ -235,14 +243,18 @@ pub(crate) const fn check_declaration(declaration: &Declaration) -> Result<(), B
 }
 
 impl MemberService {
-    pub(crate) fn check(&self) -> Result<(), BadMessage> {
+    /// Checks the number of workers and the declaration.
+    ///
+    /// # Errors
+    /// The first limit that is exceeded.
+    pub fn check(&self) -> Result<(), BadMessage> {
         check_workers(self.n_workers).and(check_declaration(&self.declaration))
     }
 }
 
 impl Resume {
     /// The memory that this part takes, approximately.
-    pub(crate) fn n_bytes(&self) -> usize {
+    pub fn n_bytes(&self) -> usize {
         let of_service = |service: &MemberService| {
             let filters = service.declaration.filter_sets().flat_map(|it| it.iter());
             let sizes =
@@ -274,16 +286,18 @@ impl Resume {
 }
 
 impl Positions {
-    pub(crate) fn insert(&mut self, position: usize) {
+    #[inline]
+    pub fn insert(&mut self, position: usize) {
         self.0.resize(self.0.len().max(position / 64 + 1), 0);
         self.0.get_mut(position / 64).into_iter().for_each(|word| *word |= 1 << (position % 64));
     }
 
-    pub(crate) fn contains(&self, position: usize) -> bool {
+    #[inline]
+    pub fn contains(&self, position: usize) -> bool {
         self.0.get(position / 64).is_some_and(|word| word & (1 << (position % 64)) != 0)
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
@@ -291,7 +305,7 @@ impl Positions {
 impl ToMember {
     /// The bytes by which the leader paces this message, so that it does not overrun the link. Only
     /// deliveries are large.
-    pub(crate) fn paced_bytes(&self) -> usize {
+    pub fn paced_bytes(&self) -> usize {
         let Self::Deliver { deliveries, .. } = self else { return 0 };
         let n_bytes = |it: &Delivery| {
             it.event.encoded_bytes()
@@ -321,7 +335,7 @@ impl ResumeEvent {
     /// Whether this delivery is still valid once `attempts` failed attempts are recorded. The
     /// latest attempt can be the crash of another process, reported late. A failure must not be
     /// counted twice.
-    pub(crate) fn counts_after(&self, attempts: u32) -> bool {
+    pub fn counts_after(&self, attempts: u32) -> bool {
         let next = attempts.saturating_add(1);
         match &self.result {
             Some(result) if !result.is_success() => self.attempt == next,
@@ -335,7 +349,7 @@ impl ResumeBatch {
     ///
     /// # Errors
     /// The first inconsistency.
-    pub(crate) fn check(&self) -> Result<(), BadMessage> {
+    pub fn check(&self) -> Result<(), BadMessage> {
         let invalid = |why| Err(BadMessage::InvalidBatch { batch: self.batch, reason: why });
         if self.n_events == 0 || self.n_events as usize > DELIVERY_EVENTS_MAX {
             return invalid("it is empty or too long");
@@ -364,7 +378,7 @@ impl ResumeBatch {
     }
 
     /// Whether both are pieces of the same batch.
-    pub(crate) fn is_same_batch(&self, other: &Self) -> bool {
+    pub fn is_same_batch(&self, other: &Self) -> bool {
         let identity = |batch: &Self| {
             (batch.group, batch.worker, batch.batch, batch.n_events, batch.n_reported)
         };

@@ -30,7 +30,7 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 pub use crate::worker_batches::delivery::{
     Delivery, DeliveryResult, FinalError, Outcome, StateChange,
 };
-pub(crate) use crate::worker_batches::failed_keys::FailedKeys;
+pub use crate::worker_batches::failed_keys::FailedKeys;
 use crate::worker_batches::key_run::KeyRun;
 
 /// Identifies a delivered batch. A member does not get an id again while it remembers the first

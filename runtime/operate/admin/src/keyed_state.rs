@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_api::{KeyStateInfo, StateEditInfo, TimerInfo, json};
-use tidings_core::StateEdit;
 use tidings_node::error::ReadError;
+use tidings_node_core::StateEdit;
 use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_store::Page;
 use tidings_types::id::GroupId;

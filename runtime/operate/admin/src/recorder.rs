@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
-use tidings_core::{Note, Notice, PauseReason};
 use tidings_node::telemetry::observer::{IncidentKind, Observer};
+use tidings_node_core::{NodeNote, Notice, PauseReason};
 use tidings_types::effect::Effect;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
@@ -47,22 +47,22 @@ pub struct Recorder {
 }
 
 impl Observer for Recorder {
-    fn note(&self, note: &Note, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
+    fn note(&self, note: &NodeNote, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
         match note {
-            Note::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
-            Note::Applied(effects) => {
+            NodeNote::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
+            NodeNote::Applied(effects) => {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
-            Note::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
+            NodeNote::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
                 self.record_attempts(*group, *member, *worker, outcomes, clock);
                 let name = group_text(*group);
                 self.count_outcomes(&name, outcomes);
                 lock(&self.deliveries).of(*group).metric_label = name;
             }
-            Note::Delivery(Notice::Paused { group, reason }) => {
+            NodeNote::Delivery(Notice::Paused { group, reason }) => {
                 self.paused(*group, &group_text(*group), reason, clock.wall_ms())
             }
-            Note::Delivery(Notice::Resumed { group, reason }) => {
+            NodeNote::Delivery(Notice::Resumed { group, reason }) => {
                 self.resumed(*group, &group_text(*group), reason, clock.wall_ms())
             }
             _ => {}

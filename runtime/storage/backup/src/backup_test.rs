@@ -12,8 +12,7 @@ use tidings_log::{
     small_file,
 };
 use tidings_replica::{
-    CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
-    StateExport, StepTime,
+    EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions, StateExport,
 };
 use tidings_state_machine::KnownUntil;
 use tidings_store::WriteBatch;
@@ -22,12 +21,12 @@ use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::entry::{CommitMark, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::{Retention, TopicRetention};
-use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::seam::{Rng, SplitMix, StepTime};
 
 use crate::{
     BackupDirectory, BackupError, BackupOptions, Created, EXPORTS, Exported, NewNode, Retracted,

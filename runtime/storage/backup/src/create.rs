@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter, Identity};
-use tidings_replica::{CommitMark, StateExport};
+use tidings_replica::StateExport;
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::id::TopicId;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::directory::{BackupDirectory, ManifestName};

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_log::ArchiveName;
-use tidings_replica::CommitMark;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::LogIndex;
 use tidings_types::version::ClusterVersion;
 use xxhash_rust::xxh3::xxh3_64;

@@ -3,8 +3,8 @@
 use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
-use tidings_replica::CommitMark;
 use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::error::BackupError;

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use crate::interface::StepTime;
+use tidings_types::seam::StepTime;
 
 /// The limit of slewing: cluster time is at most one part in this many faster or slower than real time.
 const SLEW_PARTS: u64 = 10;

@@ -4,7 +4,6 @@
 //! in other crates.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -23,15 +22,6 @@ use tidings_types::version::UnknownVersion;
 
 use crate::membership::MembershipChange;
 use crate::wipe_task::WipeTask;
-
-/// The time of a step, read by the driver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StepTime {
-    /// Monotonic time of this process.
-    pub mono: Duration,
-    /// Wall time in milliseconds since 1970. Cluster time follows it slowly.
-    pub wall_ms: u64,
-}
 
 /// An input of the replica.
 #[derive(Debug)]

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use tidings_log::{ReadError, Reader};
 use tidings_types::codec;
 use tidings_types::id::ClusterId;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::LogIndex;
 
-use crate::status::CommitMark;
 use crate::wire;
 
 /// The replicated state at one moment.

@@ -1,8 +1,6 @@
 //! Replica status: role, term and log positions, for status pages and probes.
 
-use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
-use tidings_types::layout::entry::Checksum;
 use tidings_types::offset::{LogIndex, Term};
 
 /// The state of a replica.
@@ -18,16 +16,6 @@ pub struct ReplicaStatus {
     pub applied: LogIndex,
     /// The last entry in the log.
     pub last_index: LogIndex,
-}
-
-/// Identifies the committed entries of a replica, so that another replica can check that it has
-/// them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommitMark {
-    /// The last committed entry.
-    pub index: LogIndex,
-    /// The id of that entry's timeline, if the replica knows it.
-    pub timeline: Option<Checksum>,
 }
 
 /// The role of a replica.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use bytes::Bytes;
-use tidings_core::StateEdit;
+use tidings_node_core::StateEdit;
 use tidings_state_machine::StateTotals;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::store::{StoreWrite, Table};

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
 use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
-use tidings_core::{
-    CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, TaskResult, member,
-};
+use tidings_core::{CommandResult, Input, Leader, Message, Output, Parts, member};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
-use tidings_replica::{
-    CommitMark, DiskTask, OpenError, RecoveredLog, Replica, ReplicaOptions, StepTime,
+use tidings_node_core::{
+    NodeInput, NodeNote, NodeOutput, NodeParts, NodeProcess, Task, TaskResult,
 };
+use tidings_replica::{DiskTask, OpenError, RecoveredLog, Replica, ReplicaOptions};
 use tidings_store::ExportedPage;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
-use tidings_types::seam::SplitMix;
+use tidings_types::seam::{SplitMix, StepTime};
 use tidings_types::version::ClusterVersion;
 
 use crate::crash::node_promises::{NodePromises, Sent};
@@ -34,7 +34,7 @@ const FLUSH_BYTES: usize = 2 << 10;
 /// A running node.
 pub(crate) struct Node<'a> {
     pub(crate) promises: &'a mut NodePromises,
-    process: Process<()>,
+    process: NodeProcess<()>,
     reader: Reader,
     disk: &'a MemoryDisk,
     writer: Writer,
@@ -66,19 +66,22 @@ impl<'a> Node<'a> {
                 error => Stop::Refused(error.to_string()),
             })?;
         let reader = replica.reader();
-        let parts = Parts {
-            node: NODE,
-            incarnation: identity.incarnation,
-            replica: Some((Box::new(replica), opened)),
-            timeout_factor: None,
-            poison_events: Vec::new(),
+        let parts = NodeParts {
+            process: Parts {
+                node: NODE,
+                incarnation: identity.incarnation,
+                timeout_factor: None,
+                poison_events: Vec::new(),
+                batches: std::sync::Arc::default(),
+                rng: SplitMix::new(identity.incarnation.get()),
+            },
+            replica: Box::new(replica),
+            replica_outputs: opened,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
-            batches: std::sync::Arc::default(),
-            rng: SplitMix::new(identity.incarnation.get()),
         };
         let mut out = Vec::new();
-        let process = Process::new(parts, now, &mut out);
+        let process = NodeProcess::new(parts, now, &mut out);
         let mut node = Self {
             promises,
             process,
@@ -105,7 +108,7 @@ impl<'a> Node<'a> {
     }
 
     pub(crate) fn replica(&self) -> &Replica {
-        self.process.replica().expect("the node has one")
+        self.process.replica()
     }
 
     /// All rows of the store.
@@ -119,10 +122,10 @@ impl<'a> Node<'a> {
     }
 
     /// Sends an input to the process and executes all outputs that follow.
-    pub(crate) fn input(&mut self, input: Input<()>) -> Result<(), Stop> {
+    pub(crate) fn input(&mut self, input: impl Into<NodeInput<()>>) -> Result<(), Stop> {
         self.now += Duration::from_millis(50);
         let mut out = Vec::new();
-        self.process.step(step_time(self.now), input, &mut out);
+        self.process.step(step_time(self.now), input.into(), &mut out);
         self.execute_outputs(out)
     }
 
@@ -134,7 +137,10 @@ impl<'a> Node<'a> {
     }
 
     /// Runs a command, which may be refused.
-    pub(crate) fn command(&mut self, input: Input<()>) -> Result<CommandResult, Stop> {
+    pub(crate) fn command(
+        &mut self,
+        input: impl Into<NodeInput<()>>,
+    ) -> Result<CommandResult, Stop> {
         self.result = None;
         self.input(input)?;
         self.result.take().ok_or_else(|| Stop::wrong("a command has no reply"))
@@ -187,7 +193,7 @@ impl<'a> Node<'a> {
         if result.is_ok() {
             self.promises.checkpoint = index;
         }
-        self.input(Input::TaskDone(result))
+        self.input(NodeInput::TaskDone(result))
     }
 
     fn run(&self, task: Task) -> Result<TaskResult, Stop> {
@@ -195,7 +201,7 @@ impl<'a> Node<'a> {
         result.fatal_error().cloned().map_or(Ok(result), |error| Err(error.into()))
     }
 
-    fn execute_outputs(&mut self, mut out: Vec<Output<()>>) -> Result<(), Stop> {
+    fn execute_outputs(&mut self, mut out: Vec<NodeOutput<()>>) -> Result<(), Stop> {
         loop {
             let mut inputs = Vec::new();
             for output in std::mem::take(&mut out) {
@@ -219,7 +225,7 @@ impl<'a> Node<'a> {
                     let what = format!("{unsynced} bytes are acknowledged and not synced");
                     return Err(Stop::wrong(what));
                 }
-                inputs.push(Input::Written(done));
+                inputs.push(NodeInput::Written(done));
             }
             let now = step_time(self.now);
             let has_inputs = !inputs.is_empty();
@@ -231,28 +237,43 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn execute(&mut self, output: Output<()>, inputs: &mut Vec<Input<()>>) -> Result<(), Stop> {
+    fn execute(
+        &mut self,
+        output: NodeOutput<()>,
+        inputs: &mut Vec<NodeInput<()>>,
+    ) -> Result<(), Stop> {
         match output {
-            Output::Write(job) => self.jobs.push(job),
-            Output::Run(task @ Task::Replica(DiskTask::WriteCheckpoint { .. })) => {
+            NodeOutput::Write(job) => self.jobs.push(job),
+            NodeOutput::Run(task @ Task::Replica(DiskTask::WriteCheckpoint { .. })) => {
                 self.checkpoint = Some(task)
             }
-            Output::Compress(job) => inputs.push(Input::Compressed(job.run())),
-            Output::Run(task) => inputs.push(Input::TaskDone(self.run(task)?)),
-            Output::Note(Note::Applied(effects)) => {
+            NodeOutput::Run(task) => inputs.push(NodeInput::TaskDone(self.run(task)?)),
+            NodeOutput::Note(NodeNote::Applied(effects)) => {
                 effects.iter().try_for_each(|effect| self.applied(effect))?;
             }
+            NodeOutput::Note(_) => {}
+            NodeOutput::Damaged(damage) => return Err(Stop::wrong(damage.to_string())),
+            NodeOutput::Process(output) => {
+                inputs.extend(self.execute_of_process(output)?.map(NodeInput::Process))
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes an output that every process has, and returns the input that follows from it.
+    fn execute_of_process(&mut self, output: Output<()>) -> Result<Option<Input<()>>, Stop> {
+        match output {
+            Output::Compress(job) => return Ok(Some(Input::Compressed(job.run()))),
             Output::Reply { result, .. } => self.result = Some(result),
             Output::Deliver { batch, deliveries, .. } => self.worker.deliver(batch, deliveries),
             Output::Recall { group, worker, batch, when } => {
                 let report = self.worker.recall(batch, when, self.now);
                 let report = report.map(|report| member::Input::Report { group, worker, report });
-                inputs.extend(report.map(Input::Member));
+                return Ok(report.map(Input::Member));
             }
             Output::Send { message: Message::BatchRefused { reason, .. }, .. } => {
                 return Err(Stop::wrong(format!("a batch was refused: {reason:?}")));
             }
-            Output::Damaged(damage) => return Err(Stop::wrong(damage.to_string())),
             Output::CloseLink { reason, .. } => return Err(Stop::wrong(reason.to_string())),
             Output::Send { .. }
             | Output::Published(_)
@@ -260,7 +281,7 @@ impl<'a> Node<'a> {
             | Output::WorkerReady { .. }
             | Output::Note(_) => {}
         }
-        Ok(())
+        Ok(None)
     }
 
     fn applied(&mut self, effect: &Effect) -> Result<(), Stop> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_core::Input;
 use tidings_core::worker_batches::DeliveryResult;
+use tidings_node_core::NodeInput;
 use tidings_replica::{MembershipChange, MembershipStep};
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
@@ -146,7 +147,7 @@ pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
             node.write_checkpoint()?;
             let step = if step % 16 == 7 { MembershipStep::Learner } else { MembershipStep::Gone };
             let change = MembershipChange::new(vec![(step, NodeId::new(3))]);
-            node.command(Input::ChangeReplicas { change, reply: () }).map(drop)?;
+            node.command(NodeInput::ChangeReplicas { change, reply: () }).map(drop)?;
         }
         _ => publish(node, 1)?,
     }

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use tidings_core::{CommandFailure, CommandResult, Input, StateEdit};
+use tidings_core::{CommandFailure, CommandResult, Input};
+use tidings_node_core::{NodeInput, StateEdit};
 use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
@@ -159,7 +160,7 @@ impl Simulation {
             }
             AdminRequest::Edit(edit) => {
                 self.stateful.model.send_edit(edit.clone());
-                self.send_input(at, Input::EditState { group: STATEFUL_GROUP, edit, reply });
+                self.send_input(at, NodeInput::EditState { group: STATEFUL_GROUP, edit, reply });
             }
             AdminRequest::Remove(nodes, _) if nodes.contains(&self.id(at)) => {
                 // The leader cannot remove itself: another replica must lead first.
@@ -167,7 +168,7 @@ impl Simulation {
                 let stays = |it: &usize| *it != at && !nodes.contains(&self.id(*it));
                 let others: Vec<usize> = self.stores().into_iter().filter(stays).collect();
                 if let Some(to) = self.rng.pick(&others).map(|other| self.id(other)) {
-                    self.send_input(at, Input::TransferLeadership { to });
+                    self.send_input(at, NodeInput::TransferLeadership { to });
                 }
             }
             AdminRequest::Remove(nodes, successor) => {
@@ -178,7 +179,7 @@ impl Simulation {
                     refused == Some(RemovalRefused::NotMember(node))
                 };
                 match change {
-                    Ok(change) => self.send_input(at, Input::ChangeReplicas { change, reply }),
+                    Ok(change) => self.send_input(at, NodeInput::ChangeReplicas { change, reply }),
                     // The reply to an earlier attempt was lost.
                     Err(RemovalRefused::NotMember(_)) if nodes.iter().all(is_gone) => {
                         return self.operator_reply(request, Ok(CommandReply::Done));

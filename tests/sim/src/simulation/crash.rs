@@ -7,9 +7,10 @@ use std::{io, mem};
 
 use tidings_checker::history::HistoryEvent;
 use tidings_core::producer::OpenBatches;
-use tidings_core::{Parts, Process, Task};
+use tidings_core::{Parts, Process};
 use tidings_log::disk::{CrashOutcome, Survivors};
 use tidings_log::{Disk, Identity, OpenError};
+use tidings_node_core::{NodeParts, NodeProcess, Task};
 use tidings_replica::{DiskTask, Output, RecoveredLog, Replica, ReplicaOptions};
 use tidings_store::StoreError;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
@@ -19,6 +20,7 @@ use tidings_types::sync::ByteGate;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Exit, Running, Store};
+use crate::process::AnyProcess;
 use crate::simulation::disk_shares::scaled_limits;
 use crate::simulation::{MS, SECOND, Simulation};
 use crate::workers::GroupEvent;
@@ -76,16 +78,25 @@ impl Simulation {
         let parts = Parts {
             node: id,
             incarnation,
-            replica,
             timeout_factor: (self.nodes.len() > 1 || self.plan.grows()).then_some(1),
             poison_events: self.node(at).poison_events.clone(),
-            payload_bytes: self.plan.workload.payload_bytes,
-            tracked_events: self.plan.workload.tracked_events,
             batches: Arc::clone(&batches),
             rng: self.rng.generator(),
         };
         let mut out = Vec::new();
-        let process = Process::new(parts, self.now(at), &mut out);
+        let process = match replica {
+            Some((replica, replica_outputs)) => {
+                let parts = NodeParts {
+                    process: parts,
+                    replica,
+                    replica_outputs,
+                    payload_bytes: self.plan.workload.payload_bytes,
+                    tracked_events: self.plan.workload.tracked_events,
+                };
+                AnyProcess::Node(Box::new(NodeProcess::new(parts, self.now(at), &mut out)))
+            }
+            None => AnyProcess::Instance(Box::new(Process::new(parts, self.now(at)))),
+        };
         self.node_mut(at).running = Some(Running {
             member_lease_end: process.member_lease_end(),
             process,

@@ -4,8 +4,8 @@
 //! lost, so the checker does not judge such a run. Instead, every node that has applied a lost
 //! event must halt, and all other nodes must agree.
 
-use tidings_core::Input;
 use tidings_log::Disk;
+use tidings_node_core::NodeInput;
 use tidings_types::effect::Accepted;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
 use tidings_types::offset::TopicOffset;
@@ -77,7 +77,7 @@ impl Simulation {
             };
             awaited.retain(|id| self.node_index(*id).is_some_and(|it| self.node(it).is_gone));
             if !awaited.is_empty() && self.node(at).suspended_until <= self.now_us {
-                self.send_input(at, Input::RecoverWithout(awaited));
+                self.send_input(at, NodeInput::RecoverWithout(awaited));
                 self.run_process(at);
             }
         }

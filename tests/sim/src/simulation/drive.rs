@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
-use tidings_core::task::EventRead;
-use tidings_core::{Input, Message, Output, Task};
+use tidings_core::{Input, Message, Output};
 use tidings_log::{DiskSpace, WriteError};
+use tidings_node_core::task::EventRead;
+use tidings_node_core::{NodeInput, NodeOutput, Task};
 use tidings_replica::{DiskTask, Replica, Role};
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;
@@ -29,9 +30,9 @@ const LONG_POSTPONED_US_MAX: u64 = 3_000 * MS;
 
 impl Simulation {
     /// Queues an input for a process.
-    pub(crate) fn send_input(&mut self, at: usize, input: Input<Caller>) {
+    pub(crate) fn send_input(&mut self, at: usize, input: impl Into<NodeInput<Caller>>) {
         if let Some(running) = self.running_mut(at) {
-            running.inputs.push_back(input);
+            running.inputs.push_back(input.into());
         }
     }
 
@@ -45,8 +46,7 @@ impl Simulation {
             let input = running.inputs.pop_front();
             let is_done = input.is_none();
             if let Some(input) = input {
-                let mut out = Vec::new();
-                running.process.step(now, input, &mut out);
+                let out = running.process.step(now, input);
                 self.execute_outputs(at, out);
             }
             self.invalidate_without_room(at);
@@ -98,69 +98,71 @@ impl Simulation {
             if running.store.as_ref().is_some_and(|store| store.leads) {
                 self.stateful.leader_wall_ms = self.stateful.leader_wall_ms.max(now.wall_ms);
             }
-            let mut out = Vec::new();
-            if !running.process.deliver(now, &mut out) {
-                break;
-            }
+            let Some(out) = running.process.deliver(now) else { break };
             has_worked = true;
             self.execute_outputs(at, out);
         }
         has_worked
     }
 
-    pub(crate) fn execute_outputs(&mut self, at: usize, out: Vec<Output<Caller>>) {
+    pub(crate) fn execute_outputs(&mut self, at: usize, out: Vec<NodeOutput<Caller>>) {
         for output in out {
             match output {
-                Output::Write(job) => {
+                NodeOutput::Write(job) => {
                     if let Some(store) = self.node_mut(at).store_mut() {
                         store.queued.push_back(job);
                     }
                 }
-                Output::Run(task) => self.run_task(at, task),
-                Output::Compress(job) => {
-                    let delay = self.rng.below(MS);
-                    self.schedule(at, delay, ProcessEvent::Compressed(job.run()));
-                }
-                Output::Published(batch) => self.batch_completed(at, batch),
-                Output::Reply { reply: Caller::Operator(request), result } => {
-                    self.operator_reply(request, result);
-                }
-                Output::Reply { reply: Caller::Service(group), result } => {
-                    self.service_reply(at, group, result.is_ok());
-                }
-                Output::Reply { reply: Caller::Publisher(event), result } => {
-                    self.event_scheduled(event, &result);
-                }
-                Output::Reply { reply: Caller::Nobody, .. } => {}
-                Output::CrashReported => {
-                    let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
-                    let id = self.id(at);
-                    self.trace.line(self.now_us, || format!("{id} has reported {poison_events:?}"));
-                }
-                Output::WorkerReady { group, worker } => {
-                    self.worker_ready(at, WorkerKey { group, worker })
-                }
-                Output::Deliver { group, worker, batch, deliveries } => {
-                    self.deliver_batch(at, WorkerKey { group, worker }, batch, deliveries);
-                }
-                Output::Recall { group, worker, batch, when } => {
-                    self.recall(at, WorkerKey { group, worker }, batch, when)
-                }
-                Output::Send { to, message: Message::Raft(bytes) } => {
-                    self.send_raft(at, to, &bytes)
-                }
-                Output::Send { to, message } => self.send(at, to, message),
-                Output::CloseLink { peer, reason } => {
-                    self.fail(format!("{} closes the link to {peer}: {reason}", self.id(at)));
-                }
-                Output::Damaged(damage) => return self.damaged(at, &damage),
-                Output::Note(note) => self.note(at, note),
+                NodeOutput::Run(task) => self.run_task(at, task),
+                NodeOutput::Process(output) => self.execute_process_output(at, output),
+                NodeOutput::Damaged(damage) => return self.damaged(at, &damage),
+                NodeOutput::Note(note) => self.node_note(at, note),
             }
         }
         if self.plan.is_stateful {
             self.check_state();
         }
         self.start_write(at);
+    }
+
+    fn execute_process_output(&mut self, at: usize, output: Output<Caller>) {
+        match output {
+            Output::Compress(job) => {
+                let delay = self.rng.below(MS);
+                self.schedule(at, delay, ProcessEvent::Compressed(job.run()));
+            }
+            Output::Published(batch) => self.batch_completed(at, batch),
+            Output::Reply { reply: Caller::Operator(request), result } => {
+                self.operator_reply(request, result);
+            }
+            Output::Reply { reply: Caller::Service(group), result } => {
+                self.service_reply(at, group, result.is_ok());
+            }
+            Output::Reply { reply: Caller::Publisher(event), result } => {
+                self.event_scheduled(event, &result);
+            }
+            Output::Reply { reply: Caller::Nobody, .. } => {}
+            Output::CrashReported => {
+                let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
+                let id = self.id(at);
+                self.trace.line(self.now_us, || format!("{id} has reported {poison_events:?}"));
+            }
+            Output::WorkerReady { group, worker } => {
+                self.worker_ready(at, WorkerKey { group, worker })
+            }
+            Output::Deliver { group, worker, batch, deliveries } => {
+                self.deliver_batch(at, WorkerKey { group, worker }, batch, deliveries);
+            }
+            Output::Recall { group, worker, batch, when } => {
+                self.recall(at, WorkerKey { group, worker }, batch, when)
+            }
+            Output::Send { to, message: Message::Raft(bytes) } => self.send_raft(at, to, &bytes),
+            Output::Send { to, message } => self.send(at, to, message),
+            Output::CloseLink { peer, reason } => {
+                self.fail(format!("{} closes the link to {peer}: {reason}", self.id(at)));
+            }
+            Output::Note(note) => self.note(at, note),
+        }
     }
 
     /// Starts the next log write, if the disk is idle and has space.
@@ -210,7 +212,7 @@ impl Simulation {
         let prepared = store.writer.prepare();
         self.record_durable(at);
         match (done, prepared) {
-            (Ok(done), Ok(())) => self.send_input(at, Input::Written(done)),
+            (Ok(done), Ok(())) => self.send_input(at, NodeInput::Written(done)),
             (Err(WriteError::StorageFull), _) => {
                 self.fail(format!("{} has accepted what its full disk cannot take", self.id(at)));
             }
@@ -321,7 +323,7 @@ impl Simulation {
             let delay = self.rng.below(if is_slow { 50 * MS } else { MS });
             return self.schedule(at, delay, ProcessEvent::StoreRead(result));
         }
-        self.send_input(at, Input::TaskDone(result));
+        self.send_input(at, NodeInput::TaskDone(result));
     }
 
     fn send_raft(&mut self, at: usize, to: NodeId, bytes: &Bytes) {

@@ -158,7 +158,7 @@ impl Simulation {
     /// Describes where the unsettled events of a group are.
     fn lag_text(&self, leader: usize, group: GroupId, subscription: &str) -> String {
         let running = self.node(leader).running.as_ref();
-        let seen = running.and_then(|running| running.process.observe(group));
+        let seen = running.and_then(|running| running.process.as_node()?.observe(group));
         let mut text = format!("{group} lags: {subscription}, on the leader {seen:?}");
         for (at, node) in self.nodes.iter().enumerate() {
             let Some(running) = &node.running else { continue };

@@ -4,7 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tidings_checker::history::HistoryEvent;
-use tidings_core::{Note, Notice};
+use tidings_core::Note;
+use tidings_node_core::{NodeNote, Notice};
 use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, ProcessId};
 use tidings_types::offset::GroupEpoch;
@@ -20,7 +21,24 @@ impl Simulation {
     pub(crate) fn note(&mut self, at: usize, note: Note) {
         let id = self.id(at);
         match note {
-            Note::Role { is_leader, groups } => {
+            Note::RemovedFromGroup(group) => {
+                self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
+            }
+            Note::Rejoined(_) | Note::TopicNamed(..) => {}
+            Note::RejoinForbidden(_, forbidden) => {
+                self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
+            }
+            Note::OutcomesDropped => unreachable!("simulated handlers emit little"),
+            Note::GroupDeleted(group) => {
+                self.trace.line(self.now_us, || format!("{id} serves {group}, which was deleted"));
+            }
+        }
+    }
+
+    pub(crate) fn node_note(&mut self, at: usize, note: NodeNote) {
+        let id = self.id(at);
+        match note {
+            NodeNote::Role { is_leader, groups } => {
                 self.trace.line(self.now_us, || format!("{id} leads: {is_leader}"));
                 if let Some(store) = self.node_mut(at).store_mut() {
                     store.leads = is_leader;
@@ -35,28 +53,19 @@ impl Simulation {
                     self.membership(group.group, group.epoch, &group.members);
                 }
             }
-            Note::Applied(effects) => self.applied(at, &effects),
-            Note::SnapshotInstalled => {
+            NodeNote::Applied(effects) => self.applied(at, &effects),
+            NodeNote::SnapshotInstalled => {
                 self.stats.installs += 1;
                 self.trace.line(self.now_us, || format!("{id} installed a snapshot"));
             }
-            Note::Delivery(notice) => {
+            NodeNote::Delivery(notice) => {
                 self.trace.line(self.now_us, || format!("{id} reports {notice:?}"));
                 if matches!(notice, Notice::Isolating { .. }) {
                     self.isolation_began();
                 }
             }
-            Note::RemovedFromGroup(group) => {
-                self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
-            }
-            Note::Rejoined(_) | Note::TopicNamed(..) => {}
-            Note::RejoinForbidden(_, forbidden) => {
-                self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
-            }
-            Note::ShareExceeded(..) => unreachable!("simulated credentials have no publish rate"),
-            Note::OutcomesDropped => unreachable!("simulated handlers emit little"),
-            Note::GroupDeleted(group) => {
-                self.trace.line(self.now_us, || format!("{id} serves {group}, which was deleted"));
+            NodeNote::ShareExceeded(..) => {
+                unreachable!("simulated credentials have no publish rate")
             }
         }
     }

@@ -383,7 +383,8 @@ impl Simulation {
     /// Adds the leader's view of a group, and the settings that can make its events wait.
     fn explain_wait(&self, group: GroupId, what: &str) -> String {
         let running = self.nodes.iter().flat_map(|node| &node.running);
-        let backlogs: Vec<_> = running.filter_map(|it| it.process.backlog(group)).collect();
+        let backlogs: Vec<_> =
+            running.filter_map(|it| it.process.as_node()?.backlog(group)).collect();
         format!("{what}\nat the leader: {backlogs:?}\n{:?}", self.plan.workload)
     }
 

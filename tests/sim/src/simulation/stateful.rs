@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
-use tidings_core::StateEdit;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node_core::StateEdit;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::only_event;
@@ -179,7 +179,10 @@ impl Simulation {
         let Some(running) = self.running_mut(at).filter(|_| may_be_full) else { return };
         let leads = running.store.as_ref().is_some_and(|store| store.leads);
         if leads
-            && running.process.replica().is_some_and(|it| it.state_room_bytes(STATEFUL_GROUP) == 0)
+            && running
+                .process
+                .as_node()
+                .is_some_and(|it| it.replica().state_room_bytes(STATEFUL_GROUP) == 0)
         {
             self.invalidate(None);
         }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::byte_reader::{ByteReader, Malformed};
 use crate::id::NodeId;
-use crate::offset::EntryId;
+use crate::offset::{EntryId, LogIndex};
 
 /// Size of the header before the first section.
 pub const ENTRY_HEADER_BYTES: usize = 32;
@@ -77,6 +77,16 @@ impl Checksum {
         let sections = data.get(ENTRY_HEADER_BYTES..)?;
         Some(Self(xxh3_64_with_seed(sections, self.next(id, header).0)))
     }
+}
+
+/// Identifies the committed entries of a replica, so that another replica can check that it has
+/// them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitMark {
+    /// The last committed entry.
+    pub index: LogIndex,
+    /// The id of that entry's timeline, if the replica knows it.
+    pub timeline: Option<Checksum>,
 }
 
 /// Type of a section. The numbers are persisted.

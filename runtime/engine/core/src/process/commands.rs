@@ -2,21 +2,18 @@
 
 use std::mem;
 
-use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
-use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::id::{GroupId, ProcessId, Token};
+use tidings_types::effect::Refused;
+use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::entry::SectionKind;
+use tidings_types::seam::StepTime;
 
 use crate::declaration::Declaration;
-use crate::input::StateEdit;
 use crate::message::{CommandFailure, CommandResult, Message};
 use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
 use crate::process::requests::{Requester, WaitingCommand};
 use crate::process::{Drain, Process, Work};
-use crate::task::scheduled::ScheduledId;
 
 impl<R> Process<R> {
     pub(super) fn command(
@@ -42,55 +39,18 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) -> Token {
         let token = self.requests.issue_for(requester);
-        match self.leader() {
-            Leader::This => self.take_command(now, token, command, out),
+        match self.leader_id() {
             // An older leader could not decode the message, and would close the link.
-            Leader::Peer(to)
-                if self.search.version_of(to).is_some_and(|it| it < command.since()) =>
-            {
+            Some(to) if self.search.version_of(to).is_some_and(|it| it < command.since()) => {
                 let refused = Refused::NeedsUpgrade { needed: command.since() };
                 self.reply(now, token, Err(CommandFailure::Refused(refused)), out);
             }
-            Leader::Peer(to) => {
+            Some(to) => {
                 out.push(Output::Send { to, message: Message::Command { id: token, command } });
             }
-            Leader::Unknown => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+            None => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
         token
-    }
-
-    /// Takes the command of a request, while this process leads.
-    pub(super) fn take_command(
-        &mut self,
-        now: StepTime,
-        token: Token,
-        command: Command,
-        out: &mut Vec<Output<R>>,
-    ) {
-        let needed = command.since();
-        match command {
-            _ if self.replica().is_some_and(|replica| replica.state().version() < needed) => {
-                self.reply(
-                    now,
-                    token,
-                    Err(CommandFailure::Refused(Refused::NeedsUpgrade { needed })),
-                    out,
-                );
-            }
-            Command::CancelScheduled { topic, id, key, credential } => {
-                let id = ScheduledId::new(topic, id, key);
-                self.cancel_scheduled(now, token, id, credential, out)
-            }
-            Command::RequestCron(request) => self.request_cron(now, token, *request, out),
-            Command::CountPublished { credential, n_events } => {
-                let result = match self.count_published(now, &credential, n_events, None, out) {
-                    Ok(()) => Ok(CommandReply::Done),
-                    Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
-                };
-                self.reply(now, token, result, out);
-            }
-            command => self.propose(token, SectionKind::Command, command.encode().into()),
-        }
     }
 
     /// There is a leader: sends the commands that have waited for a leader.
@@ -104,57 +64,6 @@ impl<R> Process<R> {
     pub(super) fn refuse_expired(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         while let Some(reply) = self.requests.take_expired(now.mono) {
             out.push(Output::Reply { reply, result: Err(CommandFailure::NotProposed) });
-        }
-    }
-
-    pub(super) fn change_replicas(
-        &mut self,
-        now: StepTime,
-        change: MembershipChange,
-        reply: R,
-        out: &mut Vec<Output<R>>,
-    ) {
-        let token = self.requests.issue_for(Requester::Caller(reply));
-        match self.leader() {
-            Leader::This => {
-                self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
-            }
-            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
-        }
-    }
-
-    pub(super) fn edit_state(
-        &mut self,
-        now: StepTime,
-        group: GroupId,
-        edit: StateEdit,
-        reply: R,
-        out: &mut Vec<Output<R>>,
-    ) {
-        let token = self.requests.issue_for(Requester::Caller(reply));
-        match self.leader() {
-            Leader::This => self.work.push_back(Work::EditState(token, group, edit)),
-            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
-        }
-    }
-
-    /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
-    pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let Some(replica) = self.replica() else {
-            return;
-        };
-        match self.leader() {
-            Leader::This => {
-                // The change is repeated until it is applied.
-                if let Some(change) = replica.growth(&self.joining) {
-                    let token = self.requests.issue();
-                    self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
-                }
-            }
-            Leader::Peer(to) if !replica.is_member() => {
-                out.push(Output::Send { to, message: Message::JoinCluster });
-            }
-            Leader::Peer(_) | Leader::Unknown => {}
         }
     }
 
@@ -189,14 +98,6 @@ impl<R> Process<R> {
                 }
             },
             Requester::CrashReport => self.crash_report_replied(now, &result, out),
-            Requester::Releaser => self.scheduled_removed(now, result, out),
-            Requester::Ticker => self.ticker.replied(),
-            Requester::PeerCommand(to, id) => {
-                out.push(Output::Send { to, message: Message::CommandReply { id, result } });
-            }
-            // Batches are answered by an effect. Only a malformed section has no effect, and our
-            // sections are valid.
-            Requester::PeerBatch(..) => {}
         }
     }
 
@@ -217,8 +118,7 @@ impl<R> Process<R> {
     pub(super) fn join_due_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.report_crash(now, out);
         // A new node first receives the log: its services need the topics.
-        let is_new = self.replica().is_some_and(|replica| !replica.is_member());
-        while !is_new
+        while !self.cluster_view.is_outside
             && self.leader() != Leader::Unknown
             && self.poison_events.is_empty()
             && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
@@ -226,28 +126,6 @@ impl<R> Process<R> {
             let command = Command::join(group, self.node, self.incarnation, n_removals);
             let token = self.send_command(now, command, Requester::Join(group), out);
             self.memberships.joining(group, token, now.mono);
-        }
-    }
-
-    /// Removes the last process of this node from the groups that this process has not joined. It also
-    /// removes the instances in other processes, which cannot reach a node without a failure detector.
-    pub(super) fn leave_former_groups(&mut self, now: StepTime) {
-        let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
-        let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };
-        if self.search.leader() != Leader::This {
-            return;
-        }
-        self.leave_former_at = None;
-        let node = self.node;
-        let current = self.incarnation;
-        let former = replica.state().memberships().filter(
-            |&(_, ProcessId { node: member, incarnation })| {
-                replica.state().instance(member).is_some_and(|it| it.host.is_none())
-                    || (member == node && incarnation < current)
-            },
-        );
-        for (group, ProcessId { node, incarnation }) in former.collect::<Vec<_>>() {
-            self.propose_command(Command::LeaveGroup { group, node, incarnation });
         }
     }
 

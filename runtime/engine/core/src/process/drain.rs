@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use tidings_replica::StepTime;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
+use tidings_types::seam::StepTime;
 
 use crate::member;
 use crate::output::Output;
@@ -29,48 +29,58 @@ impl<R> Process<R> {
     /// Starts to leave a group whose handlers are blocked. The member drains first, so that it starts
     /// no further event if the handlers run again before it has learned of its removal.
     pub(super) fn handlers_blocked(&mut self, group: GroupId) {
-        if self.detector.is_some() && self.memberships.block(group) {
+        if !self.is_alone && self.memberships.block(group) {
             self.work.push_back(Work::FromService(member::Input::ServiceDraining { group }));
         }
     }
 
-    /// Does the next step of a drain, if there is one.
-    pub(super) fn hand_over(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    /// Does the next step of a drain, if there is one. `is_node_busy` says whether the node around this process has
+    /// pending delivery work.
+    ///
+    /// Returns whether only the leadership is left to hand over. The node then transfers it, or calls
+    /// [`Process::end_drain`].
+    pub fn hand_over(
+        &mut self,
+        now: StepTime,
+        is_node_busy: bool,
+        out: &mut Vec<Output<R>>,
+    ) -> bool {
         self.leave_groups(now, out);
         match self.drain {
-            Drain::Finishing if self.work.is_empty() && self.member.is_idle() => {
-                self.drain = match self.detector {
-                    Some(_) => Drain::HandingOver(now.mono + HAND_OVER_TIMEOUT),
-                    None => Drain::Done,
+            Drain::Finishing if !is_node_busy && self.work.is_empty() && self.member.is_idle() => {
+                self.drain = if self.is_alone {
+                    Drain::Done
+                } else {
+                    Drain::HandingOver(now.mono + HAND_OVER_TIMEOUT)
                 };
             }
-            Drain::HandingOver(until) if until <= now.mono => self.drain = Drain::Done,
+            Drain::HandingOver(until) if until <= now.mono => self.end_drain(),
             Drain::HandingOver(_) if self.memberships.leaving().next().is_none() => {
-                let successor = self.replica().and_then(|replica| replica.successor(&[]));
-                let is_only_node = self.replica().is_some_and(|it| it.members().len() == 1);
-                match (self.leader(), successor) {
-                    (Leader::This, Some(to)) => {
-                        let transfer = tidings_replica::Input::TransferLeadership { to };
-                        self.step_replica(now, transfer, out);
-                    }
-                    (Leader::Peer(_), _) => self.drain = Drain::Done,
-                    (Leader::This, None) if is_only_node => self.drain = Drain::Done,
-                    (Leader::This | Leader::Unknown, _) => {}
+                match self.leader() {
+                    Leader::This => return true,
+                    Leader::Peer(_) => self.end_drain(),
+                    Leader::Unknown => {}
                 }
             }
             _ => {}
         }
+        false
+    }
+
+    /// Ends the drain, because nothing more can be handed over.
+    pub const fn end_drain(&mut self) {
+        self.drain = Drain::Done;
     }
 
     /// Leaves the groups whose services have stopped. Otherwise their events would wait until
     /// this process is silent for too long, or for ever if it keeps running.
     fn leave_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        if self.detector.is_none() {
+        if self.is_alone {
             // No other node could take over.
             return self.memberships.forget_leaving();
         }
         // The member has not processed the latest messages of its services yet.
-        if self.work.iter().any(Work::is_for_member) {
+        if self.work.iter().any(|work| !matches!(work, Work::Wake)) {
             return;
         }
         for group in self.memberships.leaving().collect::<Vec<_>>() {

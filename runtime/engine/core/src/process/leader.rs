@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_types::id::NodeId;
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::version::ClusterVersion;
 
@@ -25,6 +26,17 @@ pub enum Leader {
     Peer(NodeId),
     /// This process.
     This,
+}
+
+/// What a node knows about the cluster from its replica. An instance has the default, which knows nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    /// The leader as the replica knows it. It may have changed since.
+    pub leader: Option<NodeId>,
+    /// The committed entries, which a leader must have.
+    pub committed: CommitMark,
+    /// Whether the node is no member of the cluster, because it is new or was removed.
+    pub is_outside: bool,
 }
 
 #[derive(Debug)]

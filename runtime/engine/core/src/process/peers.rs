@@ -1,16 +1,35 @@
-//! Messages from other processes, and both ends of the connection to the leader.
+//! Messages from other processes, and this end of the connection to the leader.
 
-use tidings_replica::{CommitMark, Input as ReplicaInput, Replica, StepTime};
+use tidings_types::effect::BatchReply;
 use tidings_types::id::NodeId;
-use tidings_types::layout::entry::SectionKind;
+use tidings_types::seam::StepTime;
+use tidings_types::version::ClusterVersion;
 
-use crate::message::Message;
-use crate::output::Output;
-use crate::process::leader::Leader;
-use crate::process::requests::Requester;
+use crate::message::{CommandFailure, Message};
+use crate::output::{Note, Output};
+use crate::process::leader::{ClusterView, Leader};
 use crate::process::{Process, Work};
 
 impl<R> Process<R> {
+    /// Takes what the replica of this node knows about the cluster now.
+    pub const fn set_cluster_view(&mut self, view: ClusterView) {
+        self.cluster_view = view;
+    }
+
+    /// The highest cluster version to which a node agrees. `None` without a link to it.
+    pub fn version_of(&self, peer: NodeId) -> Option<ClusterVersion> {
+        self.search.version_of(peer)
+    }
+
+    /// The receiver of all messages for the leader. It is this node itself while that leads.
+    pub(super) const fn leader_id(&self) -> Option<NodeId> {
+        match self.leader() {
+            Leader::This => Some(self.node),
+            Leader::Peer(leader) => Some(leader),
+            Leader::Unknown => None,
+        }
+    }
+
     pub(super) fn message(
         &mut self,
         now: StepTime,
@@ -19,10 +38,11 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match message {
-            Message::Raft(bytes) => {
-                self.step_replica(now, ReplicaInput::Message { from, bytes }, out);
+            // A node that leads replies to this message itself.
+            Message::FindLeader(_) => {
+                let leader = self.leader_id().or(self.cluster_view.leader);
+                out.push(Output::Send { to: from, message: Message::NotLeader { leader } });
             }
-            Message::FindLeader(mark) => self.asked_for_leader(from, mark, out),
             Message::IsLeader => match self.leader() {
                 Leader::Unknown => self.leader_found(now, Leader::Peer(from), out),
                 Leader::Peer(leader) if leader == from => {}
@@ -37,9 +57,6 @@ impl<R> Process<R> {
             message if self.leader() == Leader::Peer(from) => {
                 self.leader_message(now, from, message, out);
             }
-            message if self.connected_peers.is_connected(from) => {
-                self.client_message(now, from, message, out)
-            }
             // A late message of a connection that has ended.
             _ => {}
         }
@@ -47,68 +64,48 @@ impl<R> Process<R> {
 
     /// Asks a process for the leader, if that is unknown and an attempt is due.
     pub(super) fn find_leader(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        if let Some(to) = self.search.next(now.mono, self.raft_leader()) {
+        if let Some(to) = self.search.next(now.mono, self.cluster_view.leader) {
             out.push(Output::Send { to, message: self.leader_request() });
         }
     }
 
-    /// The leader as the replica knows it. It may have changed since.
-    fn raft_leader(&self) -> Option<NodeId> {
-        self.replica.as_ref().and_then(|replica| replica.status().leader)
+    const fn leader_request(&self) -> Message {
+        Message::FindLeader(self.cluster_view.committed)
     }
 
-    fn leader_request(&self) -> Message {
-        Message::FindLeader(self.replica().map(Replica::commit_mark).unwrap_or_default())
-    }
-
-    pub(super) fn asked_for_leader(
-        &mut self,
-        from: NodeId,
-        mark: CommitMark,
-        out: &mut Vec<Output<R>>,
-    ) {
-        let message = match self.leader() {
-            // The other process would publish into a history that is not its own.
-            Leader::This if !self.replica().is_some_and(|replica| replica.contains(mark)) => {
-                Message::NotLeader { leader: None }
-            }
-            Leader::This => {
-                self.connected_peers.connect(from);
-                Message::IsLeader
-            }
-            Leader::Peer(leader) => Message::NotLeader { leader: Some(leader) },
-            Leader::Unknown => Message::NotLeader { leader: self.raft_leader() },
-        };
-        out.push(Output::Send { to: from, message });
-    }
-
-    pub(super) fn link_down(
-        &mut self,
-        now: StepTime,
-        peer: NodeId,
-        is_broken: bool,
-        out: &mut Vec<Output<R>>,
-    ) {
-        if peer.is_instance() {
-            self.instances.link_down(peer, is_broken);
-        }
-        self.search.link_down(peer);
-        self.disconnected(now, peer, out);
-    }
-
-    /// Ends the connection to another process, whichever of the two was the leader.
+    /// Ends the connection to another process, if that process is the leader.
     pub(super) fn disconnected(&mut self, now: StepTime, peer: NodeId, out: &mut Vec<Output<R>>) {
         if self.leader() == Leader::Peer(peer) {
-            return self.leader_lost(now, out);
-        }
-        self.requests.forget_peer(peer);
-        self.joining.remove(&peer);
-        if let Some(session) = self.connected_peers.disconnect(peer) {
-            self.work.push_back(Work::MemberDisconnected(peer, session));
+            self.leader_lost(now, out);
         }
     }
 
-    fn leader_message(
+    /// Resumes all parts, now that this process can reach the leader.
+    pub fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
+        self.search.found(leader);
+        self.producer.set_has_leader(now.mono, true);
+        if leader != Leader::This && self.member.shrink_resume(now.mono, out) {
+            out.push(Output::Note(Note::OutcomesDropped));
+        }
+        self.member.start_session(now.mono);
+        self.flush_member(out);
+        self.send_waiting(now, out);
+        self.memberships.retry_now();
+        self.join_due_groups(now, out);
+    }
+
+    /// Tells all parts that this process can no longer reach the leader, or no longer leads.
+    pub fn leader_lost(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        self.search.lost(now.mono);
+        self.producer.set_has_leader(now.mono, false);
+        self.member.end_session();
+        for (token, requester) in self.requests.take_all() {
+            self.reply_to(now, token, requester, Err(CommandFailure::Unknown), out);
+        }
+    }
+
+    /// Handles a message of the leader, which can be this node.
+    pub fn leader_message(
         &mut self,
         now: StepTime,
         leader: NodeId,
@@ -116,12 +113,17 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match message {
-            Message::BatchReply(reply) => self.producer.batch_replied(now.mono, reply),
+            Message::BatchReply(reply) => self.batch_replied(now, reply),
             Message::BatchRefused { id, reason } => {
                 self.producer.proposal_refused(now.mono, id, reason);
             }
             Message::BatchUnknown { id } => self.producer.proposal_unknown(now.mono, id),
             Message::CommandReply { id, result } => self.reply(now, id, result, out),
+            // The own dispatcher runs as delivery work already, and sends only valid messages.
+            Message::ToMember { session, message } if leader == self.node => {
+                self.pass_to_member(now, session, message, out);
+                self.flush_member(out);
+            }
             Message::ToMember { session, message } => match message.check() {
                 Ok(()) => self.work.push_back(Work::FromLeader(session, message)),
                 Err(reason) => out.push(Output::CloseLink { peer: leader, reason }),
@@ -130,31 +132,9 @@ impl<R> Process<R> {
         }
     }
 
-    pub(super) fn client_message(
-        &mut self,
-        now: StepTime,
-        from: NodeId,
-        message: Message,
-        out: &mut Vec<Output<R>>,
-    ) {
-        match message {
-            Message::Propose { id, producer, section } => {
-                self.connected_peers.set_producer(from, producer);
-                let token = self.requests.issue_for(Requester::PeerBatch(from, id));
-                self.propose(token, SectionKind::Records, section);
-            }
-            Message::Command { id, command } => {
-                let token = self.requests.issue_for(Requester::PeerCommand(from, id));
-                self.take_command(now, token, command, out);
-            }
-            Message::ToLeader { session, message } => {
-                self.connected_peers.set_session(from, session);
-                self.work.push_back(Work::FromMember(from, session, message));
-            }
-            Message::JoinCluster if self.knows_cluster_version(from) => {
-                self.joining.insert(from);
-            }
-            _ => {}
-        }
+    /// Takes the result of a batch, from the leader or from the replica of this node. The results of other producers
+    /// are ignored.
+    pub fn batch_replied(&mut self, now: StepTime, reply: BatchReply) {
+        self.producer.batch_replied(now.mono, reply);
     }
 }

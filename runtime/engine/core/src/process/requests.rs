@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 
@@ -21,14 +21,6 @@ pub(crate) enum Requester<R> {
     Leave(GroupId),
     /// This process, to report the crash of the last process.
     CrashReport,
-    /// This process, to remove scheduled events.
-    Releaser,
-    /// This process, to append a tick or to change a cron schedule.
-    Ticker,
-    /// Another process, which gave the command this token.
-    PeerCommand(NodeId, Token),
-    /// Another process, which gave the batch this token.
-    PeerBatch(NodeId, Token),
 }
 
 /// A command that waits for a leader, and its caller.
@@ -39,7 +31,7 @@ pub(crate) struct WaitingCommand<R> {
     pub(crate) reply: R,
 }
 
-/// Requests by the token of their proposal. A token is never used twice.
+/// The commands of this process, by their tokens. A token is never used twice.
 #[derive(Debug)]
 pub(crate) struct Requests<R> {
     n_issued: u64,
@@ -53,14 +45,9 @@ impl<R> Requests<R> {
         Self { n_issued: 0, in_flight: BTreeMap::new(), waiting: VecDeque::new() }
     }
 
-    /// A token for a proposal whose result is not needed.
-    pub(crate) const fn issue(&mut self) -> Token {
-        self.n_issued += 1;
-        Token::new(self.n_issued)
-    }
-
     pub(crate) fn issue_for(&mut self, requester: Requester<R>) -> Token {
-        let token = self.issue();
+        self.n_issued += 1;
+        let token = Token::new(self.n_issued);
         self.in_flight.insert(token, requester);
         token
     }
@@ -73,19 +60,6 @@ impl<R> Requests<R> {
     /// Takes all requests, because the leader that has them is lost.
     pub(crate) fn take_all(&mut self) -> Vec<(Token, Requester<R>)> {
         std::mem::take(&mut self.in_flight).into_iter().collect()
-    }
-
-    /// Drops the requests of a process that is no longer connected.
-    pub(crate) fn forget_peer(&mut self, peer: NodeId) {
-        self.in_flight.retain(|_, requester| match requester {
-            Requester::PeerCommand(of, _) | Requester::PeerBatch(of, _) => *of != peer,
-            Requester::Caller(_)
-            | Requester::Join(_)
-            | Requester::Leave(_)
-            | Requester::CrashReport
-            | Requester::Releaser
-            | Requester::Ticker => true,
-        });
     }
 
     /// Keeps a command until there is a leader. Returns the caller if too many commands are

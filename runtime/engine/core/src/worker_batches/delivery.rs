@@ -126,7 +126,7 @@ impl DeliveryResult {
     }
 
     /// The size of its text, or of its uncompressed emitted events with their lengths.
-    pub(crate) fn n_bytes(&self) -> usize {
+    pub fn n_bytes(&self) -> usize {
         match self {
             Self::DoneEmitting(emitted) | Self::Reacted(emitted) => {
                 emitted.len() * size_of::<u32>() + emitted_bytes(emitted)
@@ -188,7 +188,7 @@ pub struct StateChange {
 
 impl StateChange {
     /// Its size with the uncompressed row, approximately.
-    pub(crate) fn n_bytes(&self) -> usize {
+    pub fn n_bytes(&self) -> usize {
         size_of::<Self>() + self.key.len() + self.row.as_deref().map_or(0, row_bytes)
     }
 }

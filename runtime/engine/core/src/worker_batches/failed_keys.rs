@@ -5,7 +5,7 @@ use crate::worker_batches::delivery::DeliveryResult;
 /// The hashes of the keys that have an event without a success in one batch. Such an event comes again, and the
 /// later events of its key must not overtake it.
 #[derive(Debug, Default)]
-pub(crate) struct FailedKeys(Vec<u64>);
+pub struct FailedKeys(Vec<u64>);
 
 impl FailedKeys {
     pub(crate) fn contains(&self, key_hash: u64) -> bool {
@@ -14,7 +14,8 @@ impl FailedKeys {
 
     /// Takes the next result of the batch. After a failure of its key, the event counts as not started,
     /// whatever its result was.
-    pub(crate) fn keep_order(&mut self, key_hash: u64, result: &mut DeliveryResult) {
+    #[inline]
+    pub fn keep_order(&mut self, key_hash: u64, result: &mut DeliveryResult) {
         if self.contains(key_hash) {
             *result = DeliveryResult::NotStarted;
         } else if !result.is_success() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
 use tidings_admin::NodeInternals;
-use tidings_core::StateEdit;
+use tidings_node_core::StateEdit;
 use tidings_state_machine::StateTotals;
 use tidings_types::name::GroupName;
 use tokio::time::sleep;

@@ -21,9 +21,9 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
-use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::seam::{Rng, SplitMix, StepTime};
 
-use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
+use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};
 use crate::membership::{MembershipChange, MembershipStep};
 use crate::open::{OpenError, RecoveredLog};
 use crate::options::ReplicaOptions;

@@ -6,10 +6,11 @@ use tidings_log::DiskSpace;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CHECKPOINT_INTERVAL, DISK_LOW_BYTES};
+use tidings_types::seam::StepTime;
 
 use super::Replica;
 use crate::admission::{has_disk_space, is_growing_command};
-use crate::interface::{Proposal, ProposeRefused, StepTime};
+use crate::interface::{Proposal, ProposeRefused};
 
 /// The bytes of log after which a checkpoint is proposed on a full disk.
 const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;

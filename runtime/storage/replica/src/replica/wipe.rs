@@ -4,9 +4,10 @@ use bytes::Bytes;
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
+use tidings_types::seam::StepTime;
 
 use super::Replica;
-use crate::interface::{Damage, DiskTask, Output, StepTime};
+use crate::interface::{Damage, DiskTask, Output};
 use crate::wipe_reports::WipeReport;
 use crate::wipe_schedule::{LogProgress, WipeStep};
 use crate::wipe_task::WipeTask;

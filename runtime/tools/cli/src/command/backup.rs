@@ -26,8 +26,8 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, shell_quote};
 use tidings_config::quantity::{parse_size, show_rounded_size};
 use tidings_log::RealDisk;
-use tidings_replica::CommitMark;
 use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 use tokio::runtime::Runtime;
 

@@ -1,0 +1,229 @@
+//! Group dispatcher: moves the events of one group to its members, and their outcomes to the log.
+//!
+//! ```text
+//!   log_scan ──▶ scheduler ──deliver──▶ members ──report──▶ outcome_queue ──propose──▶ log
+//!                    ▲                     │                                            │
+//!                    └──── not started ────┘             event forgotten ◀── settle ────┘
+//! ```
+//!
+//! Each part in the picture keeps its own rules. This file has the step that runs them in order,
+//! [`GroupDispatcher::advance`]. The modules below it have the other work that needs several parts.
+//!
+//! A group dispatcher lives for one term of leadership and starts with a snapshot of its group. It
+//! delivers nothing until every listed member has resumed or was removed: a key that still runs at
+//! one member must not start at another.
+
+mod delivery;
+mod effects;
+mod poison_events;
+mod reports;
+mod status;
+
+use std::mem;
+
+use tidings_core::session::ToMember;
+use tidings_core::worker_batches::BatchId;
+use tidings_types::filter::EventFilters;
+use tidings_types::offset::TopicOffset;
+
+use crate::dispatcher::gaps::{Gaps, SkipCause};
+use crate::dispatcher::group_members::GroupMembers;
+use crate::dispatcher::key_commits::KeyCommits;
+use crate::dispatcher::log_scan::LogScan;
+use crate::dispatcher::outcome_queue::OutcomeQueue;
+use crate::dispatcher::reservations::Isolation;
+use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::timers::Timers;
+use crate::dispatcher::tracked_events::Stage;
+use crate::task::{ReadResult, StoreResult};
+
+/// Events that are scanned at least before the next delivery, so that batches can be full.
+const SCAN_STEP_EVENTS: usize = 256;
+/// How often a group that can track no more events checks whether other groups have freed memory.
+const FULL_CHECK_MS: u64 = 1_000;
+/// How often a group whose ready events wait for memory checks the same.
+const MEMORY_CHECK_MS: u64 = 20;
+
+/// All events of one group, from reading to settling.
+#[derive(Debug, Default)]
+pub(super) struct GroupDispatcher {
+    pub(super) scan: LogScan,
+    pub(super) scheduler: Scheduler,
+    pub(super) members: GroupMembers,
+    pub(super) outcome_queue: OutcomeQueue,
+    gaps: Gaps,
+    pub(super) isolation: Option<Isolation>,
+    /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
+    pub(super) commits: KeyCommits,
+    /// The timers of keys; `None` unless the group is stateful.
+    pub(super) timers: Option<Timers>,
+    /// The first batch after the last seek of this term. Only the successes of earlier batches still count.
+    pub(super) first_batch: Option<BatchId>,
+    /// The events that any version of the service has declared.
+    filters: EventFilters,
+    /// Whether an operator has paused the group.
+    is_paused: bool,
+    /// Whether delivery is on hold for a seek, until the seek is applied or abandoned.
+    pub(super) is_on_hold: bool,
+    /// Whether its emitted events have used up the publish rate of their credential.
+    pub(super) is_throttled: bool,
+    /// Whether the pause for too many tracked events was reported.
+    is_reported_full: bool,
+    /// Whether first attempts are next, if retries are ready too.
+    is_turn_of_first: bool,
+    /// The cluster time at which the next wait ends, apart from the wait for a timer.
+    wait_end_ms: Option<u64>,
+    /// The time of the last requested wake-up.
+    requested_wake_ms: Option<u64>,
+    /// Whether the group has changed since the last [`advance`](Self::advance).
+    is_dirty: bool,
+}
+
+impl GroupDispatcher {
+    /// Takes the result of a read.
+    pub(super) fn end_read(
+        &mut self,
+        from: TopicOffset,
+        result: ReadResult,
+        step: &mut StepContext<'_>,
+    ) {
+        if self.scheduler.is_loading(from) {
+            self.scheduler.end_load(from, result, &mut self.gaps, step);
+        } else {
+            self.scan.end_read(from, result, &mut self.gaps, step);
+        }
+    }
+
+    /// Takes the result of a read of the store.
+    pub(super) fn end_store_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
+        match &mut self.timers {
+            Some(timers) if timers.awaits(&result) => {
+                timers.end_read(result, &self.scheduler.held_keys, step)
+            }
+            _ => self.scheduler.end_row_read(result, step),
+        }
+    }
+
+    pub(super) const fn is_stateful(&self) -> bool {
+        self.timers.is_some()
+    }
+
+    /// Marks the group as changed. Returns whether it was not marked before.
+    pub(super) const fn mark_dirty(&mut self) -> bool {
+        !mem::replace(&mut self.is_dirty, true)
+    }
+
+    /// Does everything that the last changes have made possible. Returns when to call it again,
+    /// unless that was requested before.
+    pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
+        self.is_dirty = false;
+        let is_served = self.members.can_deliver(step.sessions);
+        let may_deliver = is_served && !self.is_paused && !self.is_on_hold && !self.is_throttled;
+        self.scheduler.set_workers(self.members.workers().sum());
+        self.scheduler.set_candidates(self.members.candidates(step.sessions));
+        let poison_wait_ms = self.poison_events_wait_until_ms(step);
+        self.scheduler.hold_poison_events(poison_wait_ms.is_some());
+        let may_read = self.gaps.is_empty();
+        // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
+        let must_scan = may_read && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
+        while must_scan && self.scan_reported(step) {}
+        let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, step);
+        for (id, mut result) in rest.failures {
+            self.apply_result(id, &mut result, step);
+        }
+        // Delivering makes room for new events, and new events give more to deliver.
+        loop {
+            let has_scanned = is_served && may_read && self.scan_events(may_deliver, step);
+            if is_served {
+                self.scheduler.open_gates();
+            }
+            self.give_poison_events_their_turn(may_deliver, step);
+            self.isolate(may_deliver, step);
+            let has_delivered = may_deliver && self.deliver(step);
+            // A key that was found at a closed gate may have given up a turn that another key
+            // needs.
+            if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
+                break;
+            }
+        }
+        if (is_served && may_read) || must_scan {
+            self.scan.request_reads(step);
+        }
+        if is_served && may_read {
+            self.scheduler.request_loads(step);
+        }
+        self.scheduler.request_rows(rest.unread, step);
+        self.timers.iter_mut().for_each(|timers| timers.advance(step));
+        self.outcome_queue.propose(&mut self.scheduler, step);
+        self.gaps.propose(SkipCause::Gap, step);
+        self.scan.filtered.propose(SkipCause::OtherCell, step);
+        self.update_pauses(step);
+        // A member that is not connected gets this when it resumes.
+        for (member_idx, batches) in self.scheduler.take_confirmations() {
+            let message = ToMember::Confirmed { group: step.group, batches };
+            self.members.send(member_idx, message, step);
+        }
+        self.check_invariants();
+        self.next_wake_ms(poison_wait_ms, step)
+    }
+
+    /// Checks the counts of all parts. It visits no event, so it can run in each step.
+    fn check_invariants(&self) {
+        self.scheduler.check_invariants();
+        self.outcome_queue.check_invariants();
+        self.commits.check_invariants();
+        assert!(self.is_stateful() || self.commits.is_empty(), "only a stateful group locks keys");
+        assert!(
+            self.scheduler.events().count(Stage::Reported) == 0 || !self.commits.is_empty(),
+            "the key of a reported event is locked"
+        );
+    }
+
+    /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
+    fn scan_events(&mut self, may_deliver: bool, step: &mut StepContext<'_>) -> bool {
+        let mut n_scanned = 0;
+        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0)
+            && let Some(scanned) = self.scan.next(step)
+        {
+            n_scanned += 1;
+            self.scheduler.add_scanned(scanned);
+        }
+        n_scanned > 0
+    }
+
+    /// Scans the next event on the way to the events that resuming members have reported. Returns whether there
+    /// was one.
+    fn scan_reported(&mut self, step: &mut StepContext<'_>) -> bool {
+        let is_needed = self.scheduler.n_unread() > 0 && !self.scheduler.is_full();
+        let scanned = is_needed.then(|| self.scan.next(step)).flatten();
+        scanned.map(|scanned| self.scheduler.add_scanned(scanned)).is_some()
+    }
+
+    fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, step: &StepContext<'_>) -> Option<u64> {
+        let now_ms = step.now_ms;
+        let isolation_wakes_ms = self.isolation_wakes_ms(step);
+        let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
+        let times = (self.scheduler.end_deliveries(waits))
+            .chain(self.scheduler.gate_wakes_ms())
+            .chain(poison_wait_ms.filter(|_| self.scheduler.has_waiting_poison_events()))
+            .chain(isolation_wakes_ms.into_iter().flatten())
+            .chain(self.scheduler.read_wakes_ms())
+            .chain(self.scan.wakes_ms())
+            .chain(self.scheduler.row_wake_ms())
+            .chain(self.commits.wake_ms())
+            .chain(self.gaps.wake_ms())
+            .chain(self.scan.filtered.wake_ms())
+            .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
+            .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
+            .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
+        self.wait_end_ms = times.filter(|&time| time > now_ms).min();
+        let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(step));
+        let next_ms = timer_ms.filter(|&it| it > now_ms).into_iter().chain(self.wait_end_ms).min();
+        let requested_ms = self.requested_wake_ms.filter(|&requested_ms| requested_ms > now_ms);
+        let wake_ms = next_ms
+            .filter(|&next_ms| requested_ms.is_none_or(|requested_ms| next_ms < requested_ms));
+        self.requested_wake_ms = wake_ms.or(requested_ms);
+        wake_ms
+    }
+}

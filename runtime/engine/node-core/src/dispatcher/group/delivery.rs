@@ -1,0 +1,118 @@
+//! Delivery: chooses the member and the size of each batch, and sends it.
+
+use tidings_core::session::ToMember;
+use tidings_core::worker_batches::FailedKeys;
+use tidings_types::limits::EVENT_CRASHES_MAX;
+
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::SentBatch;
+use crate::dispatcher::key_table::AttemptKind;
+use crate::dispatcher::scheduler::BatchSize;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::tracked_events::TrackedId;
+
+impl GroupDispatcher {
+    pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
+        self.scheduler.may_start_batch() && self.commits.has_room()
+    }
+
+    /// Delivers as many events as possible. Returns whether there were any.
+    pub(super) fn deliver(&mut self, step: &mut StepContext<'_>) -> bool {
+        // With limits, an event must start when it is delivered.
+        let may_prefetch = !self.scheduler.has_limits();
+        let mut has_delivered = false;
+        let mut without_work = Vec::new();
+        while self.may_start_batch() {
+            let batches = self.scheduler.batches();
+            let Some(member) = self.members.least_busy(batches, may_prefetch, &without_work, step)
+            else {
+                break;
+            };
+            let Some((kind, size)) = self.next_batch(member) else {
+                without_work.push(member);
+                continue;
+            };
+            let ids = self.scheduler.take_batch(member, kind, size);
+            self.send_batch(member, kind, &ids, step);
+            self.members.chose(member);
+            self.is_turn_of_first = kind == AttemptKind::Retry;
+            has_delivered = true;
+        }
+        has_delivered
+    }
+
+    /// The kind of attempts and the size of the next batch for a member. While first attempts are ready, retries
+    /// get every second batch and half of the workers at most.
+    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(AttemptKind, BatchSize)> {
+        let member = self.members.get(member_idx);
+        let n_events = member.speed.batch_size();
+        let n_with_last_key = if self.is_stateful() { member.speed.run_size() } else { n_events };
+        let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
+        let declaration = member.declaration.as_ref()?;
+        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|id| {
+            let is_batched = self.scheduler.is_batched(id, declaration);
+            if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive }
+        });
+        let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
+        let n_retries = self.scheduler.batches().running(member_idx).n_retries;
+        let may_retry =
+            first.is_none() || (!self.is_turn_of_first && 2 * n_retries < member.n_workers);
+        if may_retry && self.scheduler.peek(member_idx, AttemptKind::Retry).is_some() {
+            return Some((AttemptKind::Retry, adaptive));
+        }
+        first.map(|size| (AttemptKind::First, size))
+    }
+
+    pub(in crate::dispatcher) fn send_batch(
+        &mut self,
+        member: MemberIdx,
+        kind: AttemptKind,
+        ids: &[TrackedId],
+        step: &mut StepContext<'_>,
+    ) {
+        let Self { scheduler, outcome_queue, members, .. } = self;
+        let Some(&first) = ids.first() else { return };
+        debug_assert!(
+            members.can_deliver(step.sessions),
+            "nothing is delivered until every member has resumed"
+        );
+        // Even the reaction of its service has crashed a process. A possible poison event is alone
+        // in its batch.
+        if scheduler.get(first).n_crashes() > EVENT_CRASHES_MAX
+            && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
+        {
+            return outcome_queue.dead_letter(
+                first,
+                error.reason,
+                &error.message,
+                Vec::new(),
+                scheduler,
+                step,
+            );
+        }
+        let deliveries = scheduler.deliveries(ids, outcome_queue.epoch());
+        let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
+        let redriven = (0..).zip(ids).filter_map(redrive).collect();
+        let session = step.sessions.get(&members.get(member).node).expect("it can take events");
+        let group = step.group;
+        let batch = session.batch_id(step.batch_ids.next());
+        let events = ids.iter().copied().map(Some).collect();
+        let n_reported = 0;
+        let failed_keys = FailedKeys::default();
+        let had_turn = self.is_turn_of_first == (kind == AttemptKind::First);
+        let sent = SentBatch { id: batch, member, kind, had_turn, events, n_reported, failed_keys };
+        scheduler.add_batch(sent);
+        let runs = deliveries.chunk_by(|a, b| a.topic == b.topic).filter_map(<[_]>::first);
+        let new_topics = runs
+            .filter(|it| members.get_mut(member).named_topics.insert(it.topic))
+            .filter_map(|it| Some((it.topic, scheduler.types.topics().get(&it.topic)?.clone())))
+            .collect();
+        members.send(
+            member,
+            ToMember::Deliver { group, batch, deliveries, redriven, new_topics },
+            step,
+        );
+    }
+}

@@ -1,0 +1,205 @@
+//! Effects: keeps a group equal to the log, from its snapshot, the later effects and the replies to proposals.
+
+use std::ops::Range;
+
+use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
+use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::group_members::MemberChange;
+use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::timers::Timers;
+
+impl GroupDispatcher {
+    /// Applies a snapshot. Subscriptions that are already known keep their state.
+    pub(in crate::dispatcher) fn apply_snapshot(
+        &mut self,
+        snapshot: &GroupSnapshot,
+        step: &mut StepContext<'_>,
+    ) {
+        if let Some(topic) = snapshot.timer_topic {
+            self.timers.get_or_insert_with(|| Timers::new(topic));
+            self.scheduler.require_rows();
+            self.members.require_state();
+        }
+        let known = self.scheduler.types.topics().keys().copied();
+        for topic in known.filter(|it| !snapshot.topic_names.contains_key(it)).collect::<Vec<_>>() {
+            self.scan.remove_subscription(topic, step);
+            self.scheduler.settle(topic, Offset::ZERO..Offset::new(u64::MAX));
+            self.members.forget_topic(topic);
+        }
+        self.scheduler.types.set_topics(&snapshot.topic_names);
+        self.scan.cell_filters.clone_from(&snapshot.cell_filters);
+        snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
+        snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
+        self.is_paused = snapshot.is_paused;
+        self.filters.clone_from(&snapshot.filters);
+        for &(topic, offset, n_crashes) in &snapshot.poison_events {
+            self.change_history(TopicOffset { topic, offset }, |history| {
+                history.n_crashes = n_crashes
+            });
+        }
+        self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
+    }
+
+    /// Applies an effect of the log on this group.
+    pub(in crate::dispatcher) fn apply_effect(
+        &mut self,
+        effect: &Effect,
+        step: &mut StepContext<'_>,
+    ) {
+        match effect {
+            Effect::MembersChanged { epoch, members, removals, .. } => {
+                self.change_members(*epoch, members, removals, step);
+            }
+            &Effect::Settled { topic, range, dead, .. } => {
+                self.settle(topic, range.start..range.start.plus(range.len.into()));
+                if dead {
+                    self.outcome_queue.dead_letter_added();
+                }
+            }
+            &Effect::Failed { topic, offset, failures, .. } => {
+                match self.scheduler.find(TopicOffset { topic, offset }) {
+                    Some(id) => self.scheduler.set_failures(id, failures),
+                    None => self
+                        .change_history(TopicOffset { topic, offset }, |it| it.failures = failures),
+                }
+            }
+            &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
+                self.change_history(TopicOffset { topic, offset }, |history| {
+                    history.n_crashes = n_crashes;
+                    history.failures = failures;
+                    history.is_isolation_waived = false;
+                });
+            }
+            &Effect::OutcomeRefused { topic, offset, why, .. } => match why {
+                // The event was proposed twice, because the result of the first proposal was
+                // unknown.
+                OutcomeRefused::AlreadySettled | OutcomeRefused::NoSuchEvent => {
+                    self.settle(topic, offset..offset.next());
+                }
+                // The outcome is proposed again with the new epoch.
+                OutcomeRefused::StaleEpoch => {}
+                OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(step),
+            },
+            &Effect::RetryNow { topic, offset, .. } => {
+                self.change_history(TopicOffset { topic, offset }, EventHistory::retry_now);
+            }
+            Effect::Redriven { dead_letter, .. } => self.scheduler.add_redriven(dead_letter),
+            Effect::Discarded { .. } => {
+                self.outcome_queue.dead_letter_added();
+                self.outcome_queue.retry_dead_letters();
+            }
+            &Effect::Paused { is_paused, .. } => {
+                self.is_paused = is_paused;
+                if !is_paused {
+                    self.scheduler.close_breakers();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the reply that a proposal was applied. Its effects came before.
+    pub(in crate::dispatcher) fn proposal_applied(
+        &mut self,
+        pending: PendingProposal,
+        step: &mut StepContext<'_>,
+    ) {
+        match pending {
+            PendingProposal::Outcomes(outcomes) => {
+                self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, step);
+            }
+            PendingProposal::Keys { epoch, keys } => self.commits.proposal_applied(
+                epoch,
+                keys,
+                &mut self.scheduler,
+                &mut self.outcome_queue,
+                step,
+            ),
+            PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
+            PendingProposal::Filtered(_) => self.scan.filtered.proposal_applied(),
+            PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
+        }
+    }
+
+    /// Takes the reply that a proposal was refused, or may be lost.
+    pub(in crate::dispatcher) fn proposal_lost(
+        &mut self,
+        pending: PendingProposal,
+        step: &StepContext<'_>,
+    ) {
+        let now_ms = step.now_ms;
+        match pending {
+            PendingProposal::Outcomes(outcomes) => {
+                self.outcome_queue.proposal_lost(outcomes, now_ms)
+            }
+            PendingProposal::Keys { keys, .. } => {
+                self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
+            }
+            PendingProposal::Gaps(acks) => self.gaps.proposal_lost(acks, now_ms),
+            PendingProposal::Filtered(acks) => self.scan.filtered.proposal_lost(acks, now_ms),
+            PendingProposal::Timers => {
+                self.timers.iter_mut().for_each(|it| it.proposal_lost(now_ms))
+            }
+        }
+    }
+
+    /// Changes the history of an unsettled event, which may not be read yet.
+    fn change_history(&mut self, event: TopicOffset, change: impl FnOnce(&mut EventHistory)) {
+        if let Some(id) = self.scheduler.find(event) {
+            self.scheduler.change_history(id, change);
+        } else if let Some(history) = self.scan.history_ahead(event) {
+            change(history);
+        }
+    }
+
+    fn settle(&mut self, topic: TopicId, offsets: Range<Offset>) {
+        self.scan.settle(topic, offsets.clone());
+        if self.scheduler.settle(topic, offsets) {
+            // A redriven event may have freed quota for other dead letters.
+            self.outcome_queue.retry_dead_letters();
+        }
+    }
+
+    fn change_members(
+        &mut self,
+        epoch: GroupEpoch,
+        members: &[ProcessId],
+        removals: &[(NodeId, Incarnation, u32)],
+        step: &mut StepContext<'_>,
+    ) {
+        for (member_idx, change) in self.members.update(members, removals, step.now_ms) {
+            match change {
+                MemberChange::Removed => {
+                    self.take_back_events(member_idx);
+                    self.members.send_removed(member_idx, step);
+                }
+                MemberChange::Joined => {
+                    if self.members.admit(member_idx, step) {
+                        self.scheduler.forget_health(member_idx);
+                    }
+                }
+            }
+        }
+        self.outcome_queue.set_epoch(epoch);
+        self.update_declarations();
+    }
+
+    /// Takes back all events at a member. It can claim them when it resumes.
+    pub(in crate::dispatcher) fn take_back_events(&mut self, member_idx: MemberIdx) {
+        let claims = &mut self.members.get_mut(member_idx).process.claims;
+        claims.extend(self.scheduler.batches().ids(member_idx));
+        self.scheduler.return_all_events(member_idx);
+    }
+
+    /// Updates the scheduler after members have come or gone, or have declared their services.
+    pub(in crate::dispatcher) fn update_declarations(&mut self) {
+        let declarations: Vec<_> = self.members.declarations().collect();
+        self.scheduler.declare(&self.filters, &declarations);
+    }
+}

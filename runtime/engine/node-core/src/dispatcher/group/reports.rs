@@ -1,0 +1,203 @@
+//! Reports: turns the results of handlers into acks, retries and dead letters.
+
+use std::iter::once;
+use std::mem;
+use std::time::Duration;
+
+use tidings_core::session::BadMessage;
+use tidings_core::worker_batches::{BatchReport, DeliveryResult, Outcome};
+use tidings_types::id::WorkerId;
+use tidings_types::layout::acks::{FailureClass, NextAttempt};
+use tidings_types::layout::command::DeadReason;
+use tidings_types::limits::BREAKER_PROBE_INTERVAL;
+use tidings_types::seam::millis;
+
+use crate::dispatcher::event_history::{EventHistory, FailedAt};
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::{MemberBatch, Reported};
+use crate::dispatcher::key_table::AttemptKind;
+use crate::dispatcher::scheduler::Blame;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::tracked_events::TrackedId;
+use crate::output::Notice;
+
+impl GroupDispatcher {
+    /// Applies a report.
+    ///
+    /// # Errors
+    /// If the report does not continue its batch. Then no part of the report is applied.
+    pub(in crate::dispatcher) fn report(
+        &mut self,
+        member_idx: MemberIdx,
+        worker: WorkerId,
+        mut report: BatchReport,
+        step: &mut StepContext<'_>,
+    ) -> Result<(), BadMessage> {
+        let reported = self.scheduler.report(member_idx, &report)?;
+        let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
+        // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
+        if let Some(kind) = unused_turn {
+            self.is_turn_of_first = kind == AttemptKind::First;
+        }
+        let speed = &mut self.members.get_mut(member_idx).speed;
+        if report.n_returned > 0 {
+            speed.batch_returned(!report.duration.is_zero());
+        } else if report.is_last {
+            speed.batch_ended(ended.len(), report.duration);
+        }
+        for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
+            if let Some(id) = id {
+                self.scheduler.keep_order(id, &mut outcome.result);
+                if matches!(outcome.result, DeliveryResult::Retry { .. }) {
+                    self.note_survived(id, step);
+                }
+                let batch = MemberBatch { member: member_idx, batch: report.batch };
+                self.take_outcome(id, batch, outcome, step);
+            }
+        }
+        returned.into_iter().for_each(|id| self.scheduler.requeue(id));
+        self.notify_outcomes(member_idx, worker, report.outcomes, step);
+        Ok(())
+    }
+
+    /// Emits outcomes for logs, metrics and the delivery history.
+    pub(in crate::dispatcher) fn notify_outcomes(
+        &self,
+        member_idx: MemberIdx,
+        worker: WorkerId,
+        outcomes: Vec<Outcome>,
+        step: &mut StepContext<'_>,
+    ) {
+        if !outcomes.is_empty() {
+            let group = step.group;
+            let member = self.members.get(member_idx).node;
+            step.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
+        }
+    }
+
+    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation. So does a
+    /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
+    pub(in crate::dispatcher) fn take_outcome(
+        &mut self,
+        id: TrackedId,
+        batch: MemberBatch,
+        outcome: &mut Outcome,
+        step: &StepContext<'_>,
+    ) {
+        let must_wait = |result: &DeliveryResult| {
+            result.is_success()
+                || (*result != DeliveryResult::NotStarted && !self.scheduler.are_next(once(id)))
+        };
+        if !self.is_stateful() || self.scheduler.get(id).is_settled || !must_wait(&outcome.result) {
+            outcome.change = None;
+            return self.apply_result(id, &mut outcome.result, step);
+        }
+        if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
+            self.scheduler.note_success(id, step.wall_ms);
+        }
+        self.commits.add_outcome(id, batch, outcome, &mut self.scheduler);
+    }
+
+    /// Turns the result of an event into an outcome, or lets the event wait again.
+    pub(super) fn apply_result(
+        &mut self,
+        id: TrackedId,
+        result: &mut DeliveryResult,
+        step: &StepContext<'_>,
+    ) {
+        let tracked = self.scheduler.get(id);
+        // A failure in the log would undo the decision to give the event up.
+        let repeats_reaction =
+            matches!(result, DeliveryResult::Retry { class: FailureClass::Unavailable, .. })
+                && tracked.is_given_up();
+        if tracked.is_settled || repeats_reaction {
+            return self.scheduler.requeue(id);
+        }
+        let is_counted = self.judge(id, result, step.wall_ms);
+        let Self { scheduler, outcome_queue, .. } = self;
+        match result {
+            DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
+                outcome_queue.succeed_emitting(id, emitted.clone(), scheduler, step);
+            }
+            DeliveryResult::Done
+            | DeliveryResult::DoneEmitting(_)
+            | DeliveryResult::Skipped { .. }
+            | DeliveryResult::Ignored => outcome_queue.succeed(id, scheduler),
+            DeliveryResult::Retry { after, class, message } => {
+                let next = NextAttempt::after(step.now_ms, millis(*after));
+                outcome_queue.fail(id, *class, message, next, is_counted, scheduler);
+            }
+            DeliveryResult::GiveUp { reason, class, message } => {
+                outcome_queue.fail(
+                    id,
+                    *class,
+                    message,
+                    NextAttempt::GivenUp(*reason),
+                    true,
+                    scheduler,
+                );
+            }
+            DeliveryResult::DeadLetter { reason, message } => {
+                outcome_queue.dead_letter(id, *reason, message, Vec::new(), scheduler, step);
+            }
+            DeliveryResult::Reacted(emitted) => {
+                match scheduler.get(id).history().and_then(EventHistory::final_error) {
+                    Some(error) => {
+                        outcome_queue.dead_letter(
+                            id,
+                            error.reason,
+                            &error.message,
+                            emitted.clone(),
+                            scheduler,
+                            step,
+                        );
+                    }
+                    None => scheduler.requeue(id),
+                }
+            }
+            DeliveryResult::NotStarted => scheduler.requeue(id),
+        }
+    }
+
+    /// Tells the scheduler of a result, and returns whether a failure uses an attempt. If the
+    /// worker has taken a failure that does not count for the last attempt, it becomes a retry.
+    fn judge(&mut self, id: TrackedId, result: &mut DeliveryResult, wall_ms: u64) -> bool {
+        const EXHAUSTED: DeadReason = DeadReason::AttemptsExhausted;
+        let (class, message, back_off) = match result {
+            DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
+                self.scheduler.note_success(id, wall_ms);
+                return true;
+            }
+            DeliveryResult::Retry {
+                class: FailureClass::RetryIn | FailureClass::UnreadableState,
+                ..
+            } => {
+                // The worker has chosen the time. As a probe, the event would take every turn.
+                self.scheduler.change_history(id, |history| {
+                    history.last_failure = None;
+                    history.failed_at = FailedAt::default();
+                });
+                return false;
+            }
+            DeliveryResult::Retry { after, class, message } => {
+                (*class, message, Some(*after).filter(|&after| millis(after) < u64::MAX))
+            }
+            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message } => (*class, message, None),
+            DeliveryResult::DeadLetter { reason: EXHAUSTED, message } => {
+                (FailureClass::Error, message, None)
+            }
+            // The other results say something about the event, or are intended. They do not mean that
+            // the handler, or a system that it needs, is down.
+            _ => return true,
+        };
+        let after = match self.scheduler.note_failure(id, message, back_off.is_none(), wall_ms) {
+            Blame::Event => return class != FailureClass::Unavailable,
+            Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
+            Blame::Member { has_substitute: true } => Duration::ZERO,
+            Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),
+        };
+        *result = DeliveryResult::Retry { after, class, message: mem::take(message) };
+        false
+    }
+}

@@ -1,0 +1,246 @@
+//! In-flight batches: kept until every outcome in them is committed or stale.
+//!
+//! A member keeps each outcome until the leader confirms it. So a batch stays here until all of its
+//! positions are closed, and each closed position is confirmed once.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use slab::Slab;
+use tidings_core::session::{BadMessage, Positions};
+use tidings_core::worker_batches::{BatchId, BatchReport, FailedKeys};
+
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::key_table::AttemptKind;
+use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
+
+/// Identifies a batch in its group. The id of a batch is unique only at its member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MemberBatch {
+    pub(super) member: MemberIdx,
+    pub(super) batch: BatchId,
+}
+
+/// A batch at a member.
+#[derive(Debug)]
+pub(super) struct SentBatch {
+    pub(super) id: BatchId,
+    pub(super) member: MemberIdx,
+    pub(super) kind: AttemptKind,
+    /// Whether its kind had the turn; `false` if the member could take no attempt of the other kind.
+    pub(super) had_turn: bool,
+    /// The events by position, with `None` for events that this leader does not track.
+    pub(super) events: Vec<Option<TrackedId>>,
+    /// The number of events at the start of the batch that have an outcome.
+    pub(super) n_reported: usize,
+    pub(super) failed_keys: FailedKeys,
+}
+
+#[derive(Debug)]
+struct InFlightBatch {
+    sent: SentBatch,
+    /// Tracked events whose position is not closed.
+    n_open: usize,
+    /// Closed positions that are not confirmed yet.
+    unconfirmed: Positions,
+    is_dirty: bool,
+}
+
+/// The batches of one member that occupy a worker, or wait for a worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Running {
+    pub(super) n_batches: usize,
+    pub(super) n_retries: usize,
+}
+
+/// The events of a report.
+#[derive(Debug)]
+pub(super) struct Reported {
+    /// The event of each outcome, if this leader tracks it.
+    pub(super) ended: Vec<Option<TrackedId>>,
+    /// The events that the member has returned without starting them.
+    pub(super) returned: Vec<TrackedId>,
+    /// The kind of the batch, if it had the turn and all of its events have returned.
+    pub(super) unused_turn: Option<AttemptKind>,
+}
+
+/// The in-flight batches of one group.
+#[derive(Debug, Default)]
+pub(super) struct InFlightBatches {
+    batches: Slab<InFlightBatch>,
+    /// Batches with events that have no outcome yet.
+    reporting: BTreeMap<MemberBatch, usize>,
+    running: BTreeMap<MemberIdx, Running>,
+    /// Batches that changed in this step.
+    dirty: Vec<usize>,
+}
+
+impl InFlightBatches {
+    /// Adds a batch, and gives each of its events its position.
+    pub(super) fn add(&mut self, sent: SentBatch, events: &mut TrackedEvents) {
+        let idx = self.batches.vacant_key();
+        let mut n_open = 0;
+        for (position, id) in sent.events.iter().enumerate() {
+            if let &Some(id) = id {
+                events.get_mut(id).position = Some(BatchPosition::new(idx, position));
+                n_open += 1;
+            }
+        }
+        if sent.n_reported < sent.events.len() {
+            self.reporting.insert(MemberBatch { member: sent.member, batch: sent.id }, idx);
+            let running = self.running.entry(sent.member).or_default();
+            running.n_batches += 1;
+            running.n_retries += usize::from(sent.kind == AttemptKind::Retry);
+        }
+        let unconfirmed = Positions::default();
+        self.batches.insert(InFlightBatch { sent, n_open, unconfirmed, is_dirty: false });
+    }
+
+    pub(super) fn running(&self, member: MemberIdx) -> Running {
+        self.running.get(&member).copied().unwrap_or_default()
+    }
+
+    pub(super) fn ids(&self, member: MemberIdx) -> impl Iterator<Item = BatchId> {
+        let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
+        sent.filter(move |sent| sent.member == member).map(|sent| sent.id)
+    }
+
+    /// The events at a member that have no outcome yet.
+    pub(super) fn unreported(&self, member: MemberIdx) -> impl Iterator<Item = TrackedId> {
+        let of_member = self.batches.iter().filter(move |(_, batch)| batch.sent.member == member);
+        of_member
+            .flat_map(|(_, batch)| batch.sent.events.iter().skip(batch.sent.n_reported))
+            .flatten()
+            .copied()
+    }
+
+    /// The batches in which such an event has no outcome yet.
+    pub(super) fn with_unreported(&self, is_it: impl Fn(TrackedId) -> bool) -> Vec<MemberBatch> {
+        let has_it = |sent: &&SentBatch| {
+            sent.events.iter().skip(sent.n_reported).flatten().any(|&id| is_it(id))
+        };
+        let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
+        sent.filter(has_it)
+            .map(|sent| MemberBatch { member: sent.member, batch: sent.id })
+            .collect()
+    }
+
+    /// Batches of all members that occupy a worker, or wait for a worker.
+    pub(super) fn n_running(&self) -> usize {
+        self.reporting.len()
+    }
+
+    /// Applies a report to the next events of its batch. Reports on unknown batches are ignored:
+    /// their events returned when the member was removed.
+    ///
+    /// # Errors
+    /// If the report does not match the next events of its batch. Then no part of the report is
+    /// applied.
+    pub(super) fn report(
+        &mut self,
+        member: MemberIdx,
+        report: &BatchReport,
+        events: &TrackedEvents,
+    ) -> Result<Option<Reported>, BadMessage> {
+        let batch = MemberBatch { member, batch: report.batch };
+        let Some(&idx) = self.reporting.get(&batch) else { return Ok(None) };
+        let InFlightBatch { sent, unconfirmed, .. } = self.get_mut(idx);
+        let first = sent.n_reported;
+        let end = sent.n_reported + report.outcomes.len();
+        let ended = sent.events.get(first..end).unwrap_or_default().to_vec();
+        let mut pairs = ended.iter().zip(&report.outcomes);
+        let is_next =
+            pairs.all(|(id, outcome)| id.is_none_or(|id| events.get(id).offset == outcome.offset));
+        let n_kept = sent.events.len().checked_sub(report.n_returned as usize);
+        let is_consistent = |&n_kept: &usize| end <= n_kept && report.is_last == (end == n_kept);
+        let Some(n_kept) = n_kept.filter(is_consistent).filter(|_| is_next) else {
+            return Err(BadMessage::ReportMismatch { batch: report.batch });
+        };
+        sent.n_reported = end;
+        let returned = sent.events.drain(n_kept..).flatten().collect();
+        let unused_turn = (sent.had_turn && sent.events.is_empty()).then_some(sent.kind);
+        let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
+        untracked.for_each(|(position, _)| unconfirmed.insert(position));
+        if report.is_last {
+            let is_retry = sent.kind == AttemptKind::Retry;
+            self.reporting.remove(&batch);
+            let running = self.running.entry(member).or_default();
+            running.n_batches -= 1;
+            running.n_retries -= usize::from(is_retry);
+        }
+        self.mark_dirty(idx);
+        Ok(Some(Reported { ended, returned, unused_turn }))
+    }
+
+    /// Removes all batches of a member without confirming them. Returns the events without an
+    /// outcome.
+    pub(super) fn remove_member(
+        &mut self,
+        member: MemberIdx,
+        events: &mut TrackedEvents,
+    ) -> Vec<TrackedId> {
+        let mut returned = Vec::new();
+        self.batches.retain(|idx, InFlightBatch { sent, .. }| {
+            if sent.member != member {
+                return true;
+            }
+            for (position, id) in sent.events.iter().enumerate() {
+                if let Some(tracked) = id.and_then(|id| events.find_mut(id)) {
+                    tracked.position.take_if(|it| *it == BatchPosition::new(idx, position));
+                }
+            }
+            returned.extend(sent.events.iter().skip(sent.n_reported).flatten());
+            false
+        });
+        self.reporting.retain(|batch, _| batch.member != member);
+        self.running.remove(&member);
+        returned
+    }
+
+    /// The keys that have failed in the batch of an event.
+    pub(super) fn failed_keys(&mut self, position: BatchPosition) -> &mut FailedKeys {
+        &mut self.get_mut(position.batch_idx()).sent.failed_keys
+    }
+
+    /// Closes a position whose outcome is committed or stale.
+    pub(super) fn close(&mut self, position: BatchPosition) {
+        let batch = self.get_mut(position.batch_idx());
+        batch.n_open -= 1;
+        // The member keeps nothing of an event that it has returned.
+        if position.position() < batch.sent.events.len() {
+            batch.unconfirmed.insert(position.position());
+        }
+        self.mark_dirty(position.batch_idx());
+    }
+
+    /// Takes the positions to confirm, by member. Removes batches that are finished.
+    pub(super) fn take_confirmations(&mut self) -> BTreeMap<MemberIdx, Vec<(BatchId, Positions)>> {
+        let mut confirmations: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for idx in self.dirty.drain(..) {
+            // The list may still contain batches that were removed.
+            let Some(batch) = self.batches.get_mut(idx).filter(|batch| batch.is_dirty) else {
+                continue;
+            };
+            batch.is_dirty = false;
+            let InFlightBatch { sent, n_open, unconfirmed, .. } = batch;
+            if !unconfirmed.is_empty() {
+                let positions = (sent.id, mem::take(unconfirmed));
+                confirmations.entry(sent.member).or_default().push(positions);
+            }
+            if *n_open == 0 && sent.n_reported == sent.events.len() {
+                self.batches.remove(idx);
+            }
+        }
+        confirmations
+    }
+
+    fn mark_dirty(&mut self, idx: usize) {
+        if !mem::replace(&mut self.get_mut(idx).is_dirty, true) {
+            self.dirty.push(idx);
+        }
+    }
+
+    fn get_mut(&mut self, idx: usize) -> &mut InFlightBatch {
+        self.batches.get_mut(idx).expect("positions are dropped before their batch is removed")
+    }
+}

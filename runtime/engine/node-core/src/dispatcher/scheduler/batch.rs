@@ -1,0 +1,366 @@
+//! Batches: takes the ready events for a member, in their order, within the limits of the group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_core::declaration::{Batching, Declaration, Limit};
+use tidings_core::worker_batches::Delivery;
+use tidings_types::layout::records::Event;
+use tidings_types::layout::row::row_bytes;
+use tidings_types::limits::{
+    BATCH_HANDLER_BYTES_MAX, DELIVERY_BYTES_MAX, GROUP_IN_FLIGHT_EVENTS_MAX,
+};
+use tidings_types::offset::GroupEpoch;
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use super::routes::Access;
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
+use crate::dispatcher::member_health::Handlers;
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+
+/// How many events a batch may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::dispatcher) enum BatchSize {
+    /// A worker handles the events one after the other. The last key may fill the batch up to `n_with_last_key`.
+    Adaptive { n_events: usize, n_with_last_key: usize },
+    /// A handler takes all events in one call.
+    Fixed(Batching),
+}
+
+/// The state of first attempts that wait until there are enough of them for a full batch.
+#[derive(Debug, Default)]
+pub(super) struct Filling {
+    /// Since when first attempts are ready.
+    since_ms: Option<u64>,
+    /// The order up to which events were read before a wait ended. If a limit or an earlier event of their key has kept
+    /// these events out of that batch, they do not wait again.
+    waited_order: u64,
+    /// Whether a free worker is waiting for a full batch.
+    pub(super) is_waiting: bool,
+}
+
+/// A batch that is being filled, and the room that it has left.
+struct OpenBatch {
+    ids: Vec<TrackedId>,
+    n_events_max: usize,
+    n_bytes: usize,
+    n_bytes_max: usize,
+    /// Events that the rate of the group allows.
+    n_tokens: u64,
+}
+
+impl Scheduler {
+    /// Whether the author has limited the group or its tenants.
+    pub(in crate::dispatcher) fn has_limits(&self) -> bool {
+        self.limit != Limit::default() || self.tenants.separator().is_some()
+    }
+
+    /// Whether the limits of the author and of memory allow another batch.
+    pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
+        self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
+            && !self.is_out_of_memory()
+            && !self.is_at_limit()
+    }
+
+    pub(super) const fn is_out_of_memory(&self) -> bool {
+        self.events().delivered_bytes() >= self.step.budget.in_flight_bytes()
+    }
+
+    /// Whether ready events wait for memory. Another group may free some at any time.
+    pub(in crate::dispatcher) fn waits_for_memory(&self) -> bool {
+        self.is_out_of_memory() && self.is_any_ready()
+    }
+
+    fn is_any_ready(&self) -> bool {
+        let queues = self.table.queues();
+        queues.has_ready(Queue::Ready(AttemptKind::First)..) || !queues.is_empty(Queue::Isolation)
+    }
+
+    /// Whether the group has reached its concurrency or its rate. A worker runs one call at a time, so the concurrency
+    /// is the number of batches.
+    pub(super) fn is_at_limit(&self) -> bool {
+        let Limit { concurrency, per_second } = self.limit;
+        concurrency.is_some_and(|max| self.batches.n_running() >= max.get() as usize)
+            || self.bucket.n_tokens(per_second, self.step.mono_ms) == 0
+    }
+
+    /// The event with which the next batch for this kind of attempt would start.
+    pub(in crate::dispatcher) fn peek(
+        &mut self,
+        member: MemberIdx,
+        kind: AttemptKind,
+    ) -> Option<TrackedId> {
+        let key = self.next_key(member, kind)?;
+        self.table.key(key).first().filter(|&id| self.payload(id).is_some())
+    }
+
+    /// See [`Declaration::is_batched`].
+    pub(in crate::dispatcher) fn is_batched(
+        &self,
+        id: TrackedId,
+        declaration: &Declaration,
+    ) -> bool {
+        let event = self.payload(id).filter(|_| !declaration.batched.is_empty());
+        event.is_some_and(|it| {
+            declaration.is_batched(self.types.shown(self.get(id).topic), it.kind())
+        })
+    }
+
+    /// Whether first attempts wait until there are enough of them for a full batch.
+    pub(in crate::dispatcher) fn waits_to_fill(
+        &mut self,
+        member: MemberIdx,
+        size: BatchSize,
+    ) -> bool {
+        let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
+        let kind = AttemptKind::First;
+        let queues = self.table.queues();
+        let routed = || self.routes_of(member, kind).map(|(route, _)| Queue::Routed(kind, route));
+        let ready = || self.queues_of(member, kind).chain(routed());
+        let n_ready: usize = ready().map(|queue| queues.n_events(queue)).sum();
+        let first_order = |queue| self.get(self.table.key(queues.first(queue)?.1).first()?).order;
+        let has_waited =
+            ready().filter_map(first_order).any(|it| it.get() <= self.filling.waited_order);
+        let is_cache_full = self.events().cached().n_bytes >= self.step.budget.cache_bytes() / 2;
+        let may_wait = n_ready < size && !is_cache_full && !has_waited;
+        let due_ms = self.filling.since_ms.unwrap_or(self.step.now_ms).saturating_add(millis(wait));
+        if may_wait && due_ms <= self.step.now_ms {
+            self.filling.waited_order = self.table.last_order();
+        }
+        self.filling.is_waiting = may_wait && self.step.now_ms < due_ms;
+        self.filling.is_waiting
+    }
+
+    /// Takes the events of the next batch, and marks them as in flight.
+    pub(in crate::dispatcher) fn take_batch(
+        &mut self,
+        member: MemberIdx,
+        kind: AttemptKind,
+        size: BatchSize,
+    ) -> Vec<TrackedId> {
+        let mut batch = self.open_batch(size);
+        let n_events = match size {
+            BatchSize::Adaptive { n_events, .. } => n_events.min(batch.n_events_max),
+            BatchSize::Fixed(_) => batch.n_events_max,
+        };
+        while batch.ids.len() < n_events
+            && let Some(key) = self.next_key(member, kind)
+            && self.take_events(member, key, &mut batch)
+        {}
+        self.count_delivered(batch.ids.len(), batch.n_bytes);
+        // Events for a handler of single events must not start the wait of a batch again.
+        if matches!(size, BatchSize::Fixed(_)) {
+            self.filling.since_ms = None;
+        }
+        batch.ids
+    }
+
+    /// Takes an event that waits for its isolation as a batch of its own, and marks it as in flight.
+    pub(in crate::dispatcher) fn take_isolated(
+        &mut self,
+        member: MemberIdx,
+        id: TrackedId,
+    ) -> Vec<TrackedId> {
+        let mut batch = self.open_batch(BatchSize::Adaptive { n_events: 1, n_with_last_key: 1 });
+        self.take_events(member, self.get(id).key, &mut batch);
+        self.count_delivered(batch.ids.len(), batch.n_bytes);
+        batch.ids
+    }
+
+    /// The deliveries of a batch that was just taken.
+    pub(in crate::dispatcher) fn deliveries(
+        &self,
+        ids: &[TrackedId],
+        epoch: GroupEpoch,
+    ) -> Vec<Delivery> {
+        let mut deliveries: Vec<_> = ids.iter().map(|&id| self.delivery(id, epoch)).collect();
+        let mut last_key = None;
+        for (delivery, &id) in deliveries.iter_mut().zip(ids).take_while(|_| self.rows.is_some()) {
+            if last_key.replace(self.get(id).key) != Some(self.get(id).key) {
+                delivery.row = self.row_of(id).cloned().map(Into::into);
+            }
+        }
+        deliveries
+    }
+
+    fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
+        let tracked = self.get(id);
+        let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
+        let since_ms = if failures.attempts > 0 { failures.since_ms } else { self.step.now_ms };
+        Delivery {
+            topic: tracked.topic,
+            offset: tracked.offset,
+            epoch,
+            attempt: failures.attempts.saturating_add(1),
+            n_uncounted: failures.n_uncounted,
+            failing_for: Duration::from_millis(self.step.now_ms.saturating_sub(since_ms)),
+            n_crashes: tracked.n_crashes(),
+            given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
+            event: self.payload(id).expect("a ready event has its payload").clone(),
+            row: None,
+        }
+    }
+
+    /// Ends the deliveries of a step. Returns when ready events that wait for the rate of the group,
+    /// or for a batch that waits as long as one of `waits`, can start.
+    pub(in crate::dispatcher) fn end_deliveries<W: Iterator<Item = Duration>>(
+        &mut self,
+        waits: W,
+    ) -> impl Iterator<Item = u64> + use<W> {
+        let is_any_ready = self.is_any_ready();
+        let since_ms = is_any_ready.then(|| self.filling.since_ms.unwrap_or(self.step.now_ms));
+        self.filling.since_ms = since_ms;
+        self.filling.is_waiting &= is_any_ready;
+        let rate = self.limit.per_second.filter(|_| is_any_ready);
+        let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
+        let token_ms = token_ms.map(|at_ms| self.cluster_ms(at_ms));
+        waits.filter_map(move |wait| Some(since_ms?.saturating_add(millis(wait)))).chain(token_ms)
+    }
+
+    fn open_batch(&self, size: BatchSize) -> OpenBatch {
+        let per_second = self.limit.per_second;
+        let (n_events, n_bytes, n_tokens) = match size {
+            BatchSize::Adaptive { n_with_last_key: n_events, .. } => {
+                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.step.mono_ms))
+            }
+            // The batch may take the tokens of a whole second in advance. The next batch waits
+            // longer.
+            BatchSize::Fixed(Batching { size, .. }) => {
+                let n_tokens = per_second.map_or(u64::MAX, |rate| rate.get().into());
+                (size, BATCH_HANDLER_BYTES_MAX, n_tokens)
+            }
+        };
+        let events = self.events();
+        let n_events_max = n_events.min(GROUP_IN_FLIGHT_EVENTS_MAX - events.n_delivered());
+        let n_bytes_max =
+            n_bytes.min(self.step.budget.in_flight_bytes() - events.delivered_bytes());
+        let ids = Vec::with_capacity(n_events_max.min(events.count(Stage::Waiting)));
+        OpenBatch { ids, n_events_max, n_bytes: 0, n_bytes_max, n_tokens }
+    }
+
+    /// The queues from which a member takes the events for a kind of attempt.
+    fn queues_of(&self, member: MemberIdx, kind: AttemptKind) -> impl Iterator<Item = Queue> {
+        let restricted =
+            self.types.may_restrict().then(|| self.table.queues().ready_restrictions());
+        let accepted = restricted
+            .into_iter()
+            .flatten()
+            .filter(move |&it| self.types.is_accepted_by(it, member));
+        let others = accepted.map(Queue::ReadyFor).chain([Queue::ReadyAt(member)]);
+        [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
+    }
+
+    /// The routes from which a member may take an event now, each with its first key.
+    fn routes_of(
+        &self,
+        member: MemberIdx,
+        kind: AttemptKind,
+    ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
+        let routes = self.table.queues().routes(kind);
+        routes.filter(move |&(route, (_, key))| self.access(member, route, key).is_some())
+    }
+
+    /// The first key that this member may take.
+    fn next_key(&mut self, member: MemberIdx, kind: AttemptKind) -> Option<KeyId> {
+        loop {
+            let firsts =
+                self.queues_of(member, kind).filter_map(|it| self.table.queues().first(it));
+            let (_, key) = if self.table.queues().has_routed() {
+                firsts.chain(self.routes_of(member, kind).map(|(_, first)| first)).min()?
+            } else {
+                firsts.min()?
+            };
+            // A gate may have closed since the key became ready.
+            let place = self.table.key(key).place();
+            self.place(key);
+            if self.table.key(key).place() == place {
+                return Some(key);
+            }
+        }
+    }
+
+    /// Adds the next events of a ready key to the batch. Returns whether other keys may follow.
+    fn take_events(&mut self, member: MemberIdx, key: KeyId, batch: &mut OpenBatch) -> bool {
+        let first = self.table.key(key).first().expect("a ready key has an event");
+        assert_eq!(self.table.key(key).n_in_flight(), 0, "a key is in one batch at a time");
+        let probed = self.probed_route(member, key);
+        let is_alone = probed.is_some() || self.get(first).n_crashes() > 0;
+        batch.n_bytes += self.row_of(first).map_or(0, |row| row_bytes(row));
+        if !self.fits(first, batch) || (is_alone && !batch.ids.is_empty()) {
+            return false;
+        }
+        if let Some(Route { breaker, .. }) = probed {
+            let event = self.get(first).address();
+            self.history_mut(first).breaker = Some(breaker);
+            self.health.start_probe(Handlers { breaker, member }, event, self.step.now_ms);
+        }
+        if let Some(turn) = self.table.key_mut(key).turn.take() {
+            self.rounds.entry(AttemptKind::of(self.get(first))).or_default().start(turn);
+        }
+        let has_permit = self.table.key(key).has_permit;
+        self.return_permit(key);
+        self.table.move_to(key, None);
+        self.table.key_mut(key).member = member;
+        self.take_event(first, batch);
+        // An event that has failed will probably fail again, and then its followers would return.
+        let tracked = self.get(first);
+        let mut next = tracked
+            .next
+            .filter(|_| !is_alone && !tracked.has_failed() && !tracked.must_run_alone());
+        while let Some(id) = next
+            && self.fits(id, batch)
+            && self.may_follow(id, member, has_permit)
+        {
+            self.take_event(id, batch);
+            next = self.get(id).next;
+        }
+        !is_alone
+    }
+
+    /// The route of a ready key, if the member gets its event as a probe.
+    fn probed_route(&self, member: MemberIdx, key: KeyId) -> Option<Route> {
+        let Queue::Routed(_, route) = self.table.key(key).place()?.queue else { return None };
+        (self.access(member, route, key) == Some(Access::Probe)).then_some(route)
+    }
+
+    /// Whether the event has its payload, and the batch has room for it. The first event always fits.
+    fn fits(&self, id: TrackedId, batch: &OpenBatch) -> bool {
+        let Some(event) = self.payload(id) else { return false };
+        batch.ids.is_empty()
+            || (batch.ids.len() < batch.n_events_max
+                && batch.n_bytes + event.encoded_bytes() <= batch.n_bytes_max
+                && (batch.n_tokens > 0 || !self.is_limited(id)))
+    }
+
+    /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.
+    fn may_follow(&self, id: TrackedId, member: MemberIdx, has_permit: bool) -> bool {
+        let tracked = self.get(id);
+        let restriction =
+            self.payload(id).and_then(|event| self.types.restriction(tracked.topic, event));
+        let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
+        tracked.stage() == Stage::Waiting
+            && !tracked.has_failed()
+            // Another key with the same hash has another row.
+            && (self.rows.is_none() || (self.row_of(id).is_some() && !tracked.must_run_alone()))
+            && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
+            && self.may_stay(id, member)
+            && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.step.mono_ms))
+    }
+
+    fn take_event(&mut self, id: TrackedId, batch: &mut OpenBatch) {
+        assert_eq!(self.get(id).stage(), Stage::Waiting, "only a waiting event is delivered");
+        if self.has_limits() && self.is_limited(id) {
+            batch.n_tokens = batch.n_tokens.saturating_sub(1);
+            self.bucket.take(self.limit.per_second, self.step.mono_ms);
+            if let Some(tenant) = self.table.key(self.get(id).key).tenant {
+                self.tenants.take_token(tenant, self.step.mono_ms);
+            }
+        }
+        batch.n_bytes += self.payload(id).map_or(0, Event::encoded_bytes);
+        batch.ids.push(id);
+        self.set_stage(id, Stage::InFlight);
+    }
+}

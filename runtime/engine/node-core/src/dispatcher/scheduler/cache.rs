@@ -1,0 +1,268 @@
+//! Payload cache: which waiting events are in memory, and how far the log is read.
+//!
+//! The scan reads ahead until the cache has enough events. If none of them can start, it continues
+//! past the full cache and keeps only the positions of events that must wait. Such a deferred event is
+//! read again when it is the next one of its key.
+//!
+//! | events | are cached while the cache is below |
+//! |---|---|
+//! | of a blocked key | a quarter |
+//! | behind another event of their key | half; or full, up to an equal share for each worker |
+//! | that can start | full; and always one, if no other event is ready |
+
+use tidings_log::Block;
+use tidings_types::layout::records::Event;
+use tidings_types::limits::{READ_AHEAD_EVENTS, READ_PAST_AFTER, READ_STEP_BYTES};
+use tidings_types::offset::TopicOffset;
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use crate::dispatcher::gaps::Gaps;
+use crate::dispatcher::key_table::{AttemptKind, Queue};
+use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::output::PauseReason;
+use crate::task::{EventRead, ReadResult};
+
+/// The reads of deferred events, and how fast the cache empties.
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    /// The workers of all members.
+    n_workers: usize,
+    /// The current read for each kind of attempt.
+    loads: Vec<(AttemptKind, TopicOffset)>,
+    /// The time before which no read starts.
+    load_after_ms: u64,
+    /// The event whose read has failed and was reported.
+    unreadable: Option<TopicOffset>,
+    /// The number of events that were delivered since `turned_over_ms`.
+    n_delivered: usize,
+    /// The size of these events.
+    delivered_bytes: usize,
+    /// When as many events as the scan reads ahead were last delivered.
+    turned_over_ms: u64,
+    /// The time until which the cache is known to empty quickly by itself.
+    flows_until_ms: u64,
+}
+
+impl Scheduler {
+    pub(in crate::dispatcher) const fn set_workers(&mut self, n_workers: usize) {
+        self.cache.n_workers = n_workers;
+    }
+
+    /// Whether the group may read no further event. Events that members have reported before they were read do
+    /// not count: they can start again only once the scan has reached them.
+    pub(in crate::dispatcher) fn is_full(&self) -> bool {
+        self.events().len() >= self.step.budget.n_events + self.unread.n_events
+    }
+
+    /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
+    /// for which the cache has room.
+    pub(in crate::dispatcher) fn wants_event(&self, may_deliver: bool, is_filling: bool) -> bool {
+        let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
+        let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
+            && self.events().cached().n_bytes < self.step.budget.cache_bytes() / 2;
+        let needs_events = || {
+            (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
+                && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
+        };
+        // Fast handlers reach the next events sooner than the scan and a second read would. With tenants, any
+        // unread event may have the next turn.
+        let reads_past = || {
+            self.cache.flows_until_ms <= self.step.now_ms
+                && (self.tenants.separator().is_some() || needs_events())
+        };
+        !self.is_full() && (reads_ahead || (may_deliver && reads_past()))
+    }
+
+    /// Counts delivered events, to know how fast the cache empties.
+    pub(super) fn count_delivered(&mut self, n_events: usize, n_bytes: usize) {
+        let cache = &mut self.cache;
+        cache.n_delivered += n_events;
+        cache.delivered_bytes += n_bytes;
+        let bytes_max = (self.step.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
+        if cache.n_delivered >= READ_AHEAD_EVENTS || cache.delivered_bytes >= bytes_max {
+            if self.step.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
+                cache.flows_until_ms = self.step.now_ms + millis(READ_PAST_AFTER);
+            }
+            cache.n_delivered = 0;
+            cache.delivered_bytes = 0;
+            cache.turned_over_ms = self.step.now_ms;
+        }
+    }
+
+    /// Takes an event that was read. Caches it if it is `needed` or there is room for it.
+    pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
+        self.learn_from(id, event);
+        let key = self.get(id).key;
+        let found = self.table.key(key);
+        let is_first = found.first() == Some(id);
+        let is_blocked = found.is_blocked();
+        if found.first_deferred() != Some(id) {
+            return;
+        }
+        let has_room = if is_blocked {
+            self.has_room_for_blocked()
+        } else if is_first {
+            is_needed || self.has_cache_room() || self.is_starved(AttemptKind::First)
+        } else {
+            self.has_room_behind(key, event.encoded_bytes())
+        };
+        if has_room {
+            self.table.cache(id, event);
+        } else if is_first {
+            self.table.keep_name(key, event);
+        }
+        // Without its payload, a key that waits for a handler would be read again and again.
+        if is_first && (has_room || !is_blocked) {
+            self.place(key);
+        }
+    }
+
+    /// Evicts the payloads of a key that was blocked, if the cache is crowded. It keeps its payloads only if other keys
+    /// do not need the memory.
+    pub(super) fn evict_if_crowded(&mut self, key: KeyId) {
+        if !self.has_room_for_blocked() {
+            self.table.evict(key);
+        }
+    }
+
+    pub(super) const fn has_cache_room(&self) -> bool {
+        self.events().cached().n_bytes < self.step.budget.cache_bytes()
+    }
+
+    const fn is_cache_half_empty(&self) -> bool {
+        let cached = self.events().cached();
+        cached.n_events < 2 * READ_AHEAD_EVENTS
+            && cached.n_bytes < self.step.budget.cache_bytes() / 2
+    }
+
+    const fn has_room_for_blocked(&self) -> bool {
+        let cached = self.events().cached();
+        cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.step.budget.cache_bytes() / 4
+    }
+
+    fn has_room_behind(&self, key: KeyId, n_bytes: usize) -> bool {
+        let share = self.step.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
+        let is_within_share = self.table.key(key).payload_bytes() + n_bytes <= share;
+        self.is_cache_half_empty() || (is_within_share && self.has_cache_room())
+    }
+
+    /// Whether a free worker might find nothing to start, and there is memory to change that.
+    fn is_starved(&self, kind: AttemptKind) -> bool {
+        let queues = self.table.queues();
+        let has_memory = self.events().cached().n_bytes < 2 * self.step.budget.cache_bytes();
+        queues.is_empty(Queue::Ready(kind))
+            && queues.routes(kind).all(|(route, _)| route.restriction.is_some())
+            && queues.is_empty(Queue::Row(None))
+            && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
+    }
+
+    /// Reads the oldest deferred event for each kind of attempt that could start.
+    pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
+        for kind in [AttemptKind::First, AttemptKind::Retry] {
+            let is_reading = self.cache.loads.iter().any(|&(other, _)| other == kind);
+            let first = self.table.queues().first(Queue::Load(kind));
+            let Some((rank, key)) = first.filter(|_| !is_reading) else { continue };
+            // Under a steady load, newer events would otherwise keep the cache full for ever.
+            let is_overtaken = kind == AttemptKind::First
+                && self.table.queues().first_ready(kind).is_some_and(|ready| rank < ready);
+            let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(kind);
+            if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
+                && is_wanted
+                && self.step.now_ms >= self.cache.load_after_ms
+            {
+                let group = step.group;
+                let topic = tracked.topic;
+                let from = tracked.offset;
+                self.cache.loads.push((kind, TopicOffset::new(topic, from)));
+                step.out.reads.push(EventRead { group, topic, from, max_bytes: READ_STEP_BYTES });
+            }
+        }
+        if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {
+            self.load_succeeded(step);
+        }
+    }
+
+    /// Whether a deferred event is being read from this position.
+    pub(in crate::dispatcher) fn is_loading(&self, from: TopicOffset) -> bool {
+        self.cache.loads.iter().any(|&(_, event)| event == from)
+    }
+
+    /// Takes the result of the read of a deferred event. It also brings the payloads of the following events.
+    pub(in crate::dispatcher) fn end_load(
+        &mut self,
+        from: TopicOffset,
+        result: ReadResult,
+        gaps: &mut Gaps,
+        step: &mut StepContext<'_>,
+    ) {
+        self.cache.loads.retain(|&(_, event)| event != from);
+        let blocks = match result {
+            ReadResult::Blocks(blocks) => blocks,
+            ReadResult::End => {
+                return self.cache.load_after_ms = self.step.now_ms + PAUSE_AFTER_END_MS;
+            }
+            ReadResult::Failed(message) => return self.load_failed(from, message, step),
+        };
+        let mut is_found = false;
+        for block in blocks {
+            if block.is_gap() {
+                is_found |= block.offset_range.contains(from.offset);
+                self.note_gap(&block, gaps);
+            }
+            for (offset, event) in block.events() {
+                let at = TopicOffset::new(from.topic, offset);
+                is_found |= at == from;
+                let is_read = |id: &TrackedId| self.get(*id).order.is_some();
+                if let Some(id) = self.find(at).filter(is_read) {
+                    self.offer_payload(id, &event, at == from);
+                }
+            }
+        }
+        if !is_found {
+            self.load_failed(from, "the read did not return the event".to_owned(), step);
+        } else if self.cache.unreadable == Some(from) {
+            self.load_succeeded(step);
+        }
+    }
+
+    /// Adds the deferred events in a gap to the gaps of the group. They were removed after the scan. They hold up their
+    /// keys until they are settled.
+    fn note_gap(&self, gap: &Block, gaps: &mut Gaps) {
+        for id in self.index.range(gap.offset_range.topic, gap.offsets()) {
+            let tracked = self.get(id);
+            if tracked.stage() == Stage::Waiting && self.payload(id).is_none() {
+                gaps.add(tracked.topic, tracked.offset..tracked.offset.next());
+            }
+        }
+    }
+
+    /// Notes that the read of a deferred event has failed. The same read is repeated later, unless the event was
+    /// settled and purged meanwhile.
+    fn load_failed(&mut self, event: TopicOffset, message: String, step: &mut StepContext<'_>) {
+        if self.find(event).is_some() {
+            self.cache.load_after_ms = self.step.now_ms + PAUSE_AFTER_FAILURE_MS;
+            if self.cache.unreadable.is_none() {
+                self.cache.unreadable = Some(event);
+                step.report_pause(PauseReason::ReadFailed {
+                    topic: event.topic,
+                    at: event.offset,
+                    message,
+                });
+            }
+        }
+    }
+
+    fn load_succeeded(&mut self, step: &mut StepContext<'_>) {
+        if let Some(TopicOffset { topic, offset: at }) = self.cache.unreadable.take() {
+            step.report_resume(PauseReason::ReadFailed { topic, at, message: String::new() });
+        }
+    }
+
+    /// The times at which a read that has to wait may start.
+    pub(in crate::dispatcher) const fn read_wakes_ms(&self) -> [u64; 2] {
+        [self.cache.load_after_ms, self.cache.flows_until_ms]
+    }
+}

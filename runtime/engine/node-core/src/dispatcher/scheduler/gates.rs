@@ -1,0 +1,423 @@
+//! Gates: why the next event of a key waits, and when its key may pass.
+
+use tidings_types::layout::acks::NextAttempt;
+use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use super::routes::ROUTE_CHECK_MS;
+use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::Restriction;
+use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+
+/// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
+/// and heartbeats must not wait for that.
+pub(super) const MOVES_PER_STEP: usize = 4_096;
+/// The maximum number of keys that are ready for the members that accept one restricted type. Further keys wait without
+/// their payloads, so that a slow canary cannot fill the memory that other members need.
+const READY_FOR_TYPE_MAX: usize = 256;
+/// The position of the crashes in a rank. The rank of a possible poison event is its number of crashes, followed by its
+/// order.
+const CRASHES_SHIFT: u32 = 56;
+
+const fn at(queue: Queue, rank: u64) -> Option<Place> {
+    Some(Place { queue, rank })
+}
+
+impl Scheduler {
+    /// Moves a key to the queue that its next event belongs in.
+    pub(super) fn place(&mut self, key: KeyId) {
+        let before = self.table.key(key).place();
+        let place = self.find_place(key);
+        self.table.move_to(key, place);
+        let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
+        if place.is_none() || is_blocked {
+            self.return_permit(key);
+            self.table.key_mut(key).turn = None;
+        }
+        if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
+            self.evict_if_crowded(key);
+            self.rows.iter_mut().for_each(|rows| rows.release(self.table.key(key).hash));
+            match (queue, self.table.key(key).first()) {
+                (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
+                (Queue::PoisonEvent, _) if !self.poison_events.are_held => {}
+                (_, None) => {}
+                // The event may wait for days, and must not keep other events from their turn.
+                (_, Some(first)) => self.end_turns(first),
+            }
+        }
+    }
+
+    /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
+    fn find_place(&mut self, key: KeyId) -> Option<Place> {
+        let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
+        let hash = self.table.key(key).hash;
+        if self.held_keys.contains(hash) || self.rows.as_ref().is_some_and(|it| it.is_locked(hash))
+        {
+            return None;
+        }
+        let tracked = self.get(id);
+        let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
+        if self.rows.as_ref().is_some_and(|rows| rows.needs_room(hash, order)) {
+            return at(Queue::StateLimit, order);
+        }
+        let kind = AttemptKind::of(tracked);
+        let needs_breaker = tracked.history().is_some_and(|history| history.breaker.is_none());
+        if std::mem::take(&mut self.table.key_mut(key).has_stale_payloads) {
+            self.table.evict(key);
+        }
+        let needs_tenant =
+            self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
+        if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {
+            self.learn_from(id, &event);
+        }
+        if kind == AttemptKind::Retry
+            && let Some(place) = self.failure_gate(key, id, order)
+        {
+            return Some(place);
+        }
+        if let Some(place) = self.tenant_gate(key, id, order) {
+            return Some(place);
+        }
+        let turn = self.tenants.separator().map(|_| self.take_turn(key, kind));
+        self.unblocked_place(key, id, kind, order, turn)
+    }
+
+    fn take_turn(&mut self, key: KeyId, kind: AttemptKind) -> u64 {
+        let key = self.table.key_mut(key);
+        if key.turn_kind.replace(kind) != Some(kind) {
+            key.turn = None;
+        }
+        let n_permits = || key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
+        let next_turn = || self.rounds.entry(kind).or_default().next_turn(n_permits());
+        key.turn.get_or_insert_with(next_turn).get()
+    }
+
+    /// The gates after the limit of the tenant. Keys are ranked by their turn if the group has tenants, and
+    /// otherwise by their age.
+    fn unblocked_place(
+        &self,
+        key: KeyId,
+        id: TrackedId,
+        kind: AttemptKind,
+        order: u64,
+        turn: Option<u64>,
+    ) -> Option<Place> {
+        let tracked = self.get(id);
+        let found = self.table.key(key);
+        let Some(event) = self.payload(id) else {
+            return at(Queue::Load(kind), turn.unwrap_or(order));
+        };
+        // Retries have rounds of their own. In a queue with first attempts, they go first.
+        let rank = turn.map_or(order, |turn| if kind == AttemptKind::First { turn } else { 0 });
+        let restriction = self.types.restriction(tracked.topic, event);
+        // If the member and the leader crashed together, the uncommitted events would be handled
+        // again. Another member must not have handled later events of the key by then.
+        if found.has_uncommitted() {
+            let may_stay = restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member))
+                && !self.needs_isolation(id)
+                && self.may_stay(id, found.member);
+            return at(Queue::ReadyAt(found.member), rank).filter(|_| may_stay);
+        }
+        let ready = match (restriction, self.route(id)) {
+            (Some(it), _) if !self.has_room_for(it, key, rank) => {
+                return at(Queue::Handler(it), order);
+            }
+            _ if self.rows.is_some() && self.row_of(id).is_none() => {
+                return at(Queue::Row(restriction), rank);
+            }
+            _ if self.needs_isolation(id) => return at(Queue::Isolation, order),
+            (Some(it), None) => return at(Queue::ReadyFor(it), rank),
+            (_, Some(route)) => Queue::Routed(kind, route),
+            (None, None) => Queue::Ready(kind),
+        };
+        match tracked.history().filter(|_| kind == AttemptKind::Retry) {
+            // Other possible poison events wait for this event, so it goes first.
+            Some(history) if history.n_crashes > 0 => at(ready, 0),
+            Some(history) => match history.failures.next {
+                NextAttempt::At(at_ms) => at(ready, turn.unwrap_or(at_ms)),
+                // An event that is given up has no back-off, so it goes before the retries that had one.
+                NextAttempt::GivenUp(_) | NextAttempt::Paused => at(ready, 1),
+            },
+            None => at(ready, rank),
+        }
+    }
+
+    /// The gates of an event that has failed.
+    fn failure_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
+        let tracked = self.table.events.get(id);
+        let history = tracked.history()?;
+        let &EventHistory { failures, n_crashes, breaker, last_failure, .. } = history;
+        if history.given_up().is_some() {
+            // A redriven event has its part of the quota of dead letters already.
+            let has_turn = history.redrive.is_some() || self.given_up.contains(&id);
+            if !has_turn {
+                if self.given_up.len() >= GIVEN_UP_EVENTS_MAX || !self.is_next(Queue::GivenUp, key)
+                {
+                    return at(Queue::GivenUp, order);
+                }
+                self.given_up.insert(id);
+            }
+        } else if failures.next == NextAttempt::Paused {
+            return at(Queue::Paused, order);
+        } else if let NextAttempt::At(at_ms) = failures.next
+            && self.step.now_ms < at_ms
+        {
+            return at(Queue::BackOff, at_ms);
+        } else if let Some((breaker, failure)) = breaker.zip(last_failure)
+            && self.breakers.holds(breaker, failure)
+            && !self.breakers.is_probe(breaker, tracked.address())
+        {
+            return at(Queue::Breaker(breaker), failure.0);
+        }
+        // A process that has just restarted is idle, which is the best time for an isolation. Of the other events,
+        // those that were running in few crashes are probably harmless, so they go first.
+        let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
+        let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
+        at(Queue::PoisonEvent, rank)
+            .filter(|_| n_crashes > 0 && !self.poison_events.turns.contains_key(&id))
+    }
+
+    fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
+        // A member that has resumed since the key got its permit may have brought running events of the tenant.
+        let is_void = |tenant| self.unread.n_in_flight > 0 || self.tenants.is_over_limit(tenant);
+        if self.table.key(key).tenant.is_some_and(is_void) {
+            self.return_permit(key);
+        }
+        let found = self.table.key(key);
+        let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
+        let has_permit = self.unread.n_in_flight == 0
+            && self.is_next(Queue::Tenant(tenant), key)
+            && self.tenants.try_permit(tenant, self.step.mono_ms);
+        self.table.key_mut(key).has_permit = has_permit;
+        at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
+    }
+
+    /// Whether an event with this rank may be ready for the members that accept its type.
+    ///
+    /// The payloads of its own key do not count. The key was let in because there was room without them, and
+    /// would otherwise lose them and be let in again for ever.
+    fn has_room_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
+        let queues = self.table.queues();
+        let ready = Queue::ReadyFor(restriction);
+        let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
+        let has_room =
+            queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
+        self.types.is_accepted(restriction)
+            && (has_room || queues.last_rank(ready).is_none_or(|last| rank <= last))
+    }
+
+    /// Whether the limits of the author apply to an event, as far as that is known without its
+    /// payload.
+    pub(super) fn is_limited(&self, id: TrackedId) -> bool {
+        !self.get(id).is_given_up()
+            && self.payload(id).is_none_or(|it| self.types.has_handler(self.get(id).topic, it))
+    }
+
+    /// Whether no other key is ahead of this key in a queue.
+    fn is_next(&self, queue: Queue, key: KeyId) -> bool {
+        self.table.queues().first(queue).is_none_or(|(_, first)| first == key)
+    }
+
+    pub(super) fn return_permit(&mut self, key: KeyId) {
+        let key = self.table.key_mut(key);
+        if let Some(tenant) = key.tenant.filter(|_| std::mem::take(&mut key.has_permit)) {
+            self.tenants.return_permit(tenant);
+        }
+    }
+
+    /// Ends the event's turn as a probe, as a possible poison event or as a dead letter.
+    pub(super) fn end_turns(&mut self, id: TrackedId) {
+        if self.get(id).history().is_some() {
+            self.given_up.remove(&id);
+            self.poison_events.turns.remove(&id);
+            self.end_probes(id);
+        }
+    }
+
+    /// Lets the keys pass whose gate has opened. Returns whether there were any.
+    pub(in crate::dispatcher) fn open_gates(&mut self) -> bool {
+        let n_moves_before = self.step.n_moves_left;
+        self.let_pass(Queue::BackOff, |_| true);
+        self.let_pass(Queue::GivenUp, |_| true);
+        for queue in self.type_queues() {
+            match queue {
+                Queue::Breaker(breaker) => self.open_breaker_gate(breaker),
+                Queue::Handler(restriction) => {
+                    self.let_pass(queue, |this| this.wants_more_for(restriction));
+                }
+                _ => {}
+            }
+        }
+        while self.step.n_moves_left > 0
+            && self.unread.n_in_flight == 0
+            && let Some(tenant) = self.tenants.next_due(self.step.mono_ms)
+        {
+            let queue = Queue::Tenant(tenant);
+            self.let_pass(queue, |_| true);
+            match self.step.n_moves_left {
+                0 => self.tenants.wake(tenant),
+                _ => self.tenants.rest(
+                    tenant,
+                    !self.table.queues().is_empty(queue),
+                    self.step.mono_ms,
+                ),
+            }
+        }
+        self.step.n_moves_left < n_moves_before
+    }
+
+    /// The queues of circuit breakers and of restricted types.
+    fn type_queues(&self) -> Vec<Queue> {
+        let queues = self.table.queues().iter(Queue::PoisonEvent..).map(|(queue, _)| queue);
+        queues.take_while(|queue| !matches!(queue, Queue::Tenant(_))).collect()
+    }
+
+    /// Places the first keys of a queue again, until one of them stays there.
+    fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
+        while self.step.n_moves_left > 0
+            && let Some(first) = self.table.queues().first(queue).filter(|_| is_open(self))
+        {
+            self.place(first.1);
+            if self.table.queues().first(queue) == Some(first) {
+                return;
+            }
+            self.step.n_moves_left -= 1;
+        }
+    }
+
+    /// Lets the keys pass that a circuit breaker no longer holds, and starts its next probe. The queue is in the order
+    /// of the last failures. So the retries that a success has released come first, and probes take turns.
+    fn open_breaker_gate(&mut self, breaker: BreakerId) {
+        let queue = Queue::Breaker(breaker);
+        self.let_pass(queue, |_| true);
+        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.step.now_ms)
+            && self.step.n_moves_left > 0
+            && let Some((_, key)) = self.table.queues().first(queue)
+            && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
+        {
+            self.breakers.start_probe(breaker, probe.address());
+            self.place(key);
+            self.step.n_moves_left -= 1;
+        }
+    }
+
+    /// Whether another key that waits for a member with this type should get its payload back.
+    fn wants_more_for(&self, restriction: Restriction) -> bool {
+        let queues = [
+            Queue::ReadyFor(restriction),
+            Queue::Load(AttemptKind::First),
+            Queue::Load(AttemptKind::Retry),
+            Queue::Row(Some(restriction)),
+        ];
+        let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
+        let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
+        self.types.is_accepted(restriction) && n_keys < n_keys_max
+    }
+
+    /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So
+    /// they give up the turns that they have taken, because other events may need a turn as a probe or as a dead
+    /// letter.
+    pub(in crate::dispatcher) fn hold_poison_events(&mut self, is_held: bool) {
+        if std::mem::replace(&mut self.poison_events.are_held, is_held) || !is_held {
+            return;
+        }
+        let queued = self.table.queues().keys(Queue::PoisonEvent);
+        let queued = queued.filter_map(|key| self.table.key(key).first());
+        let is_waiting = |id: &TrackedId| self.get(*id).stage() == Stage::Waiting;
+        let held: Vec<_> =
+            queued.chain(self.poison_events.turns.keys().copied().filter(is_waiting)).collect();
+        for id in held {
+            let key = self.get(id).key;
+            self.end_turns(id);
+            self.table.move_to(key, None);
+            self.place(key);
+        }
+    }
+
+    /// Gives possible poison events their turn, if `may_start`. An event that has run for too long
+    /// loses its turn.
+    ///
+    /// When a process is killed, all events that it runs become possible poison events. So up to
+    /// `n_at_once` events with one crash have their turn together. From its second crash on, an
+    /// event has the turn alone.
+    pub(in crate::dispatcher) fn open_poison_event_gate(
+        &mut self,
+        may_start: bool,
+        n_at_once: usize,
+    ) {
+        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.step.now_ms;
+        let overdue: Vec<_> =
+            self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
+        for id in overdue {
+            self.poison_events.turns.remove(&id);
+            self.place(self.get(id).key);
+        }
+        while may_start
+            && !self.poison_events.are_held
+            && let Some((_, key)) = self.table.queues().first(Queue::PoisonEvent)
+            && let Some(id) = self.table.key(key).first()
+        {
+            let is_first_crash = |id: &TrackedId| self.get(*id).n_crashes() == 1;
+            let has_company = self.poison_events.turns.len() < n_at_once
+                && self.poison_events.turns.keys().chain([&id]).all(is_first_crash);
+            if !self.poison_events.turns.is_empty() && !has_company {
+                return;
+            }
+            self.start_poison_event(id);
+            self.place(key);
+        }
+    }
+
+    pub(super) fn start_poison_event(&mut self, id: TrackedId) {
+        self.poison_events.turns.insert(id, self.step.now_ms + millis(POISON_EVENT_ALONE_MAX));
+    }
+
+    /// Lets an event that has its turn keep it until this time.
+    pub(in crate::dispatcher) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
+        self.poison_events.turns.entry(id).and_modify(|end_ms| *end_ms = until_ms);
+    }
+
+    pub(in crate::dispatcher) fn needs_isolation(&self, id: TrackedId) -> bool {
+        self.get(id).history().is_some_and(EventHistory::needs_isolation)
+    }
+
+    /// The event that has passed all gates, and waits for a process of its own.
+    pub(in crate::dispatcher) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
+        loop {
+            let (_, key) = self.table.queues().first(Queue::Isolation)?;
+            // A gate may have closed since the key came here.
+            self.place(key);
+            if self.table.key(key).place().is_some_and(|it| it.queue == Queue::Isolation) {
+                return self.table.key(key).first();
+            }
+        }
+    }
+
+    /// Whether a possible poison event of this group has its turn.
+    pub(in crate::dispatcher) fn runs_poison_events(&self) -> bool {
+        !self.poison_events.turns.is_empty()
+    }
+
+    pub(in crate::dispatcher) fn has_waiting_poison_events(&self) -> bool {
+        !self.table.queues().is_empty(Queue::PoisonEvent)
+    }
+
+    /// The times at which a gate opens by itself.
+    pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
+        let probe_ms = |queue| match queue {
+            Queue::Breaker(breaker) => self.breakers.next_probe_ms(breaker),
+            _ => None,
+        };
+        let times = [
+            (self.step.n_moves_left == 0).then_some(self.step.now_ms + 1),
+            self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
+            self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
+            self.poison_events.turns.values().copied().min(),
+            self.table.queues().has_routed().then_some(self.step.now_ms + ROUTE_CHECK_MS),
+        ];
+        times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
+    }
+}

@@ -1,0 +1,199 @@
+//! Tenants: how much of its limit each key prefix uses.
+//!
+//! A key needs a *permit* of its tenant before it becomes ready. A permit reserves one place of the
+//! tenant's concurrency and one token of its rate. The token is taken only when the event is
+//! delivered, so that events which wait for a worker cannot start in a burst later.
+//!
+//! Tenants take turns for workers, in rounds: the key with the n-th permit of its tenant is n rounds ahead of
+//! the current round. So the first key of a tenant waits for about one key of each other tenant.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+
+use tidings_core::declaration::{Limit, TenantLimit};
+use tidings_types::key::key_hash;
+
+use crate::dispatcher::token_bucket::TokenBucket;
+
+/// The hash of a key prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TenantId(u64);
+
+/// The rank of a ready key: its round, followed by a number that orders the keys of one round.
+pub(super) type Turn = NonZeroU64;
+
+const ROUND_SHIFT: u32 = 20;
+
+/// The rounds in which tenants get workers.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    current: u64,
+    n_turns: u64,
+}
+
+impl Rounds {
+    /// The turn of a key whose tenant has this many permits.
+    pub(super) fn next_turn(&mut self, n_permits: u32) -> Turn {
+        self.n_turns = (self.n_turns + 1) % (1 << ROUND_SHIFT);
+        let round = self.current + u64::from(n_permits.max(1));
+        Turn::new(round << ROUND_SHIFT | self.n_turns).unwrap_or(Turn::MIN)
+    }
+
+    /// Notes that the key with this turn starts. It ends one round at most, because it may have overtaken keys that
+    /// wait for a read.
+    pub(super) fn start(&mut self, turn: Turn) {
+        self.current += u64::from(self.current < turn.get() >> ROUND_SHIFT);
+    }
+}
+
+/// The tenants of one group. A tenant that uses nothing is forgotten.
+#[derive(Debug, Default)]
+pub(super) struct Tenants {
+    limit: Option<TenantLimit>,
+    usage: BTreeMap<TenantId, Usage>,
+    /// When each tenant must be looked at again, in milliseconds of monotonic time.
+    timers: BTreeSet<(u64, TenantId)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Usage {
+    /// Keys that are at a worker.
+    n_running: u32,
+    /// Keys that have a permit and are not delivered yet.
+    n_permits: u32,
+    bucket: TokenBucket,
+}
+
+/// The part of a key before its first separator.
+pub(super) fn prefix(key: &[u8], separator: char) -> &[u8] {
+    let mut buffer = [0; 4];
+    let separator = separator.encode_utf8(&mut buffer).as_bytes();
+    let end = key.windows(separator.len()).position(|window| window == separator);
+    key.get(..end.unwrap_or(key.len())).unwrap_or_default()
+}
+
+impl Tenants {
+    pub(super) fn separator(&self) -> Option<char> {
+        self.limit.map(|limit| limit.separator)
+    }
+
+    /// Sets the limit. Returns whether keys now have other tenants than before; then all permits and
+    /// counts are void.
+    pub(super) fn set_limit(&mut self, limit: Option<TenantLimit>) -> bool {
+        let has_other_tenants = self.separator() != limit.map(|limit| limit.separator);
+        if has_other_tenants {
+            *self = Self::default();
+        } else if self.limit != limit {
+            self.timers = self.usage.keys().map(|&tenant| (0, tenant)).collect();
+        }
+        self.limit = limit;
+        has_other_tenants
+    }
+
+    /// The tenant of a key. `None` if the group has no limit per tenant.
+    pub(super) fn of(&self, key: &[u8]) -> Option<TenantId> {
+        Some(TenantId(key_hash(prefix(key, self.separator()?), "")))
+    }
+
+    /// Gives a permit, if the limit allows another permit.
+    pub(super) fn try_permit(&mut self, tenant: TenantId, now_ms: u64) -> bool {
+        let concurrency = self.limit().concurrency;
+        let has_token = self.has_token(tenant, now_ms);
+        let usage = self.usage.entry(tenant).or_default();
+        let has_place = concurrency.is_none_or(|max| usage.n_running + usage.n_permits < max.get());
+        usage.n_permits += u32::from(has_token && has_place);
+        has_token && has_place
+    }
+
+    /// Whether the running keys and the permits of a tenant together exceed its concurrency.
+    pub(super) fn is_over_limit(&self, tenant: TenantId) -> bool {
+        let usage = self.usage.get(&tenant).copied().unwrap_or_default();
+        self.limit().concurrency.is_some_and(|max| max.get() < usage.n_running + usage.n_permits)
+    }
+
+    /// Takes back the permit of a key that has used it, or does not need it any more.
+    pub(super) fn return_permit(&mut self, tenant: TenantId) {
+        self.change(tenant).n_permits -= 1;
+    }
+
+    /// Whether there is a token that no permit reserves.
+    pub(super) fn has_token(&self, tenant: TenantId, now_ms: u64) -> bool {
+        let usage = self.usage.get(&tenant).copied().unwrap_or_default();
+        u64::from(usage.n_permits) < usage.bucket.n_tokens(self.limit().per_second, now_ms)
+    }
+
+    pub(super) fn take_token(&mut self, tenant: TenantId, now_ms: u64) {
+        let per_second = self.limit().per_second;
+        self.change(tenant).bucket.take(per_second, now_ms);
+    }
+
+    pub(super) fn key_started(&mut self, tenant: TenantId) {
+        self.change(tenant).n_running += 1;
+    }
+
+    pub(super) fn key_ended(&mut self, tenant: TenantId) {
+        self.change(tenant).n_running -= 1;
+    }
+
+    pub(super) fn n_permits(&self, tenant: TenantId) -> u32 {
+        self.usage.get(&tenant).map_or(0, |usage| usage.n_permits)
+    }
+
+    pub(super) fn n_running(&self, tenant: TenantId) -> u32 {
+        self.usage.get(&tenant).map_or(0, |usage| usage.n_running)
+    }
+
+    /// Makes a tenant [due](Self::next_due) now.
+    pub(super) fn wake(&mut self, tenant: TenantId) {
+        self.change(tenant);
+    }
+
+    /// Takes a tenant that may be able to give permits. The caller gives them, and then calls
+    /// [`rest`](Self::rest).
+    pub(super) fn next_due(&mut self, now_ms: u64) -> Option<TenantId> {
+        self.timers.first().filter(|(at_ms, _)| *at_ms <= now_ms)?;
+        self.timers.pop_first().map(|(_, tenant)| tenant)
+    }
+
+    /// Lets a tenant rest that can give no more permits now. It is due again with its next token or its next change.
+    pub(super) fn rest(&mut self, tenant: TenantId, has_waiting_keys: bool, now_ms: u64) {
+        let Some(&Usage { n_running, n_permits, bucket }) = self.usage.get(&tenant) else { return };
+        let is_unused = !has_waiting_keys && n_running == 0 && n_permits == 0;
+        let at_ms = match self.limit().per_second {
+            _ if is_unused => Some(bucket.full_ms()),
+            Some(rate) if has_waiting_keys => bucket.more_than_ms(n_permits.into(), rate),
+            _ => None,
+        };
+        if let Some(at_ms) = at_ms.filter(|&at_ms| now_ms < at_ms) {
+            self.timers.insert((at_ms, tenant));
+        } else if is_unused {
+            self.usage.remove(&tenant);
+        }
+    }
+
+    pub(super) fn next_timer_ms(&self) -> Option<u64> {
+        self.timers.first().map(|&(at_ms, _)| at_ms)
+    }
+
+    fn limit(&self) -> Limit {
+        self.limit.map(|limit| limit.limit).unwrap_or_default()
+    }
+
+    fn change(&mut self, tenant: TenantId) -> &mut Usage {
+        self.timers.insert((0, tenant));
+        self.usage.entry(tenant).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenant_is_the_key_up_to_the_first_separator() {
+        assert_eq!(prefix(b"acme:order:7", ':'), b"acme");
+        assert_eq!(prefix(b"acme", ':'), b"acme");
+        assert_eq!(prefix(b"", ':'), b"");
+        assert_eq!(prefix("acme→7".as_bytes(), '→'), b"acme");
+    }
+}

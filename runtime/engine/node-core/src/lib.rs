@@ -1,0 +1,45 @@
+//! The pure core of a node: the decisions that only a server makes, without actors, threads or a clock.
+//!
+//! [`NodeProcess`] is the process of a node as one struct: `step(now, input, &mut outputs)`. It
+//! holds the [`Process`](tidings_core::Process) that an instance has too, the replica, and the parts
+//! that work while this node leads:
+//!
+//! - [`dispatcher`] decides which member handles which event.
+//! - The failure detector finds the members that have fallen silent.
+//! - The releaser and the ticker append scheduled events and the ticks of cron schedules.
+//! - The screening and the authorization check each message of an instance.
+//!
+//! A part is a plain struct with methods. It keeps its messages and proposals until the node takes
+//! them and passes them on, to another part or to another process.
+//!
+//! Beside the outputs of every process, a node requests writes of the log and [tasks](task). The
+//! PubSub actor drives it in a node, the simulator in a test. Both run the same code.
+//!
+//! The `README.md` of this crate explains scheduling by key, keyed state and scheduled events.
+
+// In reading order; each module uses only the modules above it.
+pub mod backlog;
+
+mod screening;
+
+mod authorization;
+
+pub mod task;
+
+mod input;
+
+mod output;
+
+mod held_keys;
+
+pub mod dispatcher;
+
+mod failure_detector;
+
+mod process;
+
+pub use input::{NodeInput, StateEdit};
+pub use output::{NodeNote, NodeOutput, Notice, PauseReason};
+pub use process::{NextWork, NodeParts, NodeProcess};
+pub use screening::Screened;
+pub use task::{Task, TaskResult};

@@ -1,0 +1,394 @@
+//! The node: the server around a [`Process`]. It passes messages between its parts, and I/O to its driver.
+//!
+//! ```text
+//!   producers, commands ─▶ replica ─▶ log          `step`: at once, with each input
+//!                             │
+//!                             ▼
+//!   members ◀────────────▶ dispatcher              `deliver`: afterwards, in pieces
+//! ```
+//!
+//! Producers and members belong to processes: to the process of this node, or to peers and instances, which reach
+//! the leader over their links.
+//!
+//! Invariants:
+//! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - The log goes first: its next write is output before any delivery work is done.
+//! - A change of leadership reaches all parts in the same step. Pending delivery work is dropped,
+//!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
+//!   another.
+
+mod commands;
+
+mod connected_peers;
+
+mod delivery;
+
+mod instance_monitor;
+
+mod instances;
+
+mod next_work;
+
+mod own_process;
+
+mod peers;
+
+mod publish_rates;
+
+mod replica;
+
+mod requests;
+
+mod scheduled;
+
+mod screened_batches;
+
+mod releaser;
+
+mod ticker;
+
+mod throttling;
+
+mod upgrade;
+
+#[cfg(test)]
+mod process_test;
+
+#[cfg(test)]
+mod releaser_test;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::session::{SessionId, ToLeader};
+use tidings_core::{Input, Leader, Output, Parts, Process};
+use tidings_log::Reader;
+use tidings_replica::{Input as ReplicaInput, Output as ReplicaOutput, Proposal, Replica};
+use tidings_types::effect::Effect;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::seam::StepTime;
+
+use crate::backlog::Backlog;
+use crate::dispatcher::{Dispatcher, GroupCounts};
+use crate::failure_detector::FailureDetector;
+use crate::input::{NodeInput, StateEdit};
+use crate::output::NodeOutput;
+use crate::process::connected_peers::ConnectedPeers;
+use crate::process::instance_monitor::InstanceMonitor;
+use crate::process::publish_rates::PublishRates;
+use crate::process::releaser::Releaser;
+use crate::process::requests::Requests;
+use crate::process::screened_batches::ScreenedBatches;
+use crate::process::ticker::Ticker;
+use crate::screening::{Screened, screen};
+use crate::task::{Done, EventRead, ReadResult, StoreResult};
+
+pub use next_work::NextWork;
+
+/// The parts that a node starts with.
+pub struct NodeParts {
+    pub process: Parts,
+    pub replica: Box<Replica>,
+    /// The outputs of opening the replica.
+    pub replica_outputs: Vec<ReplicaOutput>,
+    /// Bytes of events that the dispatcher may hold, over all groups.
+    pub payload_bytes: usize,
+    /// Unsettled events that the dispatcher may track, over all groups.
+    pub tracked_events: usize,
+}
+
+/// The time after which all services of this process have had the chance to join their groups.
+const FORMER_GROUPS_AFTER: Duration = Duration::from_secs(10);
+
+/// The process of a node: a [`Process`], a replica of the log, and the parts that work while it leads. `R` is the
+/// value that its driver needs to reply to a caller.
+pub struct NodeProcess<R> {
+    process: Process<R>,
+    /// The buffer for the outputs of `process`. Empty between calls.
+    process_outputs: Vec<Output<R>>,
+    replica: Box<Replica>,
+    /// Sections for the replica. Empty between steps.
+    proposals: Vec<Proposal>,
+    requests: Requests<R>,
+    connected_peers: ConnectedPeers,
+    publish_rates: PublishRates,
+    cluster: ClusterChanges,
+    instances: Instances,
+    schedules: Schedules,
+    delivery: Delivery,
+}
+
+/// The state with which the leader adds nodes and raises the cluster version.
+#[derive(Debug, Default)]
+struct ClusterChanges {
+    /// Connected nodes that have asked to be added to the cluster.
+    joining: BTreeSet<NodeId>,
+    /// The time before which no higher cluster version is proposed.
+    raise_version_at: Duration,
+}
+
+/// The parts that serve instances.
+#[derive(Debug, Default)]
+struct Instances {
+    monitor: InstanceMonitor,
+    screened_batches: ScreenedBatches,
+}
+
+/// The parts that append events when their time has come.
+#[derive(Debug, Default)]
+struct Schedules {
+    releaser: Releaser,
+    ticker: Ticker,
+}
+
+/// The parts that deliver events to the members of groups, and their pending work.
+struct Delivery {
+    dispatcher: Dispatcher,
+    /// The failure detector; `None` if there are no other processes.
+    detector: Option<FailureDetector>,
+    /// When the last process of this node is removed from the groups that this process has not
+    /// joined. `None` if that is done, or if the failure detector does it.
+    leave_former_at: Option<Duration>,
+    reader: Reader,
+    /// The reads of the dispatcher that the driver has not finished.
+    n_reads: usize,
+    /// Pending delivery work, in order.
+    work: VecDeque<Work>,
+    /// The number of [`Work::MemberTurn`] in `work`.
+    n_member_turns: usize,
+}
+
+/// A piece of delivery work, which waits until the log has had its turn.
+#[derive(Debug)]
+enum Work {
+    /// Applied entries, from the effect with this index on.
+    Effects(Arc<Vec<Effect>>, usize),
+    ProposalApplied(Token),
+    ProposalLost(Token),
+    EventsRead(EventRead, ReadResult),
+    StoreRead(StoreResult),
+    OfferStateRoom,
+    EditState(Token, GroupId, StateEdit),
+    /// A message from the member of another process.
+    FromMember(NodeId, SessionId, ToLeader),
+    MemberDisconnected(NodeId, SessionId),
+    HoldDelivery {
+        group: GroupId,
+        is_on_hold: bool,
+    },
+    ReleaseKeys(Arc<ErasureScope>),
+    Throttle {
+        group: GroupId,
+        is_throttled: bool,
+    },
+    /// The next piece of work of this node's member. The process keeps the piece itself.
+    MemberTurn,
+    Wake,
+}
+
+/// Maximum delivery work in one piece, as events × groups: about 150 µs. One entry can bring a
+/// hundred times as much, and heartbeats and writes must not wait for that.
+const PIECE_MAX: usize = 1_000;
+
+/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per step.
+/// More than this is an endless loop.
+const ROUNDS_MAX: usize = 10_000;
+
+impl<R> NodeProcess<R> {
+    /// Starts a node, and appends its first outputs to `out`.
+    pub fn new(parts: NodeParts, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> Self {
+        let NodeParts { process, replica, replica_outputs, payload_bytes, tracked_events } = parts;
+        let timeout_factor = process.timeout_factor;
+        let delivery = Delivery {
+            dispatcher: Dispatcher::new(Token::new(1))
+                .with_payload_bytes(payload_bytes)
+                .with_tracked_events(tracked_events),
+            detector: timeout_factor.map(FailureDetector::new),
+            leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
+            reader: replica.reader(),
+            n_reads: 0,
+            work: VecDeque::new(),
+            n_member_turns: 0,
+        };
+        let mut node = Self {
+            process: Process::new(process, now),
+            process_outputs: Vec::new(),
+            replica,
+            proposals: Vec::new(),
+            requests: Requests::new(),
+            connected_peers: ConnectedPeers::default(),
+            publish_rates: PublishRates::default(),
+            cluster: ClusterChanges::default(),
+            instances: Instances::default(),
+            schedules: Schedules::default(),
+            delivery,
+        };
+        node.execute_replica_outputs(now, replica_outputs, out);
+        node.exchange_messages(now, out);
+        node
+    }
+
+    /// The replica, for status and reads.
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Which process leads.
+    pub const fn leader(&self) -> Leader {
+        self.process.leader()
+    }
+
+    const fn leads(&self) -> bool {
+        matches!(self.leader(), Leader::This)
+    }
+
+    const fn node(&self) -> NodeId {
+        self.process.id().node
+    }
+
+    /// When [`Input::Wake`] is needed, by the monotonic clock.
+    pub fn wake_at(&self) -> Duration {
+        self.process.wake_at().min(self.replica.wake_at().unwrap_or(Duration::MAX))
+    }
+
+    /// Until when workers may start events, because this process has a member lease from the leader.
+    pub fn member_lease_end(&self) -> Duration {
+        self.process.member_lease_end()
+    }
+
+    /// Whether this node can stop after a drain. See [`Process::is_drained`].
+    pub fn is_drained(&self) -> bool {
+        self.process.is_drained()
+    }
+
+    /// Whether no event of a group is in flight and every outcome is committed. Dead letters that
+    /// wait for free quota do not count. `None` if this process does not lead.
+    pub fn is_group_idle(&self, group: GroupId) -> Option<bool> {
+        self.leads()
+            .then(|| self.delivery.work.is_empty() && self.delivery.dispatcher.is_group_idle(group))
+    }
+
+    /// Number of a group's events in each state, if this process leads.
+    pub fn observe(&self, group: GroupId) -> Option<GroupCounts> {
+        self.delivery.dispatcher.observe(group)
+    }
+
+    /// Which events of a group wait, and why, if this process leads. It visits every key.
+    pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
+        self.delivery.dispatcher.backlog(group)
+    }
+
+    /// Handles one input, and appends its outputs to `out`, in order.
+    ///
+    /// Then call [`NodeProcess::deliver`] until it returns `false`. Other inputs may come in between.
+    pub fn step(&mut self, now: StepTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
+        self.wake(now, out);
+        match input {
+            NodeInput::Process(input) => self.process_input(now, input, out),
+            NodeInput::ChangeReplicas { change, reply } => {
+                self.change_replicas(now, change, reply, out)
+            }
+            NodeInput::EditState { group, edit, reply } => {
+                self.edit_state(now, group, edit, reply, out)
+            }
+            NodeInput::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
+            NodeInput::TransferLeadership { to } => {
+                self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
+            }
+            NodeInput::RecoverWithout(nodes) => {
+                self.step_replica(now, ReplicaInput::RecoverWithout(nodes), out);
+            }
+            NodeInput::Written(written) => {
+                self.step_replica(now, ReplicaInput::Persisted(written), out);
+            }
+            NodeInput::TaskDone(result) => match result.0 {
+                Done::Replica(input, _) => self.step_replica(now, input, out),
+                Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
+                Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
+                Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
+            },
+            NodeInput::HoldDelivery { group, is_on_hold } => {
+                self.delivery.work.push_back(Work::HoldDelivery { group, is_on_hold });
+            }
+            // A hold starts before any waiting work, and ends after the effects of its erasure.
+            NodeInput::HoldKeys(scope) => {
+                self.dispatch(now, |it, now| it.hold_keys(now, &scope, true));
+                self.exchange_delivery_messages(now, out);
+            }
+            NodeInput::ReleaseKeys(scope) => self.delivery.work.push_back(Work::ReleaseKeys(scope)),
+            NodeInput::Screened { from, message: Screened { message, findings } } => {
+                self.instance_message(now, from, message, |_| findings, out);
+            }
+        }
+        self.exchange_messages(now, out);
+    }
+
+    /// Handles an input that every process has. The server sees links and messages first.
+    fn process_input(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<NodeOutput<R>>) {
+        match input {
+            Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
+            Input::LinkDown(peer) | Input::LinkBroken(peer) => {
+                self.link_down(peer, matches!(input, Input::LinkBroken(_)));
+                self.pass_to_process(now, input, out);
+            }
+            Input::Message { from, message } if from.is_instance() => {
+                self.instance_message(now, from, message, screen, out);
+            }
+            Input::Message { from, message } => self.message(now, from, message, out),
+            input => self.pass_to_process(now, input, out),
+        }
+    }
+
+    /// Does everything that is due.
+    fn wake(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+        if self.process.is_tick_due(now) {
+            self.step_replica(now, ReplicaInput::Tick, out);
+            self.call_process(now, out, |process, out| process.tick(now, out));
+            self.leave_former_groups(now);
+            self.check_instances(now);
+            self.advance_publish_rates(now);
+            self.run_ticker(now, out);
+            self.hand_over(now, out);
+            self.join_cluster(now, out);
+            self.raise_version(now);
+            self.delivery.work.extend(
+                self.delivery.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom),
+            );
+        } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
+            self.step_replica(now, ReplicaInput::Wake, out);
+        }
+        if self.process.advance(now) {
+            self.delivery.work.push_back(Work::Wake);
+        }
+    }
+
+    /// Repeats until the producer and the replica have no more messages for each other. Then the
+    /// releaser has its turn.
+    fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+        for _ in 0..ROUNDS_MAX {
+            self.call_process(now, out, |process, out| process.send_batches(now, out));
+            if self.proposals.is_empty() {
+                return self.run_releaser(now, out);
+            }
+            let proposals = mem::take(&mut self.proposals);
+            self.step_replica(now, ReplicaInput::Propose(proposals), out);
+        }
+        unreachable!("a refused proposal was repeated without a pause");
+    }
+
+    fn propose(&mut self, token: Token, kind: SectionKind, body: Bytes) {
+        self.proposals.push(Proposal { token, kind, body, may_wait: false });
+    }
+
+    /// Proposes a command of the leader whose reply is not needed.
+    fn propose_command(&mut self, command: Command) {
+        let token = self.requests.issue();
+        self.propose(token, SectionKind::Command, command.encode().into());
+    }
+}

@@ -1,0 +1,115 @@
+//! The commands that the leader takes, and the replies to all requests.
+
+use tidings_core::{CommandFailure, CommandResult, Leader, Message, Output};
+use tidings_replica::{Input as ReplicaInput, MembershipChange};
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::{GroupId, Token};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::seam::StepTime;
+
+use crate::input::StateEdit;
+use crate::output::NodeOutput;
+use crate::process::requests::Requester;
+use crate::process::{NodeProcess, Work};
+use crate::task::scheduled::ScheduledId;
+
+impl<R> NodeProcess<R> {
+    /// Takes the command of a request, while this process leads.
+    pub(super) fn take_command(
+        &mut self,
+        now: StepTime,
+        token: Token,
+        command: Command,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        let needed = command.since();
+        match command {
+            _ if self.replica.state().version() < needed => {
+                self.reply(
+                    now,
+                    token,
+                    Err(CommandFailure::Refused(Refused::NeedsUpgrade { needed })),
+                    out,
+                );
+            }
+            Command::CancelScheduled { topic, id, key, credential } => {
+                let id = ScheduledId::new(topic, id, key);
+                self.cancel_scheduled(now, token, id, credential, out)
+            }
+            Command::RequestCron(request) => self.request_cron(now, token, *request, out),
+            Command::CountPublished { credential, n_events } => {
+                let result = match self.count_published(now, &credential, n_events, None, out) {
+                    Ok(()) => Ok(CommandReply::Done),
+                    Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
+                };
+                self.reply(now, token, result, out);
+            }
+            command => self.propose(token, SectionKind::Command, command.encode().into()),
+        }
+    }
+
+    pub(super) fn change_replicas(
+        &mut self,
+        now: StepTime,
+        change: MembershipChange,
+        reply: R,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        let token = self.requests.issue_for(Requester::Caller(reply));
+        match self.leader() {
+            Leader::This => {
+                self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
+            }
+            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+        }
+    }
+
+    pub(super) fn edit_state(
+        &mut self,
+        now: StepTime,
+        group: GroupId,
+        edit: StateEdit,
+        reply: R,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        let token = self.requests.issue_for(Requester::Caller(reply));
+        match self.leader() {
+            Leader::This => self.delivery.work.push_back(Work::EditState(token, group, edit)),
+            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+        }
+    }
+
+    /// Passes the result of a request to its requester.
+    pub(super) fn reply(
+        &mut self,
+        now: StepTime,
+        token: Token,
+        result: CommandResult,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        if let Some(requester) = self.requests.take(token) {
+            self.reply_to(now, requester, result, out);
+        }
+    }
+
+    pub(super) fn reply_to(
+        &mut self,
+        now: StepTime,
+        requester: Requester<R>,
+        result: CommandResult,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        match requester {
+            Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
+            Requester::Releaser => self.scheduled_removed(now, result, out),
+            Requester::Ticker => self.schedules.ticker.replied(),
+            Requester::Command(to, id) => {
+                self.send(now, to, Message::CommandReply { id, result }, out);
+            }
+            // Batches are answered by an effect. Only a malformed section has no effect, and our
+            // sections are valid.
+            Requester::Batch(..) => {}
+        }
+    }
+}

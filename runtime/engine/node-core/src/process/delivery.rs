@@ -1,0 +1,267 @@
+//! Runs the dispatcher, the failure detector and this node's member, one piece of work at a time.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_core::session::{SessionId, ToLeader, ToMember};
+use tidings_core::{Message, Output};
+use tidings_log::TailRead;
+use tidings_types::effect::Effect;
+use tidings_types::id::{GroupId, NodeId, ProcessId};
+use tidings_types::layout::command::Command;
+use tidings_types::offset::Offset;
+use tidings_types::seam::{StepTime, millis};
+
+use crate::dispatcher::{Clocks, Dispatcher};
+use crate::output::{NodeNote, NodeOutput};
+use crate::process::{NodeProcess, PIECE_MAX, Work};
+use crate::task::{ReadResult, Task};
+
+impl<R> NodeProcess<R> {
+    /// Does the next piece of delivery work. `false` if there is none.
+    pub fn deliver(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> bool {
+        let Some(work) = self.delivery.work.pop_front() else { return false };
+        match work {
+            Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
+            Work::ProposalApplied(token) => {
+                self.delivery
+                    .dispatcher
+                    .proposer(token)
+                    .into_iter()
+                    .for_each(|it| self.update_state_room(it));
+                self.dispatch(now, |dispatcher, now| dispatcher.proposal_applied(now, token));
+            }
+            Work::ProposalLost(token) => {
+                self.dispatch(now, |dispatcher, now| dispatcher.proposal_lost(now, token));
+            }
+            Work::EventsRead(read, result) => {
+                let result = self.without_erased(read.from, result);
+                self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
+            }
+            Work::StoreRead(result) => {
+                self.update_state_room(result.group);
+                self.dispatch(now, |it, now| it.end_store_read(now, result));
+            }
+            Work::OfferStateRoom => self.offer_state_room(now),
+            Work::EditState(token, group, edit) => {
+                self.dispatch(now, |it, now| it.edit_state(now, token, group, edit));
+            }
+            Work::FromMember(member, session, message) => {
+                self.pass_to_dispatcher(now, member, session, message, out);
+            }
+            Work::MemberDisconnected(member, session) => {
+                self.dispatch(now, |it, now| it.member_disconnected(now, member, session));
+            }
+            Work::Throttle { group, is_throttled } => {
+                self.dispatch(now, |it, now| it.set_throttled(now, group, is_throttled));
+            }
+            Work::HoldDelivery { group, is_on_hold } => {
+                self.dispatch(now, |it, now| it.set_on_hold(now, group, is_on_hold));
+            }
+            Work::ReleaseKeys(scope) => {
+                self.dispatch(now, |it, now| it.hold_keys(now, &scope, false))
+            }
+            Work::MemberTurn => {
+                self.delivery.n_member_turns -= 1;
+                self.call_process(now, out, |process, out| process.run_member(now, out));
+            }
+            Work::Wake => {
+                self.delivery.dispatcher.set_removed_nodes(self.replica.removed());
+                self.dispatch(now, Dispatcher::wake);
+                self.remove_silent_members(now);
+                self.call_process(now, out, |process, out| process.wake_member(now, out));
+            }
+        }
+        self.exchange_delivery_messages(now, out);
+        self.exchange_messages(now, out);
+        true
+    }
+
+    fn update_state_room(&mut self, group: GroupId) {
+        self.delivery.dispatcher.set_state_room(group, || self.replica.state_room_bytes(group));
+    }
+
+    fn offer_state_room(&mut self, now: StepTime) {
+        for group in self.delivery.dispatcher.waiting_for_room().collect::<Vec<_>>() {
+            self.update_state_room(group);
+            self.dispatch(now, |dispatcher, now| dispatcher.offer_state_room(now, group));
+        }
+    }
+
+    /// Gives each new piece of the member's work a turn, behind the work that came before it.
+    pub(super) fn queue_member_turns(&mut self) {
+        while self.delivery.n_member_turns < self.process.n_member_pieces() {
+            self.delivery.n_member_turns += 1;
+            self.delivery.work.push_back(Work::MemberTurn);
+        }
+    }
+
+    fn deliver_effects(&mut self, now: StepTime, effects: Arc<Vec<Effect>>, first: usize) {
+        let mut n_pairs = 0;
+        let mut end = first;
+        while n_pairs < PIECE_MAX
+            && let Some(effect) = effects.get(end)
+        {
+            n_pairs += match effect {
+                Effect::Accepted(accepted) => {
+                    let n_groups =
+                        self.delivery.dispatcher.n_subscribers(accepted.offset_range.topic);
+                    accepted.offset_range.n_events as usize * n_groups.max(1)
+                }
+                _ => 1,
+            };
+            end += 1;
+        }
+        let piece = effects.get(first..end).unwrap_or_default();
+        self.dispatch(now, |dispatcher, now| dispatcher.apply_effects(now, piece));
+        // After the dispatcher, so that a removed member learns of its removal before its pings get
+        // replies again.
+        if let Some(detector) = &mut self.delivery.detector {
+            detector.apply_effects(now.mono, piece);
+        }
+        if end < effects.len() {
+            self.delivery.work.push_front(Work::Effects(effects, end));
+        }
+    }
+
+    /// Calls the dispatcher with its clocks, takes its proposals, and notes when it must be woken.
+    pub(super) fn dispatch<T>(
+        &mut self,
+        now: StepTime,
+        call: impl FnOnce(&mut Dispatcher, Clocks) -> T,
+    ) -> T {
+        let cluster_ms = self.replica.cluster_ms(now);
+        let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
+        let result = call(&mut self.delivery.dispatcher, clocks);
+        self.proposals.append(&mut self.delivery.dispatcher.outbox().proposals);
+        let events = mem::take(&mut self.delivery.dispatcher.outbox().retracted_crashes);
+        if !events.is_empty() {
+            self.propose_command(Command::RetractCrash { events });
+        }
+        if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
+            self.process
+                .wake_before(now.mono + Duration::from_millis(at_ms.saturating_sub(cluster_ms)));
+        }
+        result
+    }
+
+    /// Repeats until the member and the dispatcher have no more messages for each other, and then
+    /// takes their other results.
+    pub(super) fn exchange_delivery_messages(
+        &mut self,
+        now: StepTime,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        while let Some((to, session, message)) =
+            self.delivery.dispatcher.outbox().messages.pop_front()
+        {
+            if to == self.node() || self.connected_peers.is_connected(to) {
+                self.send(now, to, Message::ToMember { session, message }, out);
+            }
+        }
+        let notices = self.delivery.dispatcher.outbox().notices.drain(..);
+        out.extend(notices.map(|notice| NodeOutput::Note(NodeNote::Delivery(notice))));
+        for (token, result) in mem::take(&mut self.delivery.dispatcher.outbox().replies) {
+            self.reply(now, token, result, out);
+        }
+        self.start_reads(out);
+    }
+
+    pub(super) fn pass_to_dispatcher(
+        &mut self,
+        now: StepTime,
+        member: NodeId,
+        session: SessionId,
+        message: ToLeader,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
+            Ok(None) => {}
+            Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),
+            Err(reason) => out.push(Output::CloseLink { peer: member, reason }.into()),
+        }
+    }
+
+    /// Starts the reads that the dispatcher has requested. The newest events are in memory. The driver reads older
+    /// events, and the store.
+    fn start_reads(&mut self, out: &mut Vec<NodeOutput<R>>) {
+        let reader = &self.delivery.reader;
+        let store_reads = self.delivery.dispatcher.outbox().store_reads.drain(..);
+        self.delivery.n_reads += store_reads.len();
+        out.extend(store_reads.map(|read| NodeOutput::Run(Task::ReadStore(read))));
+        for read in self.delivery.dispatcher.outbox().reads.drain(..) {
+            let result = match reader.read_tail(read.topic, read.from, read.max_bytes) {
+                TailRead::Hit(blocks) => ReadResult::Blocks(blocks),
+                TailRead::End => ReadResult::End,
+                TailRead::Miss => {
+                    self.delivery.n_reads += 1;
+                    out.push(NodeOutput::Run(Task::ReadEvents(read)));
+                    continue;
+                }
+            };
+            // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
+            self.delivery.work.push_back(Work::EventsRead(read, result));
+        }
+    }
+
+    /// Applies the erasures that have overtaken a read at `from`.
+    fn without_erased(&self, from: Offset, result: ReadResult) -> ReadResult {
+        let ReadResult::Blocks(blocks) = result else { return result };
+        let mut blocks = self.delivery.reader.without_erased(blocks);
+        blocks.retain(|block| from < block.end());
+        ReadResult::Blocks(blocks)
+    }
+
+    /// Queues the result of a read that the driver has made.
+    pub(super) fn end_read(&mut self, result: Work) {
+        self.delivery.n_reads = self.delivery.n_reads.saturating_sub(1);
+        self.delivery.work.push_back(result);
+    }
+
+    /// Replies to the ping of a member, if the failure detector allows it. The reply renews the member's lease. It
+    /// follows all earlier messages to the member.
+    fn reply_to_ping(&mut self, now: StepTime, member: NodeId, session: SessionId, sent: Duration) {
+        let process = ProcessId { node: member, incarnation: session.incarnation };
+        self.retract_crash_of(process);
+        let has_leader_lease = self.replica.has_leader_lease(now);
+        if let Some(detector) = &mut self.delivery.detector
+            && detector.pinged(now.mono, process, has_leader_lease)
+        {
+            self.delivery.dispatcher.outbox().send(member, session, ToMember::Pong { sent });
+        }
+    }
+
+    /// Proposes to remove the members that the failure detector has found silent. The detector repeats a command until
+    /// its member is removed, so the replies are not needed.
+    fn remove_silent_members(&mut self, now: StepTime) {
+        let Some(detector) = &mut self.delivery.detector else { return };
+        let Some(next_check) = detector.next_check(now.mono) else { return };
+        for command in detector.check_members(now.mono) {
+            if let Command::LeaveGroup { group, node, incarnation } = command {
+                self.report_crash_of(ProcessId { node, incarnation }, group);
+            }
+            self.propose_command(command);
+        }
+        self.process.wake_before(next_check);
+    }
+
+    /// Removes the last process of this node from the groups that this process has not joined. It also
+    /// removes the instances in other processes, which cannot reach a node without a failure detector.
+    pub(super) fn leave_former_groups(&mut self, now: StepTime) {
+        let is_due = self.delivery.leave_former_at.is_some_and(|at| at <= now.mono);
+        if !is_due || !self.leads() {
+            return;
+        }
+        self.delivery.leave_former_at = None;
+        let ProcessId { node, incarnation: current } = self.process.id();
+        let state = self.replica.state();
+        let former = state.memberships().filter(|&(_, ProcessId { node: member, incarnation })| {
+            state.instance(member).is_some_and(|it| it.host.is_none())
+                || (member == node && incarnation < current)
+        });
+        for (group, ProcessId { node, incarnation }) in former.collect::<Vec<_>>() {
+            self.propose_command(Command::LeaveGroup { group, node, incarnation });
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Screening: the checks of an instance's message that need no replicated state.
+//!
+//! The log checks only the headers of sections and rows, and one malformed event would stop every reader of its topic.
+//! So each section and each row of an instance is decompressed and checked here. The thread that has received the
+//! message does that work, and leaves only a few [`Claims`] for the [authorization](crate::authorization).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tidings_core::message::Message;
+use tidings_core::session::{BadMessage, ToLeader};
+use tidings_core::worker_batches::{DeliveryResult, StateChange};
+use tidings_types::id::TopicId;
+use tidings_types::key::key_hash;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::{Event, Records, emitted_bytes};
+use tidings_types::layout::row::{Row, row_bytes};
+use tidings_types::layout::{headers, reply};
+use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
+use tidings_types::name::GroupName;
+
+/// The highest ratio of compression at which decompressed events are kept. A waiting message counts with its compressed
+/// size, so events that are larger than this multiple are not kept.
+const KEPT_RATIO_MAX: usize = 4;
+
+/// A message of an instance, with the results of its screening.
+#[derive(Debug)]
+pub struct Screened {
+    pub(crate) message: Message,
+    pub(crate) findings: Result<Findings, BadMessage>,
+}
+
+/// One item for a batch, for scheduled events, and for each result with emitted events, in the order of the message.
+/// `None` stands for malformed events.
+pub(crate) type Findings = Vec<Option<Claims>>;
+
+/// The permissions that some well-formed events need.
+#[derive(Debug, Default)]
+pub(crate) struct Claims {
+    pub(crate) topics: BTreeSet<TopicId>,
+    /// The groups that the events name as their emitters.
+    pub(crate) emitters: BTreeSet<GroupName>,
+    /// The credential that the events name as their caller or their publisher.
+    pub(crate) caller: Option<String>,
+    /// A compressed batch with its decompressed events, which the dispatcher can use.
+    pub(crate) batch: Option<Records>,
+}
+
+impl Screened {
+    /// Checks all events and rows of a message. It decompresses at most [`FRAME_BYTES_MAX`].
+    pub fn new(message: Message) -> Self {
+        Self { findings: screen(&message), message }
+    }
+}
+
+pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
+    match message {
+        Message::Propose { section, .. } => Ok(vec![Claims::of_batch(section)]),
+        Message::Command { command: Command::Schedule { records }, .. } => {
+            Ok(vec![Claims::of_batch(&Bytes::copy_from_slice(records))])
+        }
+        Message::ToLeader { message: ToLeader::Report { report, .. }, .. } => screen_outcomes(
+            report.outcomes.iter().map(|it| (Some(&it.result), it.change.as_deref())),
+        ),
+        Message::ToLeader { message: ToLeader::Resume(resume), .. } => {
+            let events = resume.batches.iter().flat_map(|batch| &batch.events);
+            screen_outcomes(events.map(|it| (it.result.as_ref(), it.change.as_deref())))
+        }
+        _ => Ok(Findings::new()),
+    }
+}
+
+fn screen_outcomes<'a>(
+    outcomes: impl Iterator<Item = (Option<&'a DeliveryResult>, Option<&'a StateChange>)>,
+) -> Result<Findings, BadMessage> {
+    let mut findings = Findings::new();
+    let mut n_bytes_left = FRAME_BYTES_MAX;
+    let mut count = |n_bytes| {
+        n_bytes_left = n_bytes_left.checked_sub(n_bytes).ok_or(BadMessage::TooLarge)?;
+        Ok(())
+    };
+    for (result, change) in outcomes {
+        if let Some(DeliveryResult::DoneEmitting(sections) | DeliveryResult::Reacted(sections)) =
+            result
+        {
+            count(emitted_bytes(sections))?;
+            findings.push(Claims::of_emitted(sections));
+        }
+        if let Some(row) = change.and_then(|change| change.row.as_ref()) {
+            count(row_bytes(row))?;
+            Row::parse(row.clone()).map_err(BadMessage::InvalidRow)?;
+        }
+    }
+    Ok(findings)
+}
+
+impl Claims {
+    fn of_batch(section: &Bytes) -> Option<Self> {
+        let mut claims = Self::default();
+        let records = Records::parse(section.clone()).ok()?;
+        claims.add_records(&records)?;
+        let is_kept =
+            records.is_compressed() && records.n_bytes() <= KEPT_RATIO_MAX * section.len();
+        claims.batch = is_kept.then_some(records);
+        Some(claims)
+    }
+
+    fn of_emitted(sections: &[Bytes]) -> Option<Self> {
+        // Each section has a length before it.
+        if sections.len() * size_of::<u64>() + emitted_bytes(sections) > SECTION_BYTES_MAX {
+            return None;
+        }
+        let mut claims = Self::default();
+        for section in sections {
+            let records = Records::parse(section.clone()).ok()?;
+            if records.is_reply() {
+                // A reply needs no permission. The log takes it only from the group that was asked.
+                reply::parse(&records)?;
+            } else {
+                claims.add_records(&records)?;
+            }
+        }
+        Some(claims)
+    }
+
+    fn add_records(&mut self, records: &Records) -> Option<()> {
+        if records.n_bytes() > SECTION_BYTES_MAX || records.check().is_err() {
+            return None;
+        }
+        self.topics.insert(records.topic);
+        records.events().try_for_each(|event| self.add_event(&event.ok()?))
+    }
+
+    fn add_event(&mut self, event: &Event) -> Option<()> {
+        let new = event.as_new();
+        let is_valid = new.check().is_ok()
+            // With another hash, the event would overtake the earlier events of its key.
+            && event.key_hash == key_hash(new.key, new.id)
+            && event.origin().is_none();
+        let headers = headers::parse(new.headers).ok().filter(|_| is_valid)?;
+        self.emitters.extend(headers::claimed_emitters(&headers));
+        if let Some(publisher) = event.publisher() {
+            self.add_caller(publisher)?;
+        }
+        let Some(address) = event.reply_address() else { return Some(()) };
+        self.add_caller(address.caller?)
+    }
+
+    /// Notes the credential that an event names; `None` if the events name two credentials.
+    fn add_caller(&mut self, caller: &str) -> Option<()> {
+        (self.caller.get_or_insert_with(|| caller.to_owned()) == caller).then_some(())
+    }
+}
