@@ -118,6 +118,6 @@ impl EventHistory {
             (_, Some(error)) => error.to_string(),
             (_, None) => String::new(),
         };
-        Some(FinalError { reason, message })
+        Some(FinalError::new(reason, message))
     }
 }

@@ -238,7 +238,7 @@ impl HeldKey {
                 && scheduler.is_key_in_flight(hash);
             return if may_continue { Verdict::Wait } else { Verdict::Reject { n_events } };
         };
-        if !change.is_for(hash) {
+        if !is_change_of(change, hash) {
             return Verdict::Reject { n_events };
         }
         let Some(row) = scheduler.row(hash, &change.key) else {
@@ -254,13 +254,11 @@ impl HeldKey {
     }
 }
 
-impl StateChange {
-    /// Whether its key has this hash. An event without a key has the hash of its id, and no row.
-    fn is_for(&self, hash: u64) -> bool {
-        match self.key.len() {
-            0 => self.row.is_none(),
-            n_bytes => n_bytes <= KEY_BYTES_MAX && key_hash(&self.key, "") == hash,
-        }
+/// Whether the key of a change has this hash. An event without a key has the hash of its id, and no row.
+fn is_change_of(change: &StateChange, hash: u64) -> bool {
+    match change.key.len() {
+        0 => change.row.is_none(),
+        n_bytes => n_bytes <= KEY_BYTES_MAX && key_hash(&change.key, "") == hash,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Messages from other processes, and the leader's end of their connections.
 
-use tidings_core::{Input, Leader, Message, Output, producer};
+use tidings_core::{Input, Leader, Message, Output};
 use tidings_replica::Input as ReplicaInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::{CommitMark, SectionKind};
