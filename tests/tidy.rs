@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 27] = [
+const LAYERS: [(&str, &str); 28] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -26,6 +26,7 @@ const LAYERS: [(&str, &str); 27] = [
     ("runtime/engine/core", "tidings-core"),
     ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/link", "tidings-link"),
+    ("runtime/engine/actors", "tidings-actors"),
     ("runtime/engine/node", "tidings-node"),
     ("runtime/operate/admin", "tidings-admin"),
     ("runtime/operate/gateway", "tidings-gateway"),
@@ -50,7 +51,11 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ("SystemTime::now", "the clock of types/seam", &EDGES),
     ("tokio::spawn", "an actor, or a named runtime handle", &[]),
     ("raft::", "the types of tidings-replica", &["runtime/storage/replica/"]),
-    ("ractor::", "the handles of tidings-node", &["runtime/engine/link/", "runtime/engine/node/"]),
+    (
+        "ractor::",
+        "the handles of tidings-actors",
+        &["runtime/engine/link/", "runtime/engine/actors/", "runtime/engine/node/"],
+    ),
     ("env::var", "tidings_config::load", &["cluster-config/", "runtime/base/protobuf-build/"]),
 ];
 
@@ -65,6 +70,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
             "README.md",
             "ARCHITECTURE.md",
             "runtime/base/types/src/limits.rs",
+            "runtime/engine/actors/",
             "runtime/engine/node/",
         ],
     ),
@@ -101,9 +107,10 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 11] = [
+const EDGES: [&str; 12] = [
     "runtime/sdk/bridges/",
     "runtime/engine/link/",
+    "runtime/engine/actors/",
     "runtime/engine/node/",
     "runtime/operate/gateway/",
     "runtime/tools/client/",

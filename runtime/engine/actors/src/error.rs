@@ -58,3 +58,24 @@ impl CommandError {
         }
     }
 }
+
+/// A service that needs the log was started in an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("only a node can run this service, because an instance has no log")]
+pub struct NoNode;
+
+/// Why a service has not joined its group.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum JoinFailure {
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(transparent)]
+    NoNode(#[from] NoNode),
+}
+
+impl JoinFailure {
+    /// Whether it lasts until an operator acts.
+    pub(crate) const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Command(CommandError::Refused(_)) | Self::NoNode(_))
+    }
+}

@@ -27,9 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use thiserror::Error;
 use tidings_actors::cluster::Cluster;
-use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::error::{CallError, CommandError, NoNode};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::process::ProcessHandle;
@@ -57,11 +56,6 @@ pub struct NodeHandle {
     process: ProcessHandle,
     pub(crate) parts: Arc<ServerParts>,
 }
-
-/// A service that needs the log was started in an instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("only a node can run this service, because an instance has no log")]
-pub struct NoNode;
 
 impl NodeHandle {
     pub(crate) const fn new(process: ProcessHandle, parts: Arc<ServerParts>) -> Self {

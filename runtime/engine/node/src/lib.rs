@@ -32,6 +32,8 @@ pub mod instances;
 
 pub mod handle;
 
+pub mod service;
+
 mod pubsub;
 
 pub mod http_consumers;

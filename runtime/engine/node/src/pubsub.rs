@@ -17,7 +17,7 @@ use tidings_actors::messages::address::send_reply;
 use tidings_actors::messages::peer_message::PeerMessage;
 use tidings_actors::messages::to_pubsub::{CommandPort, ToPubSub};
 use tidings_core::compression::CompressionJob;
-use tidings_core::{Leader, Output};
+use tidings_core::{Input, Leader, Output};
 use tidings_link::LinkEvent;
 use tidings_link::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;

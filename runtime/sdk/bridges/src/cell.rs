@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings::{Error, Node, Result};
-use tidings_actors::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_actors::status::bridge::bridge_name;
 use tidings_config::config::{BridgeConfig, BrokerConfig};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::{Extensible, NodeOptions};
+use tidings_node::service::node_task;
 use tidings_types::cell::{Cell, CellSettings, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::event::EventTiming;
 use tidings_types::name::TopicName;
@@ -69,15 +70,14 @@ fn bridge(cell: Cell, group_prefix: &str, config: BridgeConfig) -> Bridge {
 fn reader_spec<R: Rebalancing>(bridge: Bridge) -> ServiceSpec {
     let bridge = Arc::new(bridge);
     let mut spec = inbound::spec::<R>(Arc::clone(&bridge));
-    let run: NewTask = Arc::new(move |env: &ServiceEnv| {
+    let run = node_task(move |node| {
         let bridge = Arc::clone(&bridge);
-        let node = env.handle.clone();
-        Box::pin(async move {
+        async move {
             loop {
                 let following = Box::pin(follow_backlog::<R>(&bridge, &node));
                 take_turn(&bridge.status, &node, following).await;
             }
-        })
+        }
     });
     spec.tasks.push(TaskSpec { name: "backlog", restart: Restart::Permanent, run });
     spec

@@ -18,9 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tidings_actors::error::CommandError;
-use tidings_actors::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_task;
 use tidings_types::effect::Refused;
 use tracing::info;
 
@@ -35,10 +36,9 @@ use crate::turns::take_turn;
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
     let group = bridge.group();
     let status = Arc::clone(&bridge.status);
-    let run: NewTask = Arc::new(move |env: &ServiceEnv| {
+    let run = node_task(move |node| {
         let bridge = Arc::clone(&bridge);
-        let node = env.handle.clone();
-        Box::pin(async move {
+        async move {
             loop {
                 let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
                 if has_bookmarks::<R>(&bridge, &node) {
@@ -47,7 +47,7 @@ pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
                     copying.await
                 }
             }
-        })
+        }
     });
     let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
     ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }

@@ -15,6 +15,7 @@ use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_handler;
 use tidings_types::cell::{Cell, partition_key};
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;
@@ -71,10 +72,9 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
-        new_handler: Arc::new(move |env| {
+        new_handler: node_handler(move |node, _| {
             let sender = Sender::<W>::new(Arc::clone(&bridge), connection());
-            let worker: Box<dyn Handler> = Box::new(Worker { sender, node: env.handle.clone() });
-            Box::pin(async { Ok(worker) })
+            Worker { sender, node }
         }),
         policy: Arc::new(move |_, _| policy),
         bridge: Some(status),

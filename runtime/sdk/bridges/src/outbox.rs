@@ -29,11 +29,11 @@ mod sweep;
 
 use std::sync::Arc;
 
-use tidings_actors::cluster::BoxFuture;
-use tidings_actors::service::{ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_config::config::OutboxConfig;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_task;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::outbox::relay::{PARKED_WARNING, Relay};
@@ -49,14 +49,11 @@ pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, Stri
     let outbox = Arc::new(Outbox::new(name, config)?);
     let group = outbox.group.clone();
     let status = Arc::clone(&outbox.status);
-    let run = Arc::new(move |env: &ServiceEnv| {
+    let run = node_task(move |node| {
         let outbox = Arc::clone(&outbox);
-        let node = env.handle.clone();
-        let relaying = async move {
+        async move {
             tokio::join!(take_turns(&outbox, &node), sweep_for_ever(&outbox, &node));
-            Ok(())
-        };
-        Box::pin(relaying) as BoxFuture<'static, _>
+        }
     });
     let task = TaskSpec { name: "relay", restart: Restart::Permanent, run };
     Ok(ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) })

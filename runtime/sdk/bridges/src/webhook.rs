@@ -20,18 +20,18 @@ mod sender;
 mod delivery_test;
 
 use std::collections::BTreeSet;
-use std::future::ready;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::service::{Handler, HandlerPolicy, ServiceSpec};
+use tidings_actors::service::{HandlerPolicy, ServiceSpec};
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::BridgeInfo;
 use tidings_config::config::{WebhookConfig, WebhookStart};
 use tidings_core::declaration::{Declaration, Limit};
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
+use tidings_node::service::node_handler;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;
@@ -100,9 +100,8 @@ fn spec_for(
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
-        new_handler: Arc::new(move |env| {
-            let sender: Box<dyn Handler> = Box::new(Sender::new(Arc::clone(&webhook), env.clone()));
-            Box::pin(ready(Ok(sender)))
+        new_handler: node_handler(move |node, env| {
+            Sender::new(Arc::clone(&webhook), node, env.group.clone())
         }),
         policy: Arc::new(move |_, _| policy),
         bridge: Some(status),

@@ -29,7 +29,7 @@ use tracing::{debug, error, info, warn};
 use crate::actors::abort_on_panic::AbortOnPanic;
 use crate::actors::supervisor::child::{Child, ChildExit};
 use crate::actors::supervisor::context::{SupervisorContext, join_group};
-use crate::error::CommandError;
+use crate::error::JoinFailure;
 use crate::messages::address::send_reply;
 use crate::process::ProcessHandle;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
@@ -46,7 +46,7 @@ pub(crate) enum Msg {
     /// the children, unless they run already.
     Joined(Option<GroupId>),
     /// Creating or joining the group failed.
-    NotJoined(CommandError),
+    NotJoined(JoinFailure),
     /// The restart delay of a child is over.
     Start {
         /// Index of the child.
@@ -205,12 +205,11 @@ impl SupervisorActor {
         });
     }
 
-    fn retry_join(&self, myself: &ActorRef<Msg>, state: &State, error: &CommandError) {
+    fn retry_join(&self, myself: &ActorRef<Msg>, state: &State, error: &JoinFailure) {
         if !state.shut_down_ports.is_empty() {
             return;
         }
-        // A refusal lasts until an operator acts.
-        let is_refused = matches!(error, CommandError::Refused(_));
+        let is_refused = error.is_refusal();
         if is_refused {
             self.show(state, |status| status.reason = Some(error.to_string()));
         }

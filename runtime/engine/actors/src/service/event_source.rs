@@ -1,4 +1,4 @@
-//! Lets a [topic store](crate::shared::topic_store) decide which events a service handles, and with which result.
+//! Lets a [topic store](crate::catalog::topic_store) decide which events a service handles, and with which result.
 
 use std::pin::Pin;
 
@@ -6,7 +6,7 @@ use tidings_core::Output;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::GroupId;
 
-use crate::error::CommandError;
+use crate::error::JoinFailure;
 use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 
@@ -18,7 +18,7 @@ pub trait EventSource: Send + Sync {
         &'a self,
         process: &'a ProcessHandle,
         group: GroupId,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
+    ) -> Pin<Box<dyn Future<Output = Result<(), JoinFailure>> + Send + 'a>>;
 
     /// Waits until a broadcast service has handled the events that the source has now, including those that are not
     /// in the log yet. Runs after [`start`](Self::start), and may be cancelled.

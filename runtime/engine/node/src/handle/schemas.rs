@@ -18,7 +18,7 @@ impl NodeHandle {
     ///
     /// A refusal takes into account every schema that was registered before the call, at any node.
     ///
-    /// All but the smallest checks run in [turns](crate::shared::turns) of `credential`, and can be cancelled between them.
+    /// All but the smallest checks run in [turns](crate::credentials::turns) of `credential`, and can be cancelled between them.
     ///
 
     /// # Errors

@@ -20,7 +20,6 @@ use tracing::error;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
 use crate::http_consumers::plan::Plan;
-use crate::storage::disk_work::write;
 
 /// The most lease requests of one client and group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;

@@ -18,7 +18,7 @@ pub(crate) struct PoolSizes {
     pub(crate) n_core_threads: usize,
     /// The threads that wait for the disk. They are started when they are needed.
     pub(crate) blocking_threads_max: usize,
-    /// The threads for [turns](crate::shared::turns). They are started when they are needed.
+    /// The threads for [turns](crate::credentials::turns). They are started when they are needed.
     pub(crate) turns_max: usize,
 }
 

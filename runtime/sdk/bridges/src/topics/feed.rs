@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings_actors::service::{ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::replica::progress::Progress;
+use tidings_node::service::node_task;
 use tidings_types::id::NodeId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
@@ -153,23 +154,21 @@ impl<P: Rebalancing> Feed<P> {
     /// The service that runs the feed. The service is shown like a bridge.
     pub(crate) fn spec(self: &Arc<Self>) -> ServiceSpec {
         let feed = Arc::clone(self);
-        let run = Arc::new(move |env: &ServiceEnv| {
+        let run = node_task(move |node| {
             let feed = Arc::clone(&feed);
-            let env = env.clone();
-            let copying = async move {
+            async move {
                 tokio::select! {
-                    () = Arc::clone(&feed).run(env.clone()) => Ok(()),
-                    never = feed.watch_read_models(&env) => match never {},
+                    () = Arc::clone(&feed).run(node.clone()) => {}
+                    never = feed.watch_read_models(&node) => match never {},
                 }
-            };
-            Box::pin(copying) as Pin<Box<dyn Future<Output = _> + Send>>
+            }
         });
         let task = TaskSpec { name: "copy", restart: Restart::Transient, run };
         let bridge = Some(Arc::clone(&self.bridge.status));
         ServiceSpec { bridge, ..ServiceSpec::of_task(self.bridge.group(), task) }
     }
 
-    async fn run(self: Arc<Self>, env: ServiceEnv) {
+    async fn run(self: Arc<Self>, node: NodeHandle) {
         let mut backoff = Backoff::new();
         // A new group that starts at the newest event gets its position when it first reads. If it waited for the
         // read models before that, it would miss the events of that time.
@@ -181,16 +180,16 @@ impl<P: Rebalancing> Feed<P> {
                 () = async {
                     self.phase_is(Phase::Reading).await;
                     self.bridge.status.wait_until(false).await;
-                    while may_wait && self.time_on_hold(&env).is_some() {
+                    while may_wait && self.time_on_hold(&node).is_some() {
                         sleep(READ_MODELS_INTERVAL).await;
                     }
                 } => {}
             }
             self.must_restart.store(false, Ordering::Relaxed);
-            let copier = Copier { feed: Arc::clone(&self), env: env.clone() };
+            let copier = Copier { feed: Arc::clone(&self), node: node.clone() };
             let ended = tokio::select! {
                 ended = copier.copy() => ended,
-                failure = self.follow_group(&env) => Err(failure),
+                failure = self.follow_group(&node) => Err(failure),
             };
             self.partitions().lose_all();
             self.bridge.status.set_lag(None);
@@ -214,8 +213,8 @@ impl<P: Rebalancing> Feed<P> {
 
     /// Lets a read model catch up again after its feed was interrupted or suspended. Leaves the partitions of a
     /// service to other processes while that service waits for a read model.
-    async fn watch_read_models(&self, env: &ServiceEnv) -> Infallible {
-        let group = group_on(&self.group, self.is_broadcast, env.node);
+    async fn watch_read_models(&self, node: &NodeHandle) -> Infallible {
+        let group = group_on(&self.group, self.is_broadcast, node.id());
         let mut checked = Instant::now();
         loop {
             sleep(READ_MODELS_INTERVAL).await;
@@ -224,9 +223,9 @@ impl<P: Rebalancing> Feed<P> {
             checked = now;
             let was_interrupted = self.was_interrupted.swap(false, Ordering::Relaxed);
             if self.is_broadcast && (was_suspended || was_interrupted) {
-                env.handle.restart_catch_up(&group);
+                node.restart_catch_up(&group);
             }
-            let is_late = self.time_on_hold(env).is_some_and(|time| time > KEEP_PARTITIONS_FOR);
+            let is_late = self.time_on_hold(node).is_some_and(|time| time > KEEP_PARTITIONS_FOR);
             if is_late && self.partitions().owned().next().is_some() {
                 self.restart();
             }
@@ -234,8 +233,8 @@ impl<P: Rebalancing> Feed<P> {
     }
 
     /// How long the service has been waiting for the read models of its process; `None` if it takes events.
-    fn time_on_hold(&self, env: &ServiceEnv) -> Option<Duration> {
-        env.handle.read_models_behind_for().filter(|_| self.uses_read_models)
+    fn time_on_hold(&self, node: &NodeHandle) -> Option<Duration> {
+        node.read_models_behind_for().filter(|_| self.uses_read_models)
     }
 
     /// Notes that the feed has lost partitions without handing them over, so events may gather at the broker.
@@ -283,7 +282,7 @@ impl<P: Rebalancing> Feed<P> {
     }
 
     /// Name of the consumer at the broker. Each process reads all events of a broadcast service.
-    fn consumer(&self, node: &NodeHandle) -> String {
+    fn consumer(&self, node: &ProcessHandle) -> String {
         let Self { group, is_broadcast, replay, .. } = self;
         let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
         let replay = replay.unwrap_or_default();
@@ -295,7 +294,7 @@ impl<P: Rebalancing> Feed<P> {
     }
 
     /// Waits until the group has handled the events that the broker has now, however long the broker is away.
-    pub(super) async fn wait_for_backlog(&self, node: &NodeHandle) {
+    pub(super) async fn wait_for_backlog(&self, node: &ProcessHandle) {
         wait_for_consumer::<P>(&self.bridge, &self.consumer(node)).await;
     }
 
@@ -377,8 +376,8 @@ impl<P: Rebalancing> Feed<P> {
 
     /// Finds out which events the group has settled, and when the broker has the events that their
     /// handlers emitted, and their dead letters.
-    async fn follow_group(&self, env: &ServiceEnv) -> Failure {
-        let group = group_on(&self.group, self.is_broadcast, env.node);
+    async fn follow_group(&self, node: &NodeHandle) -> Failure {
+        let group = group_on(&self.group, self.is_broadcast, node.id());
         let sender = (self.dead_letters.group(), self.dead_letters.topic());
         let mut subscriptions = vec![(group, self.copy.clone()), sender];
         subscriptions.extend(self.emitted.iter().cloned());
@@ -392,7 +391,7 @@ impl<P: Rebalancing> Feed<P> {
             let refused = self.partitions().take_refused();
             // These are in their topic already, so they are below the end that is found next.
             let dead = unsent.is_none().then(|| self.partitions().take_dead_letters());
-            let mut progress = match find_progress(env, &subscriptions).await {
+            let mut progress = match find_progress(node, &subscriptions).await {
                 Ok(progress) => progress.into_iter(),
                 Err(failure) => return failure,
             };
@@ -406,7 +405,7 @@ impl<P: Rebalancing> Feed<P> {
             let mut reported = Instant::now();
             let mut has_waited = false;
             loop {
-                let emitted = match find_progress(env, &self.emitted).await {
+                let emitted = match find_progress(node, &self.emitted).await {
                     Ok(emitted) => emitted,
                     Err(failure) => return failure,
                 };
@@ -446,11 +445,11 @@ struct UnsentDeadLetters {
 
 /// The progress of groups that have just been created, or will be in a moment.
 async fn find_progress(
-    env: &ServiceEnv,
+    node: &NodeHandle,
     subscriptions: &[(GroupName, TopicName)],
 ) -> Result<Vec<Progress>, Failure> {
     loop {
-        let found = env.handle.progress(subscriptions.to_vec()).await;
+        let found = node.progress(subscriptions.to_vec()).await;
         let found = found.map_err(|error| Failure::Topic(error.into()))?;
         match found.into_iter().collect() {
             Some(progress) => return Ok(progress),
@@ -478,23 +477,23 @@ pub(crate) struct ReadMessage<R> {
 /// Puts the events of a feed into the log.
 pub(crate) struct Copier<P: Rebalancing> {
     pub(crate) feed: Arc<Feed<P>>,
-    env: ServiceEnv,
+    node: NodeHandle,
 }
 
 impl<P: Rebalancing> Copier<P> {
     async fn copy(self) -> Result<(), Failure> {
         // These topics must exist before the first event can become a dead letter.
         for (_, topic) in &self.feed.emitted {
-            self.env.publisher.topic(topic).await?;
+            self.node.publisher().topic(topic).await?;
         }
-        self.env.publisher.topic(&self.feed.dead_letters.topic()).await?;
+        self.node.publisher().topic(&self.feed.dead_letters.topic()).await?;
         P::run(self).await?;
         Ok(())
     }
 
     /// Name of the consumer at the broker.
     pub(crate) fn consumer(&self) -> String {
-        self.feed.consumer(&self.env.handle)
+        self.feed.consumer(&self.node)
     }
 
     /// Copies messages of a partition in order. Does nothing if the session in which they were read is over.
@@ -504,7 +503,7 @@ impl<P: Rebalancing> Copier<P> {
         messages: Vec<ReadMessage<P::Receipt>>,
     ) -> Result<(), BrokerError> {
         let feed = &self.feed;
-        let publisher = &self.env.publisher;
+        let publisher = &self.node.publisher();
         let split =
             |ReadMessage { offset, message, receipt }| ((offset, receipt), (offset, message));
         let (read, received): (Vec<_>, BTreeMap<_, _>) = messages.into_iter().map(split).unzip();
@@ -541,7 +540,7 @@ impl<P: Rebalancing> Copier<P> {
         while n_stored < copies.len() {
             let request = first_request(copies.get(n_stored..).unwrap_or_default());
             let from = from.get(n_stored..n_stored + request.len()).unwrap_or_default();
-            let stored = feed.copies.append(&self.env.handle, topic, &request, from).await;
+            let stored = feed.copies.append(&self.node, topic, &request, from).await;
             let stored = stored.map_err(unstored)?;
             let mut partitions = feed.partitions();
             for ((stored, from), copy) in stored.iter().zip(from).zip(&request) {

@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use tidings_actors::catalog::topic_store::{StoreReceipt, TopicStore};
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::error::CommandError;
+use tidings_actors::error::JoinFailure;
+use tidings_actors::process::ProcessHandle;
 use tidings_actors::publish::RawPublisher;
 use tidings_actors::service::EventSource;
 use tidings_core::error::PublishError;
@@ -86,22 +87,22 @@ pub(super) struct Feeds<P: Rebalancing> {
 impl<P: Rebalancing> EventSource for Feeds<P> {
     fn start<'a>(
         &'a self,
-        node: &'a NodeHandle,
+        process: &'a ProcessHandle,
         group: GroupId,
-    ) -> BoxFuture<'a, Result<(), CommandError>> {
+    ) -> BoxFuture<'a, Result<(), JoinFailure>> {
         Box::pin(async move {
             // A copy that was made during the skip would count as handled.
             self.stop();
-            self.copies.skip(node, group).await?;
+            self.copies.skip(&NodeHandle::of(process)?, group).await?;
             self.feeds.iter().for_each(|feed| feed.start());
             Ok(())
         })
     }
 
-    fn wait_for_backlog<'a>(&'a self, node: &'a NodeHandle) -> BoxFuture<'a, ()> {
+    fn wait_for_backlog<'a>(&'a self, process: &'a ProcessHandle) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             for feed in &self.feeds {
-                feed.wait_for_backlog(node).await;
+                feed.wait_for_backlog(process).await;
             }
         })
     }

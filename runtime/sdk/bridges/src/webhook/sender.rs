@@ -16,12 +16,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use reqwest::StatusCode;
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::service::{Handler, ServiceEnv, WorkerEvents};
+use tidings_actors::service::{Handler, WorkerEvents};
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_core::declaration::Declaration;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::handle::NodeHandle;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason};
+use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
@@ -84,7 +86,8 @@ impl<R> Webhook<R> {
 /// One worker, which has one request open at a time.
 pub(super) struct Sender<R> {
     webhook: Arc<Webhook<R>>,
-    env: ServiceEnv,
+    node: NodeHandle,
+    group: GroupName,
 }
 
 impl<R: Receiver> Handler for Sender<R> {
@@ -100,8 +103,8 @@ impl<R: Receiver> Handler for Sender<R> {
 }
 
 impl<R: Receiver> Sender<R> {
-    pub(super) const fn new(webhook: Arc<Webhook<R>>, env: ServiceEnv) -> Self {
-        Self { webhook, env }
+    pub(super) const fn new(webhook: Arc<Webhook<R>>, node: NodeHandle, group: GroupName) -> Self {
+        Self { webhook, node, group }
     }
 
     async fn attempt(&self, delivery: &Delivery, events: &WorkerEvents) -> DeliveryResult {
@@ -155,7 +158,7 @@ impl<R: Receiver> Sender<R> {
         match (answer.status, answer.retry_after) {
             (StatusCode::GONE, _) => {
                 if let Err(error) = self.pause().await {
-                    warn!(group = %self.env.group, %error, "the webhook cannot be paused yet");
+                    warn!(group = %self.group, %error, "the webhook cannot be paused yet");
                 }
                 events.retry_in(delivery, RETRY_AFTER_MIN, reason)
             }
@@ -187,12 +190,12 @@ impl<R: Receiver> Sender<R> {
     }
 
     async fn pause(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let node = &self.env.handle;
-        let name = self.env.group.clone();
+        let node = &self.node;
+        let name = self.group.clone();
         let group = node.read_state(move |state| state.group(&name)).await?;
         let group = group.ok_or("this node does not know its group")?.id;
         node.run(Command::SetPaused { group, is_paused: true }).await?;
-        warn!(group = %self.env.group, "the webhook is paused, because its receiver is gone");
+        warn!(group = %self.group, "the webhook is paused, because its receiver is gone");
         Ok(())
     }
 
@@ -201,15 +204,15 @@ impl<R: Receiver> Sender<R> {
     fn report(&self, reason: &str, excerpt: &str) {
         let Webhook { status, next_log_ms, .. } = &*self.webhook;
         let shown = if excerpt.is_empty() { reason } else { &format!("{reason}\n{excerpt}") };
-        status.event_failed(shown, self.env.handle.wall_ms());
+        status.event_failed(shown, self.node.wall_ms());
         if self.now_ms() >= next_log_ms.load(Ordering::Relaxed) {
             next_log_ms.store(self.now_ms() + LOG_INTERVAL_MS, Ordering::Relaxed);
-            warn!(group = %self.env.group, reason, "a request of the webhook has failed");
+            warn!(group = %self.group, reason, "a request of the webhook has failed");
         }
     }
 
     fn now_ms(&self) -> u64 {
-        millis(self.env.handle.now())
+        millis(self.node.now())
     }
 }
 

@@ -10,7 +10,7 @@ use tidings_types::seam::SplitMix;
 
 use crate::actors::supervisor::child::Child;
 use crate::delivery::worker_inbox::WorkerInbox;
-use crate::error::CommandError;
+use crate::error::{CommandError, JoinFailure};
 use crate::messages::report_sender::ReportSender;
 use crate::process::ProcessHandle;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
@@ -54,7 +54,7 @@ pub(crate) async fn join_group(
     process: &ProcessHandle,
     name: GroupName,
     spec: ServiceSpec,
-) -> Result<Option<GroupId>, CommandError> {
+) -> Result<Option<GroupId>, JoinFailure> {
     // The settings of a node say what its bridges send. Events that they no longer name must not wait for another node.
     let is_sending_bridge = spec.bridge.is_some() && spec.declaration.handled.is_some();
     let ServiceSpec { topics, start, is_broadcast, declaration, schemas, source, .. } = spec;
@@ -76,7 +76,7 @@ pub(crate) async fn join_group(
     let types =
         if is_only_member { DeclaredTypes::Replace(handled) } else { DeclaredTypes::Add(handled) };
     let CommandReply::Group(group) = process.pubsub().run(create(types)).await? else {
-        return Err(CommandError::Unknown);
+        return Err(CommandError::Unknown.into());
     };
     for (topic, schema) in schemas {
         process.register_schema(topic, schema).await?;

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use super::*;
 use crate::cluster::BoxFuture;
 use crate::delivery::running_file::RunningFile;
+use crate::error::JoinFailure;
 use crate::instance::role;
 use crate::lifecycle::wiring::ProcessOptions;
 use crate::messages::transport::Transport;
@@ -97,7 +98,7 @@ impl EventSource for Permits {
         &'a self,
         _: &'a ProcessHandle,
         _: GroupId,
-    ) -> BoxFuture<'a, Result<(), CommandError>> {
+    ) -> BoxFuture<'a, Result<(), JoinFailure>> {
         Box::pin(async { Ok(()) })
     }
 
