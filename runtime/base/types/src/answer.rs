@@ -27,4 +27,8 @@ impl IdHash {
     pub fn of(id: &str) -> Self {
         Self(xxh3_64(id.as_bytes()))
     }
+
+    pub const fn get(self) -> u64 {
+        self.0
+    }
 }

@@ -59,7 +59,7 @@ pub fn service_of(group: &str) -> (&str, Option<&str>) {
 /// The entry of the group with this name, and the entries of the groups of the broadcast service with this name.
 pub fn groups_named<'a, K: Borrow<str> + Ord, V>(
     by_group: &'a BTreeMap<K, V>,
-    name: &'a str,
+    name: &str,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     let is_its = move |group: &str| group == name || service_of(group).0 == name;
     with_extensions(by_group, name, '.').filter(move |&(group, _)| is_its(K::borrow(group)))
@@ -76,7 +76,7 @@ pub fn topics_shown_as<'a, V>(
 /// The entry of a name, and the entries whose names continue it with this separator. It visits no other entries.
 fn with_extensions<'a, K: Borrow<str> + Ord, V>(
     by_name: &'a BTreeMap<K, V>,
-    name: &'a str,
+    name: &str,
     separator: char,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     let prefix = format!("{name}{separator}");

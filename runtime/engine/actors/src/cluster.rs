@@ -9,7 +9,6 @@ use std::pin::Pin;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_core::Output;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::ForeignKey;
 use tidings_types::filter::EventFilters;

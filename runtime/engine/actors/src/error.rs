@@ -5,7 +5,6 @@ use std::time::Duration;
 use thiserror::Error;
 use tidings_types::effect::Refused;
 use tidings_types::retry::RetryClass;
-use tracing::error;
 
 /// The node did not reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -30,9 +30,8 @@ use tidings_types::name::GroupOwner;
 use tidings_types::seam::Clock;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
-use crate::actors::pubsub::Role;
 use crate::cluster::BoxFuture;
 use crate::instance::directory::{DataDir, DataDirError, OpenDataDir};
 use crate::instance::handle::InstanceHandle;

@@ -6,7 +6,6 @@ pub mod wiring;
 use thiserror::Error;
 use tidings_types::limits::GROUP_WORKERS_MAX;
 use tidings_types::name::GroupOwner;
-use tracing::error;
 
 use crate::service::spec::ServiceSpec;
 

@@ -42,7 +42,6 @@ use tidings_types::limits::LEADER_WAIT_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
-use tracing::error;
 
 use crate::handle::parts::ServerParts;
 use crate::instances::port::Port;

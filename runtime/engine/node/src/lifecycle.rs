@@ -32,7 +32,6 @@ use tidings_actors::process::Profile;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_actors::time::clock::SystemClock;
-use tidings_core::Output;
 use tidings_link::certs::cluster_id;
 use tidings_link::{Carrier, LinkError, LinkOptions, Links};
 use tidings_log::{
@@ -56,7 +55,7 @@ use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use crate::handle::NodeHandle;
 use crate::handle::parts::ServerParts;

@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use tidings_actors::delivery::running_file::encode;
+use tidings_actors::telemetry::metrics::encode;
 use tidings_actors::telemetry::metrics::{GroupLabel, duration_histogram, new_registry};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

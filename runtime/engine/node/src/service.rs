@@ -7,7 +7,6 @@ use std::future::ready;
 use std::sync::Arc;
 
 use tidings_actors::service::{Handler, NewHandler, NewTask, ServiceEnv};
-use tidings_core::Output;
 
 use crate::handle::NodeHandle;
 

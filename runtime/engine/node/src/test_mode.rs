@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tidings_actors::time::clock::SystemClock;
-use tidings_core::Output;
 use tidings_types::seam::{Clock, millis};
 
 /// The state of a node whose time a test can advance.

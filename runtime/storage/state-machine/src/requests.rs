@@ -53,7 +53,9 @@ impl StateMachine {
             return None;
         }
         let is_own = |it: &&Request| {
-            it.group == group && it.caller.as_deref() == caller && it.fingerprint.id_hash == id.0
+            it.group == group
+                && it.caller.as_deref() == caller
+                && it.fingerprint.id_hash == id.get()
         };
         let Some(request) = self.requests.get(position).filter(is_own) else {
             return Some(Answer::Unavailable);

@@ -16,7 +16,7 @@ use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIME
 use tidings_types::seam::Clock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tracing::{error, warn};
+use tracing::warn;
 
 use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
 use crate::messages::to_pubsub::ToPubSub;

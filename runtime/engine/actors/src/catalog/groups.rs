@@ -8,7 +8,7 @@ use tidings_types::name::GroupName;
 
 /// The names of the groups that this process knows.
 #[derive(Debug, Default)]
-pub(crate) struct GroupTable {
+pub struct GroupTable {
     names: RwLock<BTreeMap<GroupId, GroupName>>,
     n_removals: RwLock<BTreeMap<GroupId, u64>>,
 }

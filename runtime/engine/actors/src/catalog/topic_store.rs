@@ -12,7 +12,6 @@
 use std::fmt;
 use std::pin::Pin;
 
-use tidings_core::Output;
 use tidings_core::error::PublishError;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::command::DeadLetter;

@@ -28,7 +28,7 @@ pub struct VisibleTopic {
 
 /// Topic names and ids that this process knows.
 #[derive(Debug, Default)]
-pub(crate) struct TopicTable {
+pub struct TopicTable {
     inner: RwLock<Inner>,
     /// The services and the clients that have published to each topic through this process.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,

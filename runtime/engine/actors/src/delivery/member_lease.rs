@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The lease that lets the workers of this process start events. The PubSub actor sets it, and the workers check it
 /// before each event.
 #[derive(Debug, Default)]
-pub(crate) struct MemberLease {
+pub struct MemberLease {
     /// The end of the lease, by the monotonic clock.
     end_us: AtomicU64,
 }

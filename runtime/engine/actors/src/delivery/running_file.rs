@@ -110,7 +110,7 @@ impl RunningFile {
 
 /// The part of the file that belongs to one worker.
 #[derive(Debug)]
-pub(crate) struct RunningSlot {
+pub struct RunningSlot {
     file: Arc<RunningFile>,
     pub group: GroupId,
     extent: Mutex<Extent>,

@@ -135,7 +135,7 @@ impl WorkerInbox {
 }
 
 /// The batch of a worker that has ended.
-pub(crate) struct ReturnedWork {
+pub struct ReturnedWork {
     /// The event whose handler crashed the worker.
     pub(crate) culprit: Option<Delivery>,
     /// The keys of all events that were running.

@@ -9,7 +9,7 @@ use tidings_core::worker_batches::{BatchReport, DeliveryResult};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::name::TopicName;
 
-use crate::delivery::running_file::encode;
+use crate::telemetry::metrics::encode;
 use crate::telemetry::metrics::new_registry;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

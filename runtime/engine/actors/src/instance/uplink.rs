@@ -15,13 +15,13 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use thiserror::Error;
-use tidings_core::{Leader, Output};
+use tidings_core::Leader;
 use tidings_link::instances::{
     Admission, Connection, HandshakeError, Refusal, Secret, Sender, apply, channel, dial,
     read_greeting,
 };
 use tidings_link::log_limit::LogLimit;
-use tidings_link::{Body, Carrier, LinkEvent};
+use tidings_link::{Body, LinkEvent};
 use tidings_types::id::{ClusterId, InstanceNonce, NodeId};
 use tidings_types::limits::{
     CALL_TIMEOUT, INSTANCE_START_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX,

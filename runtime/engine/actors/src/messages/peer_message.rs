@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
+use tidings_types::codec::shared_bytes;
 use tidings_types::id::ProcessId;
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::LogIndex;

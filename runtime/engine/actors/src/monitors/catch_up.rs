@@ -9,7 +9,7 @@ use tidings_types::name::GroupName;
 use tokio::time::{sleep, timeout};
 
 use crate::process::ProcessHandle;
-use crate::service::event_source::EventSource;
+use crate::service::EventSource;
 use crate::status::read_models::CatchUpRound;
 
 /// The pauses between two looks at the position of the group.

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 
-use tidings_core::Output;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::GroupId;
 

@@ -25,7 +25,7 @@ pub struct Blockage {
     /// For how long the threads of the services have run nothing.
     pub silent: Duration,
     /// The groups with a handler that has blocked its thread for [`HANDLER_BLOCKED_AFTER`].
-    pub groups: BTreeMap<GroupName, BlockedWorkers>,
+    pub(crate) groups: BTreeMap<GroupName, BlockedWorkers>,
 }
 
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct BlockedWorkers {
     /// The handler that has blocked longest.
     pub(crate) longest: BlockedHandlerInfo,
     /// The events of the blocked handlers, the longest first.
-    pub events: Vec<PoisonEvent>,
+    pub(crate) events: Vec<PoisonEvent>,
     pub(crate) n_blocked: u32,
     /// Whether all workers of the service block their threads.
     pub(crate) are_all: bool,
@@ -122,7 +122,7 @@ impl GracePeriod {
         blocked_for >= SERVICES_SILENT_MAX.saturating_mul(2_u32.saturating_pow(self.n_leaves))
     }
 
-    pub const fn left(&mut self) {
+    pub(crate) const fn left(&mut self) {
         self.n_leaves += 1;
     }
 }

@@ -25,7 +25,7 @@ type Types = BTreeMap<String, (UndecodableInfo, u64)>;
 /// For each event type, the undecodable events since the last event that was decoded. All workers
 /// of a service share it.
 #[derive(Debug, Default)]
-pub(crate) struct DecodeFailures {
+pub struct DecodeFailures {
     /// Whether `types` has an entry, so that a healthy service takes no lock for each event.
     has_any: AtomicBool,
     types: RwLock<Types>,

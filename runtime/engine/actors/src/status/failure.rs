@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tidings_types::limits::SERVICE_HANGS_AFTER;
-use tracing::error;
 
 /// Why a process must end with an error, so that its service manager starts it again. No event is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 /// The read models of one process, by group.
 #[derive(Debug, Default)]
-pub(crate) struct ReadModels {
+pub struct ReadModels {
     models: watch::Sender<BTreeMap<GroupName, ReadModel>>,
     /// Whether any read model is behind. The PubSub actor reads it for each message.
     is_any_behind: AtomicBool,

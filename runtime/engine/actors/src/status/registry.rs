@@ -93,10 +93,10 @@ pub struct ServiceStatus {
     /// The group that its supervisor has joined.
     pub group: Option<GroupId>,
     /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
-    pub(crate) exclusion: Option<(ServiceState, String)>,
+    pub exclusion: Option<(ServiceState, String)>,
     pub n_workers: u32,
     pub n_restarts: u64,
-    pub(crate) strategy: Strategy,
+    pub strategy: Strategy,
     /// The events that it has a handler for; `None` if it takes all.
     pub handled: Option<EventFilters>,
     /// The events that it acknowledges without a handler, on purpose.
@@ -177,7 +177,7 @@ type RequestRestart = Box<dyn Fn() + Send + Sync>;
 
 /// All services of this process, by group.
 #[derive(Default)]
-pub(crate) struct ServiceRegistry {
+pub struct ServiceRegistry {
     services: Mutex<BTreeMap<GroupName, ServiceStatus>>,
     supervisors: Mutex<BTreeMap<GroupName, RequestRestart>>,
 }

@@ -21,11 +21,10 @@ use opentelemetry::trace::{
     SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceId, TraceState,
 };
 use opentelemetry::{Context, KeyValue};
-use tidings_core::Output;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::{FailureClass, cut_message};
-use tidings_types::layout::command::{DeadLetter, DeadReason};
+use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::headers;
 use tidings_types::limits::{EVENT_BYTES_MAX, HEADERS_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::sync::section_bytes;
@@ -265,7 +264,7 @@ impl Parent {
 /// The `publish` spans of the events of one request, and the headers that name them.
 #[derive(Debug, Default)]
 pub struct PublishSpans {
-    pub open: OpenSpans,
+    pub(crate) open: OpenSpans,
     /// The headers of each event. Empty if the events would then break a limit: tracing must not make a request fail.
     headers: Vec<TracedHeaders>,
 }
@@ -334,7 +333,7 @@ impl OpenSpans {
     ///
     /// # Errors
     /// The given error.
-    pub fn record<T, E: Display>(&self, result: Result<T, E>) -> Result<T, E> {
+    pub(crate) fn record<T, E: Display>(&self, result: Result<T, E>) -> Result<T, E> {
         if let Err(error) = &result {
             self.0.iter().for_each(|span| fail(span, "_OTHER", &error.to_string()));
         }

@@ -40,7 +40,7 @@ pub(crate) enum Evidence {
 
 /// A node's reply when it is asked for the time. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClockReading {
+pub struct ClockReading {
     /// The clock of its machine.
     pub(crate) system_ms: u64,
     pub(crate) agreed_ms: u64,

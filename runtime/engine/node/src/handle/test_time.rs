@@ -14,7 +14,6 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::{Clock, StepTime};
 use tokio::time::{Instant, sleep};
-use tracing::error;
 
 use crate::handle::NodeHandle;
 use crate::test_mode::{SkippingClock, TestMode, TestSource};

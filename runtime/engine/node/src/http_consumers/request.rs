@@ -16,7 +16,6 @@ use tidings_types::id::{NodeId, WorkerId};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
 use tokio::sync::oneshot;
-use tracing::error;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
 use crate::http_consumers::plan::Plan;

@@ -29,7 +29,7 @@ use tracing::debug;
 use crate::bridges::Bridges;
 use crate::credentials::shares::Shares;
 use crate::instances::Instances;
-use crate::instances::answers::{Answer, Sources};
+use crate::instances::answers::{Answer, Sources, answer};
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::peers::leaving::LeavingProcesses;
 use crate::replica::waiters::Waiters;

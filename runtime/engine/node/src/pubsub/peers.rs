@@ -18,7 +18,7 @@ use tracing::error;
 
 use crate::peers::ToPeers;
 use crate::peers::answers::commit_index;
-use crate::pubsub::NodeRole;
+use crate::pubsub::{EXIT_REPLACE, NodeRole};
 
 impl NodeRole {
     pub(super) fn receive_for_peers(&mut self, message: ToPeers) {
