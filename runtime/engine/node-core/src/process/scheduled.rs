@@ -7,6 +7,7 @@ use tidings_log::DiskSpace;
 use tidings_types::cron::ScheduleRequest;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::Token;
+use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{SCHEDULED_STEP_BYTES, TICK};
 use tidings_types::name::CredentialName;
@@ -109,10 +110,10 @@ impl<R> NodeProcess<R> {
         {
             return;
         }
-        for command in self.schedules.ticker.start(now, replica.state(), &self.delivery.dispatcher)
+        for request in self.schedules.ticker.start(now, replica.state(), &self.delivery.dispatcher)
         {
             let token = self.requests.issue_for(Requester::Ticker);
-            self.take_command(now, token, command, out);
+            self.take_request(now, token, request, out);
         }
     }
 
@@ -125,7 +126,7 @@ impl<R> NodeProcess<R> {
         out: &mut Vec<NodeOutput<R>>,
     ) {
         match ticker::plan(request, now.wall_ms, self.replica.state()) {
-            Ok(Some(change)) => self.take_command(now, token, change.into(), out),
+            Ok(Some(change)) => self.take_request(now, token, Command::from(change).into(), out),
             Ok(None) => self.reply(now, token, Ok(CommandReply::Done), out),
             Err(refused) => self.reply(now, token, Err(CommandFailure::Refused(refused)), out),
         }
