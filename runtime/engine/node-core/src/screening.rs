@@ -11,11 +11,11 @@ use tidings_core::message::Message;
 use tidings_core::session::{BadMessage, ToLeader};
 use tidings_core::worker_batches::{DeliveryResult, StateChange};
 use tidings_types::id::TopicId;
-use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, Records, emitted_bytes};
 use tidings_types::layout::row::{Row, row_bytes};
 use tidings_types::layout::{headers, reply};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
 
@@ -56,9 +56,9 @@ impl Screened {
 pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
     match message {
         Message::Propose { section, .. } => Ok(vec![Claims::of_batch(section)]),
-        Message::Command { command: Command::Schedule { records }, .. } => {
-            Ok(vec![Claims::of_batch(&Bytes::copy_from_slice(records))])
-        }
+        Message::Request {
+            request: LeaderRequest::Propose(Command::Schedule { records }), ..
+        } => Ok(vec![Claims::of_batch(&records.body)]),
         Message::ToLeader { message: ToLeader::Report { report, .. }, .. } => screen_outcomes(
             report.outcomes.iter().map(|it| (Some(&it.result), it.change.as_deref())),
         ),
@@ -133,10 +133,7 @@ impl Claims {
 
     fn add_event(&mut self, event: &Event) -> Option<()> {
         let new = event.as_new();
-        let is_valid = new.check().is_ok()
-            // With another hash, the event would overtake the earlier events of its key.
-            && event.key_hash == key_hash(new.key, new.id)
-            && event.origin().is_none();
+        let is_valid = new.check().is_ok() && !event.is_forged();
         let headers = headers::parse(new.headers).ok().filter(|_| is_valid)?;
         self.emitters.extend(headers::claimed_emitters(&headers));
         if let Some(publisher) = event.publisher() {

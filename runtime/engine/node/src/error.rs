@@ -1,5 +1,7 @@
 //! The errors of reading events.
 
+use std::time::Duration;
+
 use thiserror::Error;
 use tidings_actors::error::CallError;
 use tidings_types::retry::RetryClass;
@@ -22,6 +24,9 @@ pub enum ReadError {
     /// Another broker stores the topic.
     #[error("topic {name} is stored at {url}: use the tools of that broker")]
     AtBroker { name: String, url: String },
+    /// The search for an event ran out of time, so the event may exist.
+    #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
+    Incomplete { what: String, limit: Duration },
     /// The events are on disk, and the process has no file descriptor left to read them.
     #[error("no file descriptor is free to read old events")]
     OutOfDescriptors,
@@ -52,6 +57,7 @@ impl ReadError {
         match self {
             Self::NoSuchTopic { .. } | Self::BelowStart { .. } => RetryClass::AfterRefresh,
             Self::AtBroker { .. } => RetryClass::Never,
+            Self::Incomplete { .. } => RetryClass::Unknown,
             Self::OutOfDescriptors | Self::Log { .. } | Self::Store { .. } => {
                 RetryClass::SameRequest
             }

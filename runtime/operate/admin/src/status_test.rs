@@ -187,8 +187,13 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     let mut cluster = Cluster::start().await;
     let name = GroupName::new("nightly").unwrap();
     let types = DeclaredTypes::default();
-    let create =
-        Command::CreateGroup { name, topics: vec![topic()], start: GroupStart::Earliest, types };
+    let create = Command::CreateGroup {
+        name,
+        topics: vec![topic()],
+        start: GroupStart::Earliest,
+        types,
+        credential: None,
+    };
     cluster.handle(1).run(create).await.unwrap();
     let waiting = until("a problem", async || {
         cluster.problems(1).await.into_iter().find(|it| it.kind == "not_running")
@@ -218,7 +223,7 @@ async fn a_problem_is_a_metric_and_two_log_lines() {
     let [leader, follower, _] = cluster.roles().await;
     let disk = cluster.crash(follower).await;
     let problem = cluster.problem(leader, "node_down", follower).await;
-    assert_eq!(problem.command, "tidings node ls", "`tidings revive` needs `tidings up`");
+    assert_eq!(problem.command, "tidings node ls", "`tidings chaos revive` needs `tidings up`");
     sleep(Duration::from_secs(15)).await;
     assert_eq!(n_logged(&format!("problem: n{follower} is down")), 2);
     cluster.start_node(follower, disk).await;

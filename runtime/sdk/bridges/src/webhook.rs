@@ -31,7 +31,7 @@ use tidings_config::config::{WebhookConfig, WebhookStart};
 use tidings_core::declaration::{Declaration, Limit};
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
-use tidings_node::service::node_handler;
+use tidings_actors::service::node_handler;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;

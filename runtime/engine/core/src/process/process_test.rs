@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::seam::{SplitMix, StepTime};
 use tidings_types::version::ClusterVersion;
@@ -68,7 +69,7 @@ fn at(mono: Duration) -> StepTime {
 fn command_without_a_leader_is_refused_in_time() {
     let mut instance = Instance::new();
     let command = Command::Checkpoint;
-    instance.step(Input::Command { command, reply: 7 });
+    instance.step(Input::Request { request: command.into(), reply: 7 });
     instance.now = CALL_TIMEOUT - Duration::from_millis(1);
     instance.step(Input::Wake);
     assert_eq!(instance.reply(), None);
@@ -82,7 +83,7 @@ fn command_without_a_leader_is_refused_in_time() {
 #[test]
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut instance = Instance::new();
-    instance.step(Input::Command { command: Command::Checkpoint, reply: 7 });
+    instance.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     instance.now = Duration::from_secs(1);
     instance.step(Input::Wake);
@@ -92,7 +93,7 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
     instance.step(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(instance.process.leader(), Leader::Peer(PEER));
     let sent = |it: &Output<u32>| {
-        matches!(it, Output::Send { to: PEER, message: Message::Command { .. } })
+        matches!(it, Output::Send { to: PEER, message: Message::Request { .. } })
     };
     assert!(instance.outputs.iter().any(sent), "{:?}", instance.outputs);
     instance.step(Input::LinkDown(PEER));
@@ -104,11 +105,11 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
 #[test]
 fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
     let mut instance = Instance::new();
-    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(1) });
+    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(0) });
     instance.now = Duration::from_secs(1);
     instance.step(Input::Wake);
     instance.step(Input::Message { from: PEER, message: Message::IsLeader });
-    instance.step(Input::Command { command: Command::Checkpoint, reply: 7 });
+    instance.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
     assert_eq!(instance.reply(), Some((7, Err(CommandFailure::Refused(refused)))));
 }
@@ -130,8 +131,8 @@ fn busy_process_leaves_no_group_early() {
     instance.now = Duration::from_millis(1_200);
     instance.step(Input::Wake);
     let leaves = |it: &Output<u32>| {
-        matches!(it, Output::Send { message: Message::Command { command, .. }, .. }
-            if matches!(command, Command::LeaveGroup { .. }))
+        matches!(it, Output::Send { message: Message::Request { request, .. }, .. }
+            if matches!(request, LeaderRequest::Propose(Command::LeaveGroup { .. })))
     };
     assert!(!instance.outputs.iter().any(leaves), "{:?}", instance.outputs);
 }

@@ -29,7 +29,7 @@ impl<R> NodeProcess<R> {
                 self.pass_to_process(now, Input::Message { from, message }, out);
             }
             Message::Propose { .. }
-            | Message::Command { .. }
+            | Message::Request { .. }
             | Message::ToLeader { .. }
             | Message::JoinCluster => {
                 // Otherwise it is a late message of a connection that has ended.
@@ -92,9 +92,9 @@ impl<R> NodeProcess<R> {
                 let token = self.requests.issue_for(Requester::Batch(from, id));
                 self.propose(token, SectionKind::Records, section);
             }
-            Message::Command { id, command } => {
-                let token = self.requests.issue_for(Requester::Command(from, id));
-                self.take_command(now, token, command, out);
+            Message::Request { id, request } => {
+                let token = self.requests.issue_for(Requester::Request(from, id));
+                self.take_request(now, token, request, out);
             }
             Message::ToLeader { session, message } => {
                 self.connected_peers.set_session(from, session);

@@ -7,7 +7,6 @@ use tidings_node_core::{NodeNote, Notice};
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::name::TopicSource;
 use tracing::{info, warn};
 
 use crate::handle::parts::ServerParts;
@@ -165,12 +164,7 @@ impl NodeRole {
 
     fn note_missed(&self, group: GroupId, topic: TopicId, n_events: u64) {
         // The offsets of a copy say nothing about the topic at the broker.
-        if self
-            .node
-            .catalog()
-            .topics
-            .name(topic)
-            .is_some_and(|name| name.source() != TopicSource::Publishers)
+        if self.node.catalog().topics.is_copy(topic)
         {
             return;
         }

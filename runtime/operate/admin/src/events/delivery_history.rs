@@ -11,7 +11,8 @@ use tidings_api::{
     AttemptInfo, DeliveryHistoryInfo, DuplicateInfo, EventInfo, GroupDeliveryInfo,
     RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
 };
-use tidings_node::error::ReadError;
+use tidings_node::error::{ReadError};
+use tidings_node::storage::reader::search::LOOKUP_MAX;
 use tidings_node::handle::reports::Scope;
 use tidings_node::storage::reader::StoredEvent;
 use tidings_node_core::backlog::Backlog;
@@ -26,7 +27,7 @@ use tidings_types::seam::millis;
 use crate::admin::Admin;
 use crate::backlog::wait_info;
 use crate::error::FindError;
-use crate::events::search::{Cause, LOOKUP_MAX};
+use crate::events::search::Cause;
 use crate::lock::lock;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
@@ -97,7 +98,7 @@ impl Admin {
         mut found: StoredEvent,
     ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
         let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
-        for delivered in self.delivered_as(&found).await? {
+        for delivered in self.reader.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == "dead");
             groups.extend(self.group_deliveries(&delivered).await?);
             // If the id is at several positions, operators need the position of the first dead letter.

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
-use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
-use tidings_actors::service::ServiceSpec;
+use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service, HandlerExt};
+use tidings_actors::service::{ServiceSpec};
 use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_node::lifecycle::Extensible;
 use tidings_types::limits::{
@@ -199,7 +199,7 @@ impl Service for Sink {
         let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
         let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
         let plan = plan.from_now().workers(handlers.workers as usize);
-        plan.on(Self::sample).retry(retry).timeout(timeout)
+        plan.on(Self::sample.retry(retry).timeout(timeout))
     }
 }
 
