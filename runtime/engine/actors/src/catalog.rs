@@ -5,10 +5,7 @@
 pub mod groups;
 pub(crate) mod known_readers;
 pub mod registrations;
-pub mod topic_store;
 pub mod topics;
-
-use std::sync::Arc;
 
 use tidings_types::cell::CellSettings;
 use tidings_types::id::TopicId;
@@ -17,10 +14,9 @@ use tokio::sync::watch;
 use crate::catalog::groups::GroupTable;
 use crate::catalog::known_readers::KnownReaders;
 use crate::catalog::registrations::SchemaRegistrations;
-use crate::catalog::topic_store::TopicStore;
 use crate::catalog::topics::TopicTable;
 
-/// The names, ids and places of topics and groups.
+/// The names and ids of topics and groups.
 #[derive(Debug, Default)]
 pub struct Catalog {
     pub topics: TopicTable,
@@ -29,8 +25,6 @@ pub struct Catalog {
     pub schemas: SchemaRegistrations,
     /// The cell to which the cluster belongs.
     pub cell: watch::Sender<Option<CellSettings>>,
-    /// Stores some topics in place of the log.
-    pub store: Option<Arc<dyn TopicStore>>,
 }
 
 impl Catalog {

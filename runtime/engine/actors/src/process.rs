@@ -21,13 +21,12 @@ use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
-use crate::catalog::topic_store::TopicStore;
 use crate::cluster::{Cluster, KeyQuery, KeyReading, ReadStateError};
 use crate::delivery::member_lease::MemberLease;
 use crate::delivery::running_file::RunningFile;
 use crate::error::CommandError;
 use crate::messages::pubsub_client::PubSubClient;
-use crate::publish::RawPublisher;
+use crate::publish::{RawPublisher, TopicStore};
 use crate::status::condition::Condition;
 use crate::status::failure::ServiceFailure;
 use crate::status::read_models::ReadModels;
@@ -113,7 +112,7 @@ impl ProcessHandle {
 
     /// The system that stores some topics in place of the log.
     pub fn topic_store(&self) -> Option<&dyn TopicStore> {
-        self.0.catalog.store.as_deref()
+        self.0.publisher.topic_store()
     }
 
     /// The runtime for HTTP and reads. Handlers and user routes must not run on it.
@@ -147,12 +146,15 @@ impl ProcessHandle {
     }
 
     /// Runs a command or another request to the leader, and waits until this process knows of its effect: the
-/// caller's next read includes it.
+    /// caller's next read includes it.
     ///
     /// # Errors
     /// [`CommandError::Refused`] or [`CommandError::NotProposed`] if nothing was changed. After other
     /// errors the command may have been applied.
-    pub async fn run(&self, request: impl Into<LeaderRequest>) -> Result<CommandReply, CommandError> {
+    pub async fn run(
+        &self,
+        request: impl Into<LeaderRequest>,
+    ) -> Result<CommandReply, CommandError> {
         let reply = self.0.pubsub.run(request).await?;
         self.0.cluster.catch_up().await.map_err(|_| CommandError::Unknown)?;
         Ok(reply)

@@ -19,7 +19,7 @@ use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::{EventTiming, ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::headers::with_publisher;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::leader_request::LeaderRequest;
@@ -27,12 +27,12 @@ use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
 };
 use tidings_types::name::{CredentialName, TopicName};
+use tidings_types::offset::EventPosition;
 use tidings_types::seam::{Clock, SplitMix};
 use tidings_types::sync::{ByteGate, Permit, Waiting, section_bytes};
 
 use crate::catalog::Catalog;
-use crate::catalog::topic_store::StoreReceipt;
-use crate::cluster::Cluster;
+use crate::cluster::{BoxFuture, Cluster};
 use crate::error::CommandError;
 use crate::messages::pubsub_client::PubSubClient;
 use crate::messages::to_pubsub::{CommandResult, ToPubSub};
@@ -56,6 +56,8 @@ struct Inner {
     catalog: Arc<Catalog>,
     clock: Arc<dyn Clock>,
     batches: Arc<OpenBatches>,
+    /// Stores some topics in place of the log.
+    store: Option<Arc<dyn TopicStore>>,
     /// The credential of an instance.
     credential: Option<CredentialName>,
     /// Limits the bytes of events without a result.
@@ -70,6 +72,7 @@ impl RawPublisher {
         catalog: Arc<Catalog>,
         clock: Arc<dyn Clock>,
         batches: Arc<OpenBatches>,
+        store: Option<Arc<dyn TopicStore>>,
         credential: Option<CredentialName>,
         seed: u64,
     ) -> Self {
@@ -82,11 +85,16 @@ impl RawPublisher {
                 catalog,
                 clock,
                 batches,
+                store,
                 credential,
                 gate,
                 ids,
             }),
         }
+    }
+
+    pub(crate) fn topic_store(&self) -> Option<&dyn TopicStore> {
+        self.inner.store.as_deref()
     }
 
     /// The id of a topic, which is created if it does not exist.
@@ -402,7 +410,7 @@ impl RawPublisher {
         checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<Pending, PublishError> {
-        if let Some(store) = &self.inner.catalog.store
+        if let Some(store) = &self.inner.store
             && let Some(name) = self.inner.catalog.topics.name(topic)
             && store.address_of(&name).is_some()
         {
@@ -471,4 +479,49 @@ impl Future for RawReceipt {
         };
         Poll::Ready(self.spans.record(stored))
     }
+}
+
+/// The result of publishing a batch: a position for each event, in order.
+pub type Published = Result<Vec<EventPosition>, PublishError>;
+
+/// Resolves when the store has confirmed a batch, or has not done so in time. Dropping it does not cancel
+/// the publish.
+pub type StoreReceipt = BoxFuture<'static, Published>;
+
+/// The interface to a system that stores some topics in place of the log. `tidings-bridges` implements it.
+///
+/// ```text
+///   publish ──▶ store ──▶ a copy of the topic in the log, for each group ──▶ workers
+///   handler emits ──▶ the topic in the log ──▶ store
+/// ```
+///
+/// The store fills the [copies](tidings_types::name::TopicName::is_copy) with services of its own, and gives
+/// each service that reads one an [`EventSource`](crate::service::EventSource). The node delivers the
+/// events of a copy like all others.
+pub trait TopicStore: fmt::Debug + Send + Sync {
+    /// The address at which the topic is stored; `None` if the log stores it.
+    fn address_of(&self, topic: &TopicName) -> Option<&str>;
+
+    /// Begins to store events of a topic that has an [address](Self::address_of). The permit is held
+    /// until they have a result.
+    ///
+    /// # Errors
+    /// No event is stored.
+    fn publish(
+        &self,
+        topic: &TopicName,
+        events: &[NewEvent<'_>],
+        permit: Permit,
+    ) -> Result<StoreReceipt, PublishError>;
+
+    /// Runs before an operator gives up an event. If the store has the event, it gets the dead letter too, as it
+    /// would from a worker.
+    fn give_up<'a>(
+        &'a self,
+        forced: &'a DeadLetter,
+        publisher: &'a RawPublisher,
+    ) -> BoxFuture<'a, Result<(), CommandError>>;
+
+    /// Finishes the events that have started, and leaves all others to other processes.
+    fn hand_over(&self) -> BoxFuture<'_, ()>;
 }

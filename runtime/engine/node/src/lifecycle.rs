@@ -21,7 +21,6 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use thiserror::Error;
-use tidings_actors::catalog::topic_store::TopicStore;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::delivery::running_file::RunningFile;
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
@@ -29,6 +28,7 @@ use tidings_actors::lifecycle::{ServicesError, check_services};
 use tidings_actors::messages::address::Address;
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::Profile;
+use tidings_actors::publish::TopicStore;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_actors::time::clock::SystemClock;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
+use tidings_api::{OverrunPolicy, RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
@@ -85,7 +85,7 @@ impl Admin {
         }
         let topic = TopicInfo {
             retention: retention_info(&retention, &cluster),
-            overrun: overrun_text(&retention),
+            overrun: overrun_policy(&retention),
             ..info
         };
         Ok(TopicChangeInfo {
@@ -171,7 +171,7 @@ impl Admin {
             bytes: topic.n_bytes,
             uncompressed_bytes: topic.uncompressed_bytes,
             retention: retention_info(&topic.retention, &cluster),
-            overrun: overrun_text(&topic.retention),
+            overrun: overrun_policy(&topic.retention),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
@@ -191,8 +191,8 @@ fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
     }
 }
 
-fn overrun_text(retention: &TopicRetention) -> String {
-    if retention.drops { "drop" } else { "keep" }.to_owned()
+const fn overrun_policy(retention: &TopicRetention) -> OverrunPolicy {
+    if retention.drops { OverrunPolicy::Drop } else { OverrunPolicy::Keep }
 }
 
 /// The topic of a group that is [shown](TopicName::shown) with this name, also if the group does not read it any more.

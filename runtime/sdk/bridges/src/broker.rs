@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
-use tidings_api::BridgeInfo;
+use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_types::cell::{Cell, READER_PREFIX};
@@ -66,7 +66,7 @@ impl Bridge {
                     declared with x-single-active-consumer";
         let status = BridgeStatus::new(BridgeInfo {
             name: name.clone(),
-            direction: if reads { "in" } else { "out" }.to_owned(),
+            direction: if reads { BridgeDirection::In } else { BridgeDirection::Out },
             url: config.connection.url.clone(),
             remote: if reads { &config.read } else { &config.write }.clone(),
             topic: config.topic.clone(),

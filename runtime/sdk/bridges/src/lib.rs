@@ -101,9 +101,9 @@ use std::mem;
 use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
-use tidings_actors::service::{ServiceSpec};
-use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookConfig, CellConfig};
-use tidings_node::lifecycle::{Extensible};
+use tidings_actors::service::ServiceSpec;
+use tidings_config::config::{BridgeConfig, BrokerConfig, CellConfig, OutboxConfig, WebhookConfig};
+use tidings_node::lifecycle::Extensible;
 
 #[doc(hidden)]
 pub use crate::properties::BrokerProperties;

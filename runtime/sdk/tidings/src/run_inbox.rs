@@ -4,9 +4,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::cluster::{BoxFuture};
-use tidings_actors::service::{WorkerEvents};
-use tidings_core::worker_batches::{DeliveryResult, Delivery};
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::WorkerEvents;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 

@@ -36,8 +36,8 @@ mod sources;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::answer::{Answer};
-use tidings_types::attachment::{Attachment};
+use tidings_types::answer::Answer;
+use tidings_types::attachment::Attachment;
 use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Holder;
 use tidings_types::duplicate::Duplicate;

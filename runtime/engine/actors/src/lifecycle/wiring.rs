@@ -24,7 +24,6 @@ use crate::actors::pubsub::{NewRole, PubSubActor, Role};
 use crate::actors::supervisor::context::SupervisorContext;
 use crate::actors::supervisor::{self, SupervisorActor};
 use crate::catalog::Catalog;
-use crate::catalog::topic_store::TopicStore;
 use crate::cluster::Cluster;
 use crate::delivery::running_file::RunningFile;
 use crate::messages::address::Address;
@@ -34,7 +33,7 @@ use crate::messages::transport::Transport;
 use crate::monitors::blocked_handlers::BlockedHandlerMonitor;
 use crate::monitors::{catch_up, leave_while_blocked, report_hangs};
 use crate::process::{ProcessHandle, ProcessParts, Profile, Runtimes};
-use crate::publish::RawPublisher;
+use crate::publish::{RawPublisher, TopicStore};
 use crate::service::policy::PolicyLookup;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::status::condition::Condition;
@@ -88,7 +87,7 @@ pub struct ProcessBuilder {
 }
 
 impl ProcessBuilder {
-    fn new(mut options: ProcessOptions, address: Address<ToPubSub>, seeds: [u64; 2]) -> Self {
+    fn new(options: ProcessOptions, address: Address<ToPubSub>, seeds: [u64; 2]) -> Self {
         let clock = Arc::new(AgreedClock::new(Arc::clone(&options.clock)));
         let has_crash_to_report = !options.poison_events.is_empty();
         // Otherwise the running file is kept until the log has its possible poison events.
@@ -98,7 +97,7 @@ impl ProcessBuilder {
         let condition = Condition::new(Arc::<AgreedClock>::clone(&clock), has_crash_to_report);
         Self {
             pubsub: PubSubClient { address },
-            catalog: Arc::new(Catalog { store: options.store.take(), ..Catalog::default() }),
+            catalog: Arc::default(),
             condition: Arc::new(condition),
             clock,
             options,
@@ -111,6 +110,10 @@ impl ProcessBuilder {
         Arc::<AgreedClock>::clone(&self.clock)
     }
 
+    pub fn topic_store(&self) -> Option<Arc<dyn TopicStore>> {
+        self.options.store.clone()
+    }
+
     /// Completes the process. Returns the driver of its PubSub actor, and the parts of its core.
     pub fn build(
         self,
@@ -119,7 +122,8 @@ impl ProcessBuilder {
     ) -> (Driver, Parts) {
         let clock = self.clock();
         let Self { pubsub, catalog, condition, clock: agreed_clock, options, seeds } = self;
-        let ProcessOptions { profile, runtimes, running, poison_events, incidents, .. } = options;
+        let ProcessOptions { profile, runtimes, running, poison_events, store, incidents, .. } =
+            options;
         let [core_seed, ids_seed] = seeds;
         let batches = Arc::<OpenBatches>::default();
         let parts = Parts {
@@ -136,6 +140,7 @@ impl ProcessBuilder {
             Arc::clone(&catalog),
             Arc::clone(&clock),
             Arc::clone(&batches),
+            store,
             profile.credential.clone(),
             ids_seed,
         );

@@ -23,10 +23,11 @@ pub struct PubSubClient {
 }
 
 impl PubSubClient {
-/// Sends a command or another request to the leader, and waits for its result.
-pub async fn run(&self, request: impl Into<LeaderRequest>) -> CommandResult {
-let request = request.into();
-self.submit(|reply| Input::Request { request, reply }).await }
+    /// Sends a command or another request to the leader, and waits for its result.
+    pub async fn run(&self, request: impl Into<LeaderRequest>) -> CommandResult {
+        let request = request.into();
+        self.submit(|reply| Input::Request { request, reply }).await
+    }
 
     /// Makes this process a member of a group, with the event types, limits and schedules of its service.
     pub async fn join_group(&self, group: GroupId, declaration: Declaration) -> CommandResult {

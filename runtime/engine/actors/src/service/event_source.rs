@@ -1,4 +1,4 @@
-//! Lets a [topic store](crate::catalog::topic_store) decide which events a service handles, and with which result.
+//! Lets a [topic store](crate::publish::TopicStore) decide which events a service handles, and with which result.
 
 use std::pin::Pin;
 

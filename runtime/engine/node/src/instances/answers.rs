@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tidings_actors::catalog::topics::VisibleTopic;
 use tidings_actors::cluster::{Goal, ReadStateError, Wait, WaitEnd};
 use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
+use tidings_api::ServiceState;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
@@ -146,7 +147,8 @@ fn served_elsewhere(
         let report = links.describe(member).and_then(|it| it.report);
         let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
         member != asker
-            && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))
+            && (!member.is_instance()
+                || service.is_some_and(|it| it.state == ServiceState::Running))
     };
     let groups = names.iter().filter_map(|name| state.group(name));
     let served =

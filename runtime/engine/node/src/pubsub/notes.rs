@@ -164,8 +164,7 @@ impl NodeRole {
 
     fn note_missed(&self, group: GroupId, topic: TopicId, n_events: u64) {
         // The offsets of a copy say nothing about the topic at the broker.
-        if self.node.catalog().topics.is_copy(topic)
-        {
+        if self.node.catalog().topics.is_copy(topic) {
             return;
         }
         let group = self.node.catalog().groups.name_of(group);

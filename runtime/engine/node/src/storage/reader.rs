@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_actors::catalog::Catalog;
 use tidings_actors::error::CallError;
+use tidings_actors::publish::TopicStore;
 use tidings_log::{Block, Reader, TailRead};
 use tidings_node_core::task::scheduled::read_earliest;
 use tidings_replica::{EntriesExport, Replica};
@@ -63,6 +64,7 @@ pub struct EventReader {
     pub(crate) storage: Arc<Storage>,
     pub(crate) replica: Arc<ReplicaClient>,
     pub(crate) catalog: Arc<Catalog>,
+    pub(crate) topic_store: Option<Arc<dyn TopicStore>>,
 }
 
 impl EventReader {

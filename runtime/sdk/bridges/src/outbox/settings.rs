@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidings::postgres::Connector;
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
-use tidings_api::BridgeInfo;
+use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::OutboxConfig;
 use tidings_types::credential::{Forbidden, TopicPattern};
 use tidings_types::name::{GroupName, TopicName};
@@ -31,7 +31,7 @@ impl Outbox {
         let group = GroupName::new(bridge_group(name)).expect(CHECKED);
         let status = BridgeStatus::new(BridgeInfo {
             name: name.to_owned(),
-            direction: "in".to_owned(),
+            direction: BridgeDirection::In,
             url: format!("postgres://{}", connector(&config)?.address()),
             remote: "tidings.outbox".to_owned(),
             topic: config.topics.join(", "),

@@ -1,11 +1,11 @@
 //! Dead letters of copies. The broker has to store them, because the data of this process can be lost.
 
 use bytes::Bytes;
-use tidings_actors::publish::{RawPublisher};
-use tidings_core::error::{PublishError};
-use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
 use tidings_actors::error::{CallError, CommandError};
-use tidings_types::duplicate::{DuplicateCheck};
+use tidings_actors::publish::RawPublisher;
+use tidings_core::error::PublishError;
+use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ListSchedules, RemoveSchedule, RunSchedule, SetSchedule, ShowSchedule};
-use tidings::api::{Empty, NewSchedule, ScheduleInfo, TickInfo, printable};
+use tidings::api::{Empty, NewSchedule, ScheduleInfo, ScheduleState, TickInfo, printable};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 
@@ -103,15 +103,22 @@ fn parse_json(text: &str) -> serde_json::Result<Box<RawValue>> {
 
 fn cells(schedule: &ScheduleInfo) -> Vec<String> {
     let ScheduleInfo { name, cron, zone, state, next_at, last_tick, .. } = schedule.clone();
-    vec![name, cron, zone, state, next_at, last_tick.map_or_else(|| "-".to_owned(), |it| it.due_at)]
+    vec![
+        name,
+        cron,
+        zone,
+        state.to_string(),
+        next_at,
+        last_tick.map_or_else(|| "-".to_owned(), |it| it.due_at),
+    ]
 }
 
 fn details(schedule: &ScheduleInfo) -> String {
     let ScheduleInfo { name, cron, description, zone, topic, kind, key, next_at, .. } = schedule;
     let owner = schedule.group.as_ref().map(|group| format!(", declared by the service {group}"));
-    let delay = match schedule.state.as_str() {
-        "waiting" => ", waits until the last tick is handled",
-        "late" => ", late; see `tidings status`",
+    let delay = match schedule.state {
+        ScheduleState::Waiting => ", waits until the last tick is handled",
+        ScheduleState::Late => ", late; see `tidings status`",
         _ => "",
     };
     let last = schedule.last_tick.as_ref().map(|TickInfo { due_at, is_pending, .. }| {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
-use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service, HandlerExt};
-use tidings_actors::service::{ServiceSpec};
+use tidings::prelude::{Cx, Failure, Handled, HandlerExt, Plan, Retry, Service};
+use tidings_actors::service::ServiceSpec;
 use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_node::lifecycle::Extensible;
 use tidings_types::limits::{

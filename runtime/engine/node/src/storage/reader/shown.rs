@@ -1,6 +1,6 @@
 //! Translates between the log and the topics and positions that users know.
 //!
-//! For a topic in the log, these are the same. Of a topic that a [store](tidings_actors::catalog::topic_store) has, the log has
+//! For a topic in the log, these are the same. Of a topic that a [store](tidings_actors::publish::TopicStore) has, the log has
 //! only copies, and users know neither these copies nor their offsets. Callers need not know which of the two they have.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ impl EventReader {
 
     /// The address at which the topic is stored; `None` if the log stores it.
     pub fn address_of(&self, topic: &TopicName) -> Option<&str> {
-        self.catalog.store.as_ref()?.address_of(topic)
+        self.topic_store.as_ref()?.address_of(topic)
     }
 
     /// Fails if a broker stores the topic, or the topic is a copy.
@@ -118,7 +118,8 @@ impl EventReader {
             }
         }
         let matches = |event: &Event| event.origin().is_some_and(|it| it.position == position);
-        let page = self.search_back(span, matches, 1, self.replica.clock.now() + LOOKUP_MAX).await?;
+        let page =
+            self.search_back(span, matches, 1, self.replica.clock.now() + LOOKUP_MAX).await?;
         if page.events.is_empty() && page.searched_to > span.start {
             let what = format!("event {}@{position}", self.topic_text(topic));
             return Err(ReadError::Incomplete { what, limit: LOOKUP_MAX });
@@ -129,7 +130,7 @@ impl EventReader {
     /// The events that groups get in place of a stored event: the newest copy of each group that has one, or else the
     /// event itself.
     pub async fn delivered_as(&self, found: &StoredEvent) -> Result<Vec<StoredEvent>, ReadError> {
-        let Some(found_in) = self.catalog.store.as_ref().and(self.catalog.topics.name(found.topic))
+        let Some(found_in) = self.topic_store.as_ref().and(self.catalog.topics.name(found.topic))
         else {
             return Ok(vec![found.clone()]);
         };
