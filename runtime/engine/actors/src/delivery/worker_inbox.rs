@@ -44,6 +44,12 @@ pub struct WorkerInbox {
     polled_since_us: AtomicU64,
 }
 
+impl Default for WorkerInbox {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl WorkerInbox {
     pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
@@ -57,7 +63,7 @@ impl WorkerInbox {
     }
 
     /// Notifies the worker of the batches that it has.
-    pub fn notify(&self) {
+    pub(crate) fn notify(&self) {
         let owner = self.shared.post(|_| ());
         owner.iter().for_each(|owner| owner.notify());
     }

@@ -34,7 +34,8 @@ pub enum Question {
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
     /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
     Wait(Wait),
-    /// The answer is as in [`Cluster::position`](crate::cluster::Cluster::position). It is also `null` if the instance may not join the group.
+    /// The answer is as in [`Cluster::position`](crate::cluster::Cluster::position). It is also `null`
+    /// if the instance may not join the group.
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),

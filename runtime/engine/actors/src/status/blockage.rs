@@ -51,7 +51,7 @@ impl Blockage {
         self.silent.max(workers.map_or(Duration::ZERO, |workers| workers.all_overdue))
     }
 
-    pub fn is_blocked(&self, group: &GroupName) -> bool {
+    pub(crate) fn is_blocked(&self, group: &GroupName) -> bool {
         self.blocked_for(group) >= SERVICES_SILENT_MAX
     }
 

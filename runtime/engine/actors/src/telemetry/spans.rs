@@ -349,7 +349,7 @@ pub struct AttemptNames {
 
 /// The `process` spans of the running events of one worker, in the order in which they have started. An
 /// unsampled event has an empty context.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ProcessSpans(VecDeque<Context>);
 
 impl ProcessSpans {

@@ -159,7 +159,7 @@ impl ClientWorker {
         self.run = (!batches.is_idle()).then(|| Run::new(batches, first_step));
         self.lent_at = now;
         for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
-            let span = self.spans.entry(event.position).or_insert_with(ProcessSpans::new);
+            let span = self.spans.entry(event.position).or_default();
             let names = || AttemptNames {
                 group: self.consumer.group.to_string(),
                 topic: event.topic.to_string(),

@@ -319,7 +319,7 @@ impl TestCluster {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Start`](crate::Error::Start) if the credential is refused, or no node admits the instance.
+    /// [`Error::Instance`](crate::Error::Instance) if the credential is refused, or no node admits the instance.
     pub async fn start_instance(
         &self,
         credential: &TestCredential,
