@@ -1,12 +1,12 @@
 //! How the replica shortens its log: it writes checkpoints, moves events to the archive, and purges entries.
 
-use tidings_types::seam::StepTime;
 use tidings_log::DiskSpace;
 use tidings_types::offset::{EntryId, LogIndex};
+use tidings_types::seam::StepTime;
 
 use super::Replica;
 use crate::apply::topic_starts;
-use crate::interface::::{DiskTask, Output};
+use crate::interface::{DiskTask, Output};
 
 impl Replica {
     /// Starts the checkpoint for an applied Checkpoint entry, if one can start now.

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
-use tidings_types::seam::StepTime;
 use tidings_types::effect::Effect;
 use tidings_types::offset::{EntryId, LogIndex};
+use tidings_types::seam::StepTime;
 
 use super::Replica;
 use crate::apply::{Applier, topic_starts};
 use crate::history::entry_id;
-use crate::interface::::{Damage, Output};
+use crate::interface::{Damage, Output};
 use crate::membership::MembershipChange;
 use crate::proposal_queue::report_applied;
 use crate::snapshot_receiver::SnapshotContents;

@@ -3,12 +3,12 @@
 //! It reports itself as leader only once an entry of its own term is applied. Then everything that was committed before
 //! is applied, too, and cluster time is not behind it.
 
-use tidings_types::seam::StepTime;
 use tidings_types::id::NodeId;
 use tidings_types::offset::EntryId;
+use tidings_types::seam::StepTime;
 
 use super::{ChangeInFlight, Replica};
-use crate::interface::::{Damage, Output, ProposeRefused};
+use crate::interface::{Damage, Output, ProposeRefused};
 use crate::proposal_queue::{report_lost, report_refused};
 use crate::wipe_reports::WipeReports;
 
