@@ -38,7 +38,6 @@ use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::CommitMark;
-use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::LEADER_WAIT_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;

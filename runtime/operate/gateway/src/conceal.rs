@@ -7,7 +7,6 @@
 
 use serde_json::value::{RawValue, to_raw_value};
 use tidings_actors::status::bridge::bridge_group;
-use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,

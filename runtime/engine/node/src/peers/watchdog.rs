@@ -46,7 +46,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testkit::network::TestNetwork;
+    use crate::testkit::TestNetwork;
     use crate::testkit::{TestCore, TestOptions};
 
     /// No thread drives the stuck runtime.

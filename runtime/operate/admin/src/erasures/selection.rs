@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_actors::publish::TopicStore;
 use tidings_api::{BridgeInfo, EraseRequest};
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
