@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings::{Error, Node, Result};
-use tidings_actors::service::node_task;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_actors::status::bridge::bridge_name;
 use tidings_config::config::{BridgeConfig, CellConfig};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::{Extensible, NodeOptions};
+use tidings_node::service::node_task;
 use tidings_types::cell::{Cell, CellSettings, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::event::EventTiming;
 use tidings_types::name::TopicName;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tidings_actors::error::CommandError;
-use tidings_actors::service::node_task;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_task;
 use tidings_types::effect::Refused;
 use tracing::info;
 

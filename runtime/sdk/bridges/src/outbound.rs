@@ -9,13 +9,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::service::node_handler;
 use tidings_actors::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_handler;
 use tidings_types::cell::{Cell, partition_key};
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;

@@ -29,11 +29,11 @@ mod sweep;
 
 use std::sync::Arc;
 
-use tidings_actors::service::node_task;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_config::config::OutboxConfig;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
+use tidings_node::service::node_task;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::outbox::relay::{PARKED_WARNING, Relay};

@@ -24,7 +24,6 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::service::node_handler;
 use tidings_actors::service::{HandlerPolicy, ServiceSpec};
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::{BridgeDirection, BridgeInfo};
@@ -32,6 +31,7 @@ use tidings_config::config::{WebhookConfig, WebhookStart};
 use tidings_core::declaration::{Declaration, Limit};
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
+use tidings_node::service::node_handler;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;

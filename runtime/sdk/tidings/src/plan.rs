@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::service::{HandlerPolicy, TaskSpec};
+use tidings_actors::service::TaskSpec;
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::service::WorkerEvents;
-use tidings_actors::service::row_edits::RowEdits;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};

@@ -4,8 +4,7 @@
 
 use bytes::Bytes;
 use tidings_actors::service::WorkerEvents;
-use tidings_actors::service::row_edits::RowEdits;
-use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
+use tidings_actors::service::row_edits::{RowEdits, row_of, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::records::emitted_bytes;

@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tidings_actors::process::ProcessHandle;
-use tidings_actors::service::node_task;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::replica::progress::Progress;
+use tidings_node::service::node_task;
 use tidings_types::id::NodeId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::error::JoinFailure;
+use tidings_actors::error::{CommandError, JoinFailure};
 use tidings_actors::process::ProcessHandle;
-use tidings_actors::publish::RawPublisher;
-use tidings_actors::publish::{StoreReceipt, TopicStore};
+use tidings_actors::publish::{RawPublisher, StoreReceipt, TopicStore};
 use tidings_actors::service::EventSource;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
