@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 26] = [
+const LAYERS: [(&str, &str); 28] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -24,7 +24,9 @@ const LAYERS: [(&str, &str); 26] = [
     ("runtime/storage/replica", "tidings-replica"),
     ("runtime/storage/backup", "tidings-backup"),
     ("runtime/engine/core", "tidings-core"),
+    ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/link", "tidings-link"),
+    ("runtime/engine/actors", "tidings-actors"),
     ("runtime/engine/node", "tidings-node"),
     ("runtime/operate/admin", "tidings-admin"),
     ("runtime/operate/gateway", "tidings-gateway"),
@@ -49,7 +51,11 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ("SystemTime::now", "the clock of types/seam", &EDGES),
     ("tokio::spawn", "an actor, or a named runtime handle", &[]),
     ("raft::", "the types of tidings-replica", &["runtime/storage/replica/"]),
-    ("ractor::", "the handles of tidings-node", &["runtime/engine/link/", "runtime/engine/node/"]),
+    (
+        "ractor::",
+        "the handles of tidings-actors",
+        &["runtime/engine/link/", "runtime/engine/actors/", "runtime/engine/node/"],
+    ),
     ("env::var", "tidings_config::load", &["cluster-config/", "runtime/base/protobuf-build/"]),
 ];
 
@@ -64,6 +70,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
             "README.md",
             "ARCHITECTURE.md",
             "runtime/base/types/src/limits.rs",
+            "runtime/engine/actors/",
             "runtime/engine/node/",
         ],
     ),
@@ -100,9 +107,10 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 11] = [
+const EDGES: [&str; 12] = [
     "runtime/sdk/bridges/",
     "runtime/engine/link/",
+    "runtime/engine/actors/",
     "runtime/engine/node/",
     "runtime/operate/gateway/",
     "runtime/tools/client/",
@@ -175,7 +183,8 @@ fn crates_use_only_those_below() {
     // The fuzz targets and the benchmarks may use every crate.
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "checker", "log", "store", "state-machine", "replica", "core"];
+        let cores =
+            ["types", "checker", "log", "store", "state-machine", "replica", "core", "node-core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

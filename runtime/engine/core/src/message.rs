@@ -16,10 +16,10 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_replica::CommitMark;
 use tidings_types::codec::shared_bytes;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
+use tidings_types::layout::entry::CommitMark;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::share::ShareExceeded;
 

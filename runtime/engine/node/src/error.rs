@@ -1,63 +1,11 @@
-//! Errors of requests to a node, except the errors of publishing.
+//! The errors of reading events.
 
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_types::effect::Refused;
+use tidings_actors::error::CallError;
 use tidings_types::retry::RetryClass;
 use tokio::task::JoinError;
-
-/// The node did not reply to a request.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum CallError {
-    /// The node has stopped.
-    #[error("node has stopped")]
-    Stopped,
-    /// The node received the request and did not reply in time.
-    #[error("node did not reply within {waited_max:?}")]
-    NoAnswer { waited_max: Duration },
-}
-
-impl CallError {
-    /// Whether and how the caller may retry.
-    pub const fn retry(&self) -> RetryClass {
-        match self {
-            Self::Stopped => RetryClass::AfterRefresh,
-            Self::NoAnswer { .. } => RetryClass::Unknown,
-        }
-    }
-}
-
-/// A command was not applied, or its outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum CommandError {
-    /// The state machine refused the command.
-    #[error(transparent)]
-    Refused(#[from] Refused),
-    /// The node did not reply.
-    #[error(transparent)]
-    Call(#[from] CallError),
-    /// The command was never proposed, so nothing was changed.
-    #[error(
-        "no leader, or the leader is busy, or a node is out of disk space; nothing was changed"
-    )]
-    NotProposed,
-    /// Leadership changed while the command was in flight.
-    #[error("leadership changed before the reply; the command may or may not have been applied")]
-    Unknown,
-}
-
-impl CommandError {
-    /// Whether and how the caller may retry.
-    pub const fn retry(&self) -> RetryClass {
-        match self {
-            Self::Refused(refused) => refused.retry(),
-            Self::Call(call) => call.retry(),
-            Self::NotProposed => RetryClass::SameRequest,
-            Self::Unknown => RetryClass::Unknown,
-        }
-    }
-}
 
 /// Events cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -8,11 +8,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{
     BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
     InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
 };
-use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;

@@ -5,10 +5,11 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tidings_actors::telemetry::incidents::{IncidentKind, IncidentSink};
 use tidings_api::AttemptOutcome;
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
-use tidings_core::{Note, Notice, PauseReason};
-use tidings_node::telemetry::observer::{IncidentKind, Observer};
+use tidings_node::observer::Observer;
+use tidings_node_core::{NodeNote, Notice, PauseReason};
 use tidings_types::effect::Effect;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
@@ -44,23 +45,33 @@ pub struct Recorder {
     pub(crate) metrics: AttemptMetrics,
 }
 
+impl IncidentSink for Recorder {
+    fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
+        self.incidents.add(at_ms, kind, group, message);
+    }
+
+    fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
+        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), message, key_hashes);
+    }
+}
+
 impl Observer for Recorder {
-    fn note(&self, note: &Note, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
+    fn note(&self, note: &NodeNote, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
         match note {
-            Note::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
-            Note::Applied(effects) => {
+            NodeNote::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
+            NodeNote::Applied(effects) => {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
-            Note::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
+            NodeNote::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
                 self.record_attempts(*group, *member, *worker, outcomes, clock);
                 let name = group_text(*group);
                 self.count_outcomes(&name, outcomes);
                 lock(&self.deliveries).of(*group).metric_label = name;
             }
-            Note::Delivery(Notice::Paused { group, reason }) => {
+            NodeNote::Delivery(Notice::Paused { group, reason }) => {
                 self.paused(*group, &group_text(*group), reason, clock.wall_ms())
             }
-            Note::Delivery(Notice::Resumed { group, reason }) => {
+            NodeNote::Delivery(Notice::Resumed { group, reason }) => {
                 self.resumed(*group, &group_text(*group), reason, clock.wall_ms())
             }
             _ => {}
@@ -69,14 +80,6 @@ impl Observer for Recorder {
 
     fn relayed(&self, group: GroupId, event: &NewEvent<'_>, now: Duration) {
         lock(&self.deliveries).of(group).cycles.note(event, now);
-    }
-
-    fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
-        self.incidents.add(at_ms, kind, group, message);
-    }
-
-    fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
-        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), message, key_hashes);
     }
 
     /// Forgets the recorded texts that may quote erased keys. The recent attempts stay, because they are shown only

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_actors::status::summary::ServiceSummary;
 use tidings_api::{
     BacklogInfo, BridgeInfo, DiskSpaceState, EventTypeInfo, GroupInfo, GroupState, InstanceInfo,
     InstanceState, NodeInfo, NodeRole, NodeState, NodeWorkersInfo, ServiceState, WorkersState,
     time_text,
 };
 use tidings_log::DiskSpace;
-use tidings_node::handle::reports::{Scope, ServiceSummary};
+use tidings_node::handle::reports::Scope;
 use tidings_replica::{MemberStatus, Role};
 use tidings_state_machine::GroupView;
 use tidings_types::filter::EventFilter;

@@ -6,12 +6,12 @@
 //! [`Clearance`](crate::identity::Clearance).
 
 use serde_json::value::{RawValue, to_raw_value};
+use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,
     ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
-use tidings_node::shared::bridge_status::bridge_group;
 
 use crate::identity::Identity;
 

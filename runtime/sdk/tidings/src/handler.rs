@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use tidings_node::service::OnMaxAttempts;
+use tidings_actors::service::OnMaxAttempts;
 
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};

@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::TaskSpec;
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
-use tidings_node::service::{BoxFuture, TaskSpec};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
@@ -25,8 +26,8 @@ use crate::received::{Received, Scheduled, Unscheduled};
 use crate::run::FindDatabase;
 use crate::run::{BatchFn, EachFn, EventCx, Runner};
 
+pub use tidings_actors::service::OnMaxAttempts;
 pub use tidings_core::supervision::{Restart, Strategy};
-pub use tidings_node::service::OnMaxAttempts;
 
 /// Default number of workers per process.
 pub const WORKERS_DEFAULT: usize = 8;
@@ -571,7 +572,7 @@ pub(crate) fn task_spec<F>(
 where
     F: Future<Output = Handled> + Send + 'static,
 {
-    let run = move |context: &tidings_node::service::ServiceEnv| {
+    let run = move |context: &tidings_actors::service::ServiceEnv| {
         let running = run(ServiceContext::new(context, Probes::default()));
         let result = async { running.await.map_err(|failure| failure.to_string()) };
         Box::pin(result) as BoxFuture<'static, _>

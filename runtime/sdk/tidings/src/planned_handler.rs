@@ -1,6 +1,6 @@
 //! The handlers and reactions in a plan: methods of any allowed signature, with their types erased.
 
-use tidings_node::service::HandlerPolicy;
+use tidings_actors::service::HandlerPolicy;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::limits::GROUP_TYPES_MAX;

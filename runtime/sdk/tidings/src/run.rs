@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::service::WorkerEvents;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::{BoxFuture, WorkerEvents};
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
 use crate::cx::Cx;

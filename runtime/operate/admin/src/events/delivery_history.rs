@@ -6,15 +6,16 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use tidings_actors::error::CallError;
 use tidings_api::{
     AttemptInfo, AttemptOutcome, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo,
     GroupDeliveryInfo, RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
 };
-use tidings_core::backlog::Backlog;
-use tidings_node::error::{CallError, ReadError};
-use tidings_node::handle::reader::StoredEvent;
-use tidings_node::handle::reader::search::LOOKUP_MAX;
+use tidings_node::error::ReadError;
 use tidings_node::handle::reports::Scope;
+use tidings_node::storage::reader::StoredEvent;
+use tidings_node::storage::reader::search::LOOKUP_MAX;
+use tidings_node_core::backlog::Backlog;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;

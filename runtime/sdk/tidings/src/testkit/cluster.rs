@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use tidings_actors::instance::Secret;
 use tidings_admin::NodeInternals;
-use tidings_node::lifecycle::instance::Secret;
 use tidings_node::testkit::TestNetwork;
 use tidings_types::credential::Credential;
 use tidings_types::id::NodeId;
@@ -319,7 +319,7 @@ impl TestCluster {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Start`](crate::Error::Start) if the credential is refused, or no node admits the instance.
+    /// [`Error::Instance`](crate::Error::Instance) if the credential is refused, or no node admits the instance.
     pub async fn start_instance(
         &self,
         credential: &TestCredential,

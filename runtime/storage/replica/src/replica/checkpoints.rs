@@ -2,10 +2,11 @@
 
 use tidings_log::DiskSpace;
 use tidings_types::offset::{EntryId, LogIndex};
+use tidings_types::seam::StepTime;
 
 use super::Replica;
 use crate::apply::topic_starts;
-use crate::interface::{DiskTask, Output, StepTime};
+use crate::interface::{DiskTask, Output};
 
 impl Replica {
     /// Starts the checkpoint for an applied Checkpoint entry, if one can start now.

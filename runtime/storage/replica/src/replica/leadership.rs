@@ -5,9 +5,10 @@
 
 use tidings_types::id::NodeId;
 use tidings_types::offset::EntryId;
+use tidings_types::seam::StepTime;
 
 use super::{ChangeInFlight, Replica};
-use crate::interface::{Damage, Output, ProposeRefused, StepTime};
+use crate::interface::{Damage, Output, ProposeRefused};
 use crate::proposal_queue::{report_lost, report_refused};
 use crate::wipe_reports::WipeReports;
 

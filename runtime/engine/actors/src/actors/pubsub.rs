@@ -1,0 +1,205 @@
+//! The PubSub actor: drives the pure core of its process, and carries out the outputs.
+//!
+//! - Owns: its [`Role`], which has the core and a [`Driver`].
+//! - Receives from: publishers, supervisors, workers, its timer, and the PubSub actors of other processes. It is the
+//!   only actor that they can reach. In a node, also from the log thread and the blocking pool.
+//! - Supervised by: nothing. A panic aborts the process, and the state is recovered from disk.
+//! - Loses when it crashes: nothing that was acknowledged.
+//!
+//! The actor never waits: the log has its own thread, and other disk work runs on the blocking
+//! pool.
+
+pub mod clocks;
+pub mod driver;
+pub mod links;
+
+use std::marker::PhantomData;
+use std::mem;
+use std::time::Duration;
+
+use ractor::{Actor, ActorProcessingErr, ActorRef, Message};
+use tidings_core::{Input, Leader, member};
+use tidings_link::LinkEvent;
+use tidings_types::seam::StepTime;
+
+use crate::actors::abort_on_panic::AbortOnPanic;
+use crate::actors::pubsub::driver::Driver;
+use crate::messages::to_pubsub::{CommandPort, ToPubSub};
+use crate::telemetry::metrics::Metrics;
+
+/// Longest time that delivery runs before other messages are handled. A longer slice increases
+/// delivery throughput; a shorter slice decreases latency while many groups catch up.
+const DELIVERY_SLICE: Duration = Duration::from_micros(200);
+
+/// The state of the PubSub actor in an instance, or in a node.
+///
+/// The required methods are the ways in which the two differ. The provided methods are what both do.
+pub trait Role: Send + Sized + 'static {
+    /// All messages that the actor takes.
+    type Msg: Message + From<ToPubSub>;
+    /// All inputs that the core takes.
+    type Input: From<Input<CommandPort>>;
+
+    fn driver(&mut self) -> &mut Driver;
+
+    /// Handles a message. Those that every process takes go to [`Self::receive_common`].
+    fn receive(&mut self, message: Self::Msg);
+
+    /// Handles news from the link to a node.
+    fn link_event(&mut self, event: LinkEvent);
+
+    /// Gives the core an input, and carries out its outputs.
+    fn apply(&mut self, now: StepTime, input: Self::Input);
+
+    /// Lets the core deliver some events, and carries out its outputs. Returns whether there were any.
+    fn deliver_some(&mut self, now: StepTime) -> bool;
+
+    /// Decides again which wall time the process uses.
+    fn agree_on_time(&mut self);
+
+    /// When the core needs [`Input::Wake`].
+    fn wake_at(&self) -> Duration;
+
+    fn leader(&self) -> Leader;
+
+    /// Until when workers may start events.
+    fn member_lease_end(&self) -> Duration;
+
+    /// Whether a drain has ended.
+    fn is_drained(&self) -> bool;
+
+    /// Runs after each message, at this monotonic time.
+    fn after_message(&mut self, _now: Duration) {}
+
+    /// Runs when the actor has stopped.
+    fn stopped(&mut self) {}
+
+    /// Handles a message that every process takes.
+    fn receive_common(&mut self, message: ToPubSub) {
+        match message {
+            ToPubSub::Link(event) => self.link_event(event),
+            ToPubSub::AskLeader(request, port) => {
+                let leader = self.leader();
+                self.driver().links.ask_leader(leader, request, port);
+            }
+            ToPubSub::Input(input) => {
+                self.driver().note_input(&input);
+                self.step(input);
+            }
+            ToPubSub::WorkerUp { group, worker, inbox } => {
+                self.driver().expect_worker(inbox);
+                self.step(Input::Member(member::Input::WorkerUp { group, worker }));
+            }
+            ToPubSub::Drain(port) => {
+                if self.driver().drain(port) {
+                    self.step(Input::Member(member::Input::Drain));
+                }
+            }
+            ToPubSub::Deliver => {
+                self.driver().is_deliver_queued = false;
+                deliver(self);
+            }
+        }
+    }
+
+    /// Gives the core an input, and delivers the events that become ready.
+    fn step(&mut self, input: impl Into<Self::Input>) {
+        let wake_at = self.wake_at();
+        let driver = self.driver();
+        let now = driver.clocks.now();
+        if let Some(delay) = now.mono.checked_sub(wake_at) {
+            Metrics::observe(&driver.process().metrics().timer_delay_seconds, delay);
+        }
+        self.apply(now, input.into());
+        deliver(self);
+    }
+}
+
+/// Delivers events for one time slice, then lets other messages be handled first.
+fn deliver(role: &mut impl Role) {
+    let mut now = role.driver().clocks.now();
+    let until = now.mono + DELIVERY_SLICE;
+    while role.deliver_some(now) {
+        let driver = role.driver();
+        now = driver.clocks.now();
+        if now.mono >= until {
+            if !mem::replace(&mut driver.is_deliver_queued, true) {
+                driver.process().pubsub().address.tell(ToPubSub::Deliver);
+            }
+            return;
+        }
+    }
+}
+
+/// Asks the linked nodes for their time, if that is due.
+fn compare_clocks(role: &mut impl Role, now: Duration) {
+    let driver = role.driver();
+    if driver.clocks.take_due_comparison(now) {
+        driver.links.ask_all_for_time(now);
+        role.agree_on_time();
+    }
+}
+
+pub(crate) struct PubSubActor<R>(PhantomData<fn() -> R>);
+
+impl<R> PubSubActor<R> {
+    pub(crate) const fn new() -> Self {
+        Self(PhantomData)
+    }
+}
+
+/// Creates the state of the actor, on its thread.
+pub(crate) type NewRole<R> = Box<dyn FnOnce(&ActorRef<<R as Role>::Msg>) -> R + Send>;
+
+impl<R: Role> Actor for PubSubActor<R> {
+    type Msg = R::Msg;
+    type State = R;
+    type Arguments = NewRole<R>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<R::Msg>,
+        new_role: NewRole<R>,
+    ) -> Result<R, ActorProcessingErr> {
+        let mut role = new_role(&myself);
+        let process = role.driver().process();
+        // Carries out the first outputs of the core, and starts the timer.
+        process.pubsub().tell(Input::Wake);
+        let now = process.now();
+        compare_clocks(&mut role, now);
+        Ok(role)
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<R::Msg>,
+        message: R::Msg,
+        role: &mut R,
+    ) -> Result<(), ActorProcessingErr> {
+        let _guard = AbortOnPanic { actor: "pubsub" };
+        // This comes first, because the message can bring events, or move the group of a read model back.
+        if let Some(are_behind) = role.driver().take_change_of_read_models() {
+            role.step(Input::Member(member::Input::ReadModels { are_behind }));
+        }
+        role.receive(message);
+        if role.is_drained() {
+            role.driver().end_drain();
+        }
+        let leader = role.leader();
+        let member_lease_end = role.member_lease_end();
+        role.driver().set_leader(leader);
+        role.driver().set_member_lease_end(member_lease_end);
+        let now = role.driver().process().now();
+        compare_clocks(role, now);
+        role.after_message(now);
+        let wake_at = role.wake_at();
+        role.driver().timer.fire_at(wake_at, now, &myself, || ToPubSub::Input(Input::Wake).into());
+        Ok(())
+    }
+
+    async fn post_stop(&self, _: ActorRef<R::Msg>, role: &mut R) -> Result<(), ActorProcessingErr> {
+        role.driver().refuse_open_batches();
+        role.stopped();
+        Ok(())
+    }
+}

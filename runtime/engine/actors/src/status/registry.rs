@@ -1,0 +1,269 @@
+//! State of the services in this process, written by their supervisors and shown by the API.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_core::supervision::{Health, Restart, Strategy};
+use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::filter::EventFilters;
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::acks::cut_message;
+use tidings_types::name::GroupName;
+
+use crate::delivery::worker_inbox::WorkerInbox;
+use crate::status::decode_failures::DecodeFailures;
+
+/// State of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceState {
+    /// The service's group is not committed yet.
+    Starting,
+    /// The service handles events.
+    Running,
+    /// A child keeps crashing, and no worker stays up. Events wait or go to other processes.
+    Restarting,
+    /// The service finishes the events in its inboxes.
+    Draining,
+    /// The service has escalated, or its group was deleted.
+    Stopped,
+}
+
+impl From<ServiceState> for tidings_api::ServiceState {
+    fn from(state: ServiceState) -> Self {
+        match state {
+            ServiceState::Starting => Self::Starting,
+            ServiceState::Running => Self::Running,
+            ServiceState::Restarting => Self::Restarting,
+            ServiceState::Draining => Self::Draining,
+            ServiceState::Stopped => Self::Stopped,
+        }
+    }
+}
+
+/// State of a child.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChildState {
+    /// Restarts after a delay, or once other children have stopped.
+    Restarting,
+    Running,
+    /// Was requested to stop.
+    Stopping,
+    /// Will not be restarted.
+    Stopped,
+}
+
+impl From<ChildState> for tidings_api::ChildState {
+    fn from(state: ChildState) -> Self {
+        match state {
+            ChildState::Restarting => Self::Restarting,
+            ChildState::Running => Self::Running,
+            ChildState::Stopping => Self::Stopping,
+            ChildState::Stopped => Self::Stopped,
+        }
+    }
+}
+
+/// A child as shown by the API.
+#[derive(Clone, Debug)]
+pub struct ChildStatus {
+    pub name: String,
+    pub restart: Restart,
+    pub state: ChildState,
+    /// Time of the last change of state, by the node's clock.
+    pub since: Duration,
+    pub n_restarts: u64,
+    /// Why it last crashed.
+    pub last_reason: Option<String>,
+    /// The hashes of the keys whose events that reason may quote.
+    pub crashed_keys: Vec<u64>,
+    /// Inbox of a worker.
+    pub inbox: Option<Arc<WorkerInbox>>,
+}
+
+/// A service as shown by the API.
+#[derive(Clone, Debug)]
+pub struct ServiceStatus {
+    pub state: ServiceState,
+    /// Time of the last change of state, by the node's clock.
+    pub since: Duration,
+    /// Why it cannot start, keeps restarting a child, or has stopped.
+    pub reason: Option<String>,
+    /// The group that its supervisor has joined.
+    pub group: Option<GroupId>,
+    /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
+    pub exclusion: Option<(ServiceState, String)>,
+    pub n_workers: u32,
+    pub n_restarts: u64,
+    pub strategy: Strategy,
+    /// The events that it has a handler for; `None` if it takes all.
+    pub handled: Option<EventFilters>,
+    /// The events that it acknowledges without a handler, on purpose.
+    pub ignored: EventFilters,
+    pub decode_failures: Arc<DecodeFailures>,
+    /// The children, in start order.
+    pub children: Vec<ChildStatus>,
+}
+
+impl ServiceStatus {
+    /// A service that has not joined its group yet.
+    pub fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
+        let state = ServiceState::Starting;
+        let since = now;
+        let reason = None;
+        Self {
+            state,
+            since,
+            reason,
+            group: None,
+            exclusion: None,
+            n_workers,
+            n_restarts: 0,
+            strategy,
+            handled: None,
+            ignored: EventFilters::default(),
+            decode_failures: Arc::default(),
+            children: Vec::new(),
+        }
+    }
+
+    /// The state and its reason, as operators and probes see them.
+    pub fn shown(&self) -> (ServiceState, Option<&str>) {
+        match &self.exclusion {
+            Some((state, reason)) if self.state == ServiceState::Running => (*state, Some(reason)),
+            _ => (self.state, self.reason.as_deref()),
+        }
+    }
+
+    /// The service can work: it has a worker that takes events, or needs none.
+    pub(crate) fn set_started(&mut self, now: Duration) {
+        if self.state == ServiceState::Starting {
+            self.set_state(ServiceState::Running, now);
+        }
+    }
+
+    /// Shows the health of the children, unless the service is ending.
+    pub(crate) fn set_health(&mut self, health: Health, now: Duration) {
+        match (self.state, health) {
+            (ServiceState::Draining | ServiceState::Stopped, _) => return,
+            (_, Health::Down(_)) => self.set_state(ServiceState::Restarting, now),
+            (ServiceState::Restarting, _) => self.set_state(ServiceState::Running, now),
+            (ServiceState::Starting | ServiceState::Running, _) => {}
+        }
+        self.reason = match health {
+            Health::Healthy => None,
+            Health::Degraded(idx) | Health::Down(idx) => self.failure_of(idx),
+        };
+    }
+
+    /// The name of a child with its last error.
+    pub(crate) fn failure_of(&self, idx: usize) -> Option<String> {
+        let ChildStatus { name, last_reason, .. } = self.children.get(idx)?;
+        let reason = last_reason.as_deref().unwrap_or("it is permanent, but returns at once");
+        Some(format!("{name}: {}", cut_message(reason)))
+    }
+
+    pub fn set_state(&mut self, state: ServiceState, now: Duration) {
+        if self.state != state {
+            self.state = state;
+            self.since = now;
+        }
+    }
+}
+
+/// Asks the supervisor of a service to restart it.
+type RequestRestart = Box<dyn Fn() + Send + Sync>;
+
+/// All services of this process, by group.
+#[derive(Default)]
+pub struct ServiceRegistry {
+    services: Mutex<BTreeMap<GroupName, ServiceStatus>>,
+    supervisors: Mutex<BTreeMap<GroupName, RequestRestart>>,
+}
+
+impl ServiceRegistry {
+    pub fn add(
+        &self,
+        group: GroupName,
+        status: ServiceStatus,
+        request_restart: impl Fn() + Send + Sync + 'static,
+    ) {
+        let mut supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        supervisors.insert(group.clone(), Box::new(request_restart));
+        self.lock().insert(group, status);
+    }
+
+    pub fn remove(&self, group: &GroupName) {
+        self.supervisors.lock().unwrap_or_else(PoisonError::into_inner).remove(group);
+        self.lock().remove(group);
+    }
+
+    pub fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
+        if let Some(status) = self.lock().get_mut(group) {
+            change(status);
+        }
+    }
+
+    /// Sets [`ServiceStatus::exclusion`] by the id of the group, because a deleted group has no name any more.
+    pub(crate) fn set_exclusion(&self, group: GroupId, exclusion: Option<(ServiceState, String)>) {
+        if let Some(status) = self.lock().values_mut().find(|status| status.group == Some(group)) {
+            status.exclusion = exclusion;
+        }
+    }
+
+    /// Reads the statuses of all services without copying them. Must be fast, because supervisors wait for the lock.
+    pub fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
+        read(&self.lock())
+    }
+
+    /// The decode failures that the workers of a service share.
+    pub fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
+        self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
+    }
+
+    /// Replaces the texts of the crashes and decode failures that events of erased keys have caused.
+    pub fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
+        for ServiceStatus { decode_failures, children, reason, .. } in self.lock().values_mut() {
+            decode_failures.forget_error_texts(is_erased);
+            for child in
+                children.iter_mut().filter(|it| it.crashed_keys.iter().copied().any(is_erased))
+            {
+                let text = child.last_reason.replace(ERASED_TEXT.to_owned()).unwrap_or_default();
+                if let Some(reason) = reason.as_mut().filter(|it| it.ends_with(cut_message(&text)))
+                {
+                    *reason = ERASED_TEXT.to_owned();
+                }
+            }
+        }
+    }
+
+    pub fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {
+        self.lock().clone()
+    }
+
+    /// The group of a service. A broadcast service is also found without the node's name.
+    pub fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
+        let mut names = [name.clone()].into_iter().chain(name.owned_by(node));
+        self.read(|services| names.find(|name| services.contains_key(name)))
+    }
+
+    /// Requests a restart. `false` if there is no such service in this process.
+    pub fn restart(&self, name: &GroupName, node: NodeId) -> bool {
+        let group = self.find(name, node);
+        let supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        let request_restart = group.and_then(|group| supervisors.get(&group));
+        request_restart.map(|request| request()).is_some()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, ServiceStatus>> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for ServiceRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceRegistry").field("services", &self.services).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,181 @@
+//! An instance that a node runs for a client over HTTP.
+//!
+//! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::instances::relay).
+//! So the leader routes, limits, ejects and shows a client as it does a Rust instance, without any code for clients.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::instance::question::Program;
+use tidings_actors::instance::{heartbeat, role};
+use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
+use tidings_actors::messages::to_pubsub::ToPubSub;
+use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
+use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::time::clock::SystemClock;
+use tidings_state_machine::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::id::{InstanceNonce, ProcessId};
+use tidings_types::layout::command::{Command, InstanceHost};
+use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
+use tidings_types::seam::Clock;
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use crate::handle::NodeHandle;
+use crate::http_consumers::client_stall::ClientStall;
+use crate::instances::FromInstance;
+use crate::instances::relay::RelayTransport;
+
+/// How often the host looks whether the instance is still open.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The client for which a node hosts an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientIdentity {
+    /// The credential of the client; `None` for an operator.
+    pub credential: Option<CredentialName>,
+    /// A hash of the id that the process has chosen. Clients without an id are told apart only by their program.
+    pub id: Option<u64>,
+    pub program: Program,
+    /// The services that the instance must run before it is ready.
+    pub services: Vec<GroupName>,
+}
+
+/// An instance that a node runs for a client over HTTP. Dropping it commits the last outcomes of the instance, and then
+/// closes the instance.
+#[derive(Debug)]
+pub(crate) struct HostedInstance {
+    pub(crate) handle: ProcessHandle,
+    /// When its client has last sent a report, for any of its services.
+    pub(crate) reported_at: watch::Sender<Duration>,
+    stall: Mutex<ClientStall>,
+    /// Keeps the instance running until it is dropped. Its receiver is dropped if the instance ends first.
+    is_needed: oneshot::Sender<()>,
+}
+
+impl HostedInstance {
+    /// Opens an instance for a client, and starts it in this node.
+    ///
+    /// # Errors
+    /// If there is no leader, or the credential has too many instances.
+    pub(crate) async fn open(
+        node: &NodeHandle,
+        client: ClientIdentity,
+    ) -> Result<Self, CommandError> {
+        let mut nonce = [0; 16];
+        let incarnation = node.profile().id.incarnation;
+        getrandom::fill(&mut nonce).expect("the node got random bytes at its start");
+        let open = Command::OpenInstance {
+            credential: client.credential.clone(),
+            nonce: InstanceNonce::new(nonce),
+            host: Some(InstanceHost { node: node.id(), incarnation, client: client.id }),
+        };
+        let CommandReply::Instance { instance, incarnation } = node.run(open).await? else {
+            return Err(CommandError::Unknown);
+        };
+        let process = ProcessId { node: instance, incarnation };
+        let relay = &node.parts.instances.relay;
+        let transport = Arc::new(RelayTransport { relay: Arc::clone(relay), process });
+        let (actors, _) = role::start(options(node, process), transport).await;
+        let handle = actors.process().clone();
+        let own = handle.pubsub().address.clone();
+        let of_node = node.parts.instances.address.clone();
+        relay.attach(
+            process,
+            move |event| own.tell(ToPubSub::Link(event)),
+            move |link, event| of_node.tell(FromInstance::Hosted(link, event)),
+        );
+        info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
+
+        let (is_needed, dropped) = oneshot::channel();
+        node.core().spawn(run(node.clone(), actors, client, dropped));
+        Ok(Self {
+            handle,
+            reported_at: watch::Sender::default(),
+            stall: Mutex::default(),
+            is_needed,
+        })
+    }
+
+    pub(crate) fn lock_stall(&self) -> MutexGuard<'_, ClientStall> {
+        // A panic of a consumer's task aborts the process.
+        self.stall.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.is_needed.is_closed() || self.handle.condition().failure().is_some()
+    }
+}
+
+fn options(node: &NodeHandle, id: ProcessId) -> ProcessOptions {
+    let profile = Profile {
+        id,
+        owner: GroupOwner::Process(id.node),
+        started: SystemClock.now(),
+        ..node.profile().clone()
+    };
+    let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
+    // The clock of a node in a test can jump, but its clients live in real time.
+    ProcessOptions::new(profile, Runtimes::all_on(node.core()), Arc::new(SystemClock), seed)
+}
+
+async fn run(
+    node: NodeHandle,
+    actors: ProcessActors,
+    client: ClientIdentity,
+    dropped: oneshot::Receiver<()>,
+) {
+    let process = actors.process().profile().id;
+    let ProcessId { node: instance, incarnation } = process;
+    let drained = async {
+        let _ = dropped.await;
+        actors.drain(INSTANCE_SILENT_MAX).await
+    };
+    tokio::select! {
+        _ = drained => {}
+        () = refused(&node, process) => {}
+        () = send_reports(actors.process(), &client) => {}
+    }
+    // Otherwise the leader closes it, because it has no link.
+    if let Err(error) = node.pubsub().run(Command::CloseInstance { instance, incarnation }).await {
+        debug!(%instance, %error, "closing the hosted instance failed");
+    }
+    node.parts.instances.relay.detach(process);
+    actors.stop().await;
+    info!(%instance, "the hosted instance has ended");
+}
+
+/// Waits until the instance is closed, its credential is revoked, or the node has stopped.
+async fn refused(node: &NodeHandle, process: ProcessId) {
+    let is_valid = move |state: &StateMachine| {
+        let credential = state.instance(process.node).and_then(|it| it.credential.as_ref());
+        state.is_open(process) && credential.is_none_or(|name| state.credential(name).is_some())
+    };
+    while !matches!(node.read_state(is_valid).await, Ok(false) | Err(CallError::Stopped)) {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Tells operators how the instance is, and takes their restarts. It never returns.
+async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
+    let works = |it: &ServiceStatus| it.shown().0 == ServiceState::Running;
+    loop {
+        let is_ready = instance.registry().read(|services| {
+            let has = |name: &GroupName| {
+                services.keys().any(|it| service_of(it.as_str()).0 == name.as_str())
+            };
+            !services.is_empty() && services.values().all(works) && client.services.iter().all(has)
+        });
+        let is_ready = is_ready && !instance.read_models().is_any_behind();
+        let report = heartbeat::report(instance, client.program.clone(), is_ready);
+        if let Err(error) = heartbeat::send(instance, report).await {
+            debug!(%error, "heartbeat failed");
+        }
+        sleep(heartbeat::interval(is_ready)).await;
+    }
+}

@@ -1,0 +1,116 @@
+//! Callers that wait until a group has settled or answered an event, or until an entry is applied.
+//!
+//! Every node applies the outcomes of all groups, so a caller waits at its own node, whichever node leads. The
+//! effects of an entry only tell which callers to look at. Their results always come from the replicated state.
+
+use std::collections::BTreeMap;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+use ractor::RpcReplyPort;
+use tidings_actors::cluster::{Goal, Wait, WaitEnd};
+use tidings_actors::messages::address::send_reply;
+use tidings_state_machine::{EventState, StateMachine};
+use tidings_types::effect::Effect;
+use tidings_types::name::CredentialName;
+use tidings_types::offset::{LogIndex, TopicOffset};
+
+/// How often all callers are looked at, to drop the callers that have given up.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The end of a wait, or else the event for which it goes on.
+fn check(wait: &Wait, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
+    let Some((group, topic)) = state.find_subscription(&wait.group, &wait.topic) else {
+        return Ok(WaitEnd::NotSubscribed);
+    };
+    match wait.goal {
+        Goal::Subscribed => Ok(WaitEnd::Reached),
+        Goal::Settled(offset) => match state.event_state(group, topic, offset) {
+            EventState::Settled => Ok(WaitEnd::Reached),
+            _ => Err(TopicOffset { topic, offset }),
+        },
+        Goal::Answered { offset, id, ref caller } => {
+            let caller = caller.as_ref().map(CredentialName::as_str);
+            let request = TopicOffset { topic, offset };
+            state.answer(group, request, id, caller).map(WaitEnd::Answered).ok_or(request)
+        }
+    }
+}
+
+/// An event, and a number that tells its callers apart.
+type WaiterKey = (TopicOffset, u64);
+
+/// The callers that wait for the progress of groups. The gateway and the links of instances limit the callers of each
+/// credential.
+#[derive(Default)]
+pub(crate) struct Waiters {
+    waiting: BTreeMap<WaiterKey, (Wait, RpcReplyPort<WaitEnd>)>,
+    n_added: u64,
+    sweep_at: Duration,
+    /// Callers that wait until this node has applied a log entry.
+    until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
+}
+
+impl Waiters {
+    pub(crate) fn add(&mut self, wait: Wait, port: RpcReplyPort<WaitEnd>, state: &StateMachine) {
+        match check(&wait, state) {
+            Ok(end) => send_reply(port, end),
+            Err(event) => {
+                self.n_added += 1;
+                self.waiting.insert((event, self.n_added), (wait, port));
+            }
+        }
+    }
+
+    pub(crate) fn wait_until_applied(&mut self, index: LogIndex, port: RpcReplyPort<()>) {
+        // Callers that have stopped waiting.
+        self.until_applied.retain(|(_, port)| !port.is_closed());
+        self.until_applied.push((index, port));
+    }
+
+    /// Ends the waits for the entries up to this one.
+    pub(crate) fn note_applied(&mut self, applied: LogIndex) {
+        for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) {
+            send_reply(port, ());
+        }
+    }
+
+    /// Ends the waits that these effects have decided. `state` includes the effects.
+    pub(crate) fn apply_effects(&mut self, effects: &[Effect], state: &StateMachine) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        for effect in effects {
+            match *effect {
+                Effect::Settled { topic, range, .. } => {
+                    let end = range.start.plus(range.len.into());
+                    let events = TopicOffset::range(topic, range.start..end);
+                    self.wake((events.start, 0)..(events.end, 0), state);
+                }
+                Effect::SeekApplied(_) | Effect::GroupRemoved { .. } | Effect::Lost { .. } => {
+                    return self.wake(.., state);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Drops the callers that have given up, if that is due. It also ends the waits that no effect names: after a
+    /// snapshot, or for a request that had to make room.
+    pub(crate) fn sweep(&mut self, now: Duration, state: &StateMachine) {
+        if now >= self.sweep_at {
+            self.sweep_at = now + SWEEP_INTERVAL;
+            self.waiting.retain(|_, (_, port)| !port.is_closed());
+            self.wake(.., state);
+        }
+    }
+
+    fn wake(&mut self, keys: impl RangeBounds<WaiterKey>, state: &StateMachine) {
+        let waiting = self.waiting.range(keys);
+        let ended = waiting.filter_map(|(&key, (wait, _))| Some((key, check(wait, state).ok()?)));
+        for (key, end) in ended.collect::<Vec<_>>() {
+            let (_, port) = self.waiting.remove(&key).expect("it was just found");
+            send_reply(port, end);
+        }
+    }
+}
