@@ -97,7 +97,7 @@ fn nodes_link_only_if_they_have_a_version_in_common() {
     assert_contains(&error.unwrap_err().to_string(), "ProtocolVersion");
 }
 
-/// Says hello to n1 as n3, with a range of versions. `runtime/engine/link/src/hello.rs` has the layout.
+/// Says hello to n1 as n3, with a range of versions. `runtime/engine/link/src/cluster/hello.rs` has the layout.
 fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<String> {
     let identity = fs::read(cluster.file("n1", "data/IDENTITY")).unwrap();
     let hello = [

@@ -22,11 +22,16 @@ mod connection;
 
 mod tls;
 
+#[cfg(feature = "cluster")]
+mod acceptor;
+
 mod handshake;
 
+#[cfg(feature = "cluster")]
+pub use acceptor::Acceptor;
 pub use connection::{Connection, End, Outbound, Sender, channel};
 pub use handshake::{
     Admission, Applicant, Greeting, HandshakeError, Refusal, apply, read_greeting,
 };
 pub use secret::{BadSecret, Secret};
-pub use tls::{Acceptor, dial};
+pub use tls::dial;

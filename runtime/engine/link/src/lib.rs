@@ -1,71 +1,24 @@
-//! Connections between the nodes of a cluster, and from [`instances`] to the nodes.
+//! Connections from [`instances`] to the nodes, and between the nodes of a cluster.
 //!
-//! A node sees the other nodes only through a [`Carrier`]. [`Links`] is the real carrier:
-//! ractor_cluster over TLS connections of our own. There is no mode without certificates; [`certs`]
-//! makes them.
-//!
-//! Two nodes are linked in these steps, which take 2 s at most:
-//!
-//! 1. The node with the larger id connects. In TLS, each side proves its name.
-//! 2. Both say hello: versions, cluster, which start of the node, timeouts, a token for this link, and
-//!    the addresses of all nodes that they know.
-//! 3. The node that accepts ends an older link to the same peer, then answers.
-//! 4. ractor_cluster starts a session and tells each side the other's PubSub actor.
-//! 5. Both sides send `Up`. The link is up when both have received it.
-//!
-//! A link ends when nothing arrives for 1 s, when 32 MiB are unconfirmed, or when the node closes
-//! it. Then the steps are repeated. Messages keep their order; at the end of a link, the last
-//! messages may be lost.
+//! The feature `cluster` adds the parts that only a node needs: the links between nodes, certificates, and the
+//! server side of TLS for instances.
 
 // In reading order; each module uses only the modules above it.
-pub mod certs;
-
 mod body;
 
-mod carrier;
-
-mod options;
-
-pub mod remote;
-
-mod frame;
-
-mod hello;
-
-mod link;
-
-mod tls;
-
-mod credentials;
-
-mod problem;
+mod event;
 
 pub mod log_limit;
 
-mod peer;
-
-mod connection;
-
-mod peers;
-
-mod session;
-
-mod network;
-
 mod socket;
 
-mod dial;
-
-mod keeper;
-
-mod accept;
-
-mod links;
+mod tls;
 
 pub mod instances;
 
+#[cfg(feature = "cluster")]
+pub mod cluster;
+
 pub use body::Body;
-pub use carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
-pub use links::Links;
-pub use options::{LinkError, LinkOptions};
+pub use event::LinkEvent;
 pub use socket::bind_socket;

@@ -13,60 +13,19 @@ use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::crypto::verify_tls13_signature;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ClientConfig, ConnectionCommon, DigitallySignedStruct, Error, ServerConfig, SignatureScheme,
+    ClientConfig, ConnectionCommon, DigitallySignedStruct, Error, SignatureScheme,
 };
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::TlsConnector;
 
-use crate::connection::prepare;
 use crate::instances::connection::Connection;
 use crate::instances::secret::Key;
-use crate::tls::provider;
+use crate::tls::{prepare, provider};
 
 /// The label of RFC 9266.
 const BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
-
-/// The server side of TLS. Cheap to clone.
-#[derive(Clone)]
-pub struct Acceptor(TlsAcceptor);
-
-impl Acceptor {
-    /// Generates a key and its certificate.
-    ///
-    /// # Panics
-    /// If the system has no random numbers.
-    pub fn generate() -> Self {
-        let generated = rcgen::generate_simple_self_signed(["tidings".to_owned()]);
-        let generated = generated.expect("the system has random numbers");
-        let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])
-            .expect("the provider has cipher suites of TLS 1.3")
-            .with_no_client_auth()
-            .with_single_cert(vec![generated.cert.der().clone()], key.into())
-            .expect("the key belongs to the certificate");
-        config.send_tls13_tickets = 0;
-        Self(Arc::new(config).into())
-    }
-
-    /// Runs the server's side of the TLS handshake.
-    ///
-    /// # Errors
-    /// If the client does not complete a handshake of TLS 1.3. The caller must set a timeout.
-    pub async fn accept(&self, stream: TcpStream, address: SocketAddr) -> io::Result<Connection> {
-        let stream = self.0.accept(prepare(stream)?).await?;
-        let binding = binding(stream.get_ref().1)?;
-        Ok(Connection::new(stream, binding, address.to_string()))
-    }
-}
-
-impl std::fmt::Debug for Acceptor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Acceptor").finish_non_exhaustive()
-    }
-}
 
 /// Connects to the port for instances of a node.
 ///
@@ -92,7 +51,8 @@ pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
     Ok(Connection::new(stream, binding, address.to_string()))
 }
 
-fn binding<Side>(tls: &ConnectionCommon<Side>) -> io::Result<Key> {
+/// The key that binds the proofs of a handshake to this connection.
+pub(super) fn binding<Side>(tls: &ConnectionCommon<Side>) -> io::Result<Key> {
     tls.export_keying_material(Key::default(), BINDING_LABEL, None).map_err(io::Error::other)
 }
 

@@ -1,6 +1,6 @@
 //! One other node: the link to it, the newest process seen of it, and its last error.
 //!
-//! The PubSub actor sends and receives here; the task that makes the links ([`crate::keeper`]) opens
+//! The PubSub actor sends and receives here; the task that makes the links ([`crate::cluster::keeper`]) opens
 //! and ends them. All of it is under one lock that is never held for long.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,11 +13,12 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
 use crate::body::Body;
-use crate::carrier::{LinkEvent, LinkInfo};
-use crate::frame::Frame;
-use crate::hello::{Identity, Refusal};
-use crate::link::{Link, Outlet, Received};
-use crate::problem::Problem;
+use crate::cluster::carrier::{LinkInfo};
+use crate::event::LinkEvent;
+use crate::cluster::frame::Frame;
+use crate::cluster::hello::{Identity, Refusal};
+use crate::cluster::link::{Link, Outlet, Received};
+use crate::cluster::problem::Problem;
 
 /// Tells the PubSub actor about an event of a link. It must not call back.
 pub(crate) type Report = Box<dyn Fn(LinkEvent) + Send + Sync>;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tidings_types::limits::{LINK_PING_BYTES, LINK_PING_INTERVAL, LINK_UNCONFIRMED_BYTES_MAX};
 
 use crate::body::Body;
-use crate::frame::{Frame, Kind, TRAILER_BYTES};
+use crate::cluster::frame::{Frame, Kind, TRAILER_BYTES};
 
 /// Queues a frame for the peer. Returns false if the connection is gone.
 pub(crate) type Outlet = Box<dyn Fn(Frame<Body>) -> bool + Send>;

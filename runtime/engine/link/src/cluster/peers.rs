@@ -13,8 +13,8 @@ use tidings_types::id::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tracing::{info, warn};
 
-use crate::connection::Connection;
-use crate::peer::Peer;
+use crate::cluster::connection::Connection;
+use crate::cluster::peer::Peer;
 
 /// Where nodes listen: `host:port`.
 pub(crate) type Addresses = BTreeMap<NodeId, String>;

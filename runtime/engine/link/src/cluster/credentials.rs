@@ -14,9 +14,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::carrier::CertificateStatus;
-use crate::certs::{AUTHORITY, CLUSTER_LABEL, CertsError, cluster_id};
-use crate::tls::Tls;
+use crate::cluster::carrier::{CertificateStatus};
+use crate::cluster::certs::{AUTHORITY, CLUSTER_LABEL, CertsError, cluster_id};
+use crate::cluster::tls::Tls;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time between two readings of the files. Anybody who can reach the port can make handshakes fail.
@@ -128,7 +128,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
     use super::*;
-    use crate::certs::{CERTIFICATE, KEY};
+    use crate::cluster::certs::{CERTIFICATE, KEY};
 
     const NODE: NodeId = NodeId::new(1);
     const YEAR_2100_MS: u64 = 4_102_444_800_000;

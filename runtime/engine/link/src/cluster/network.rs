@@ -6,11 +6,11 @@ use std::time::Duration;
 use aws_lc_rs::rand;
 use tokio::runtime::Handle;
 
-use crate::credentials::Credentials;
-use crate::hello::{Hello, Identity};
-use crate::peer::Report;
-use crate::peers::{Addresses, Peers};
-use crate::session::Sessions;
+use crate::cluster::credentials::Credentials;
+use crate::cluster::hello::{Hello, Identity};
+use crate::cluster::peer::Report;
+use crate::cluster::peers::{Addresses, Peers};
+use crate::cluster::session::Sessions;
 
 pub(crate) struct Network {
     pub(crate) own: Identity,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::version::ClusterVersion;
 
-use crate::certs::CertsError;
+use crate::cluster::certs::CertsError;
 
 #[derive(Clone, Debug)]
 pub struct LinkOptions {

@@ -20,13 +20,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tracing::{debug, warn};
 
-use crate::connection::{Connection, ShutdownOnDrop, Stream, prepare};
-use crate::hello::{Hello, Refusal, read_hello, write_refusal};
+use crate::cluster::connection::{Connection, ShutdownOnDrop, Stream};
+use crate::tls::prepare;
+use crate::cluster::hello::{Hello, Refusal, read_hello, write_refusal};
 use crate::log_limit::LogLimit;
-use crate::network::Network;
-use crate::peer::Peer;
-use crate::problem::Problem;
-use crate::tls::is_named;
+use crate::cluster::network::Network;
+use crate::cluster::peer::Peer;
+use crate::cluster::problem::Problem;
+use crate::cluster::tls::is_named;
 
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -14,14 +14,14 @@ use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 
-use crate::connection::{ClusterStream, Connection};
-use crate::dial::dial;
-use crate::hello::write_hello;
-use crate::link::Link;
-use crate::network::{Network, random};
-use crate::peer::Peer;
-use crate::problem::Problem;
-use crate::session::Session;
+use crate::cluster::connection::{ClusterStream, Connection};
+use crate::cluster::dial::dial;
+use crate::cluster::hello::write_hello;
+use crate::cluster::link::Link;
+use crate::cluster::network::{Network, random};
+use crate::cluster::peer::Peer;
+use crate::cluster::problem::Problem;
+use crate::cluster::session::Session;
 
 /// Dials the peer whenever there is no link.
 pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {

@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use crate::hello::Refusal;
-use crate::tls::explain;
+use crate::cluster::hello::Refusal;
+use crate::cluster::tls::explain;
 
 /// Completes a sentence that names the peer: "no link to n2: …".
 #[derive(Debug, thiserror::Error)]

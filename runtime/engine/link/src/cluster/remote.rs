@@ -5,7 +5,7 @@
 //!
 //! ```
 //! # use bytes::Bytes;
-//! # use tidings_link::remote::{BoxedDowncastErr, SerializedMessage, frame};
+//! # use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 //! enum ToPubSub {
 //!     /// For `Carrier::receive`.
 //!     Frame(Bytes),

@@ -29,9 +29,9 @@ use tokio::time::timeout;
 use tracing::error;
 
 use crate::body::Body;
-use crate::connection::ClusterStream;
-use crate::frame::{Frame, TRAILER_BYTES};
-use crate::link::Outlet;
+use crate::cluster::connection::ClusterStream;
+use crate::cluster::frame::{Frame, TRAILER_BYTES};
+use crate::cluster::link::Outlet;
 
 /// The bytes that ractor_cluster adds to a frame, at most.
 const ENVELOPE_BYTES_MAX: usize = 1_024;
@@ -64,7 +64,7 @@ impl Sessions {
                 cluster.to_string(),
                 node.to_string(),
                 node.to_string(),
-                Some(IncomingEncryptionMode::Tls(crate::tls::refuse_everybody())),
+                Some(IncomingEncryptionMode::Tls(crate::cluster::tls::refuse_everybody())),
                 Some(NodeConnectionMode::Isolated),
             )
             .with_listen_addr(listener.ip())

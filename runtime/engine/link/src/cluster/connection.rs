@@ -15,11 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsStream;
 
-use crate::hello::Hello;
-
-/// The size of the buffer between the socket and TLS. rustls reads 4 KiB at a time. With a buffer below it, a busy link
-/// needs far fewer system calls. A node has such a buffer for each instance.
-const READ_BUFFER_BYTES: usize = 64 << 10;
+use crate::cluster::hello::Hello;
 
 pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 
@@ -31,12 +27,6 @@ pub(crate) struct Connection {
     pub(crate) peer: Hello,
     /// The time by which messages must flow.
     pub(crate) deadline: Instant,
-}
-
-/// Prepares a new TCP connection for TLS.
-pub(crate) fn prepare(stream: TcpStream) -> io::Result<BufReader<TcpStream>> {
-    stream.set_nodelay(true)?;
-    Ok(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
 }
 
 /// Closes the connection when it is dropped, in both directions at once, even if another task still

@@ -8,20 +8,7 @@ use tidings_types::id::NodeId;
 use tidings_types::version::ClusterVersion;
 
 use crate::body::Body;
-
-/// A notification to a node about its link to another node. For each link, `Up` comes before its
-/// first message and `Down` after its last. There is one link per peer at a time.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LinkEvent {
-    /// The link to this peer is up, so messages can be sent.
-    Up(NodeId),
-    Message {
-        from: NodeId,
-        body: Bytes,
-    },
-    /// The link to this peer has ended. Messages that were sent lately may be lost.
-    Down(NodeId),
-}
+use crate::event::LinkEvent;
 
 /// Sends messages to other nodes. No method blocks.
 pub trait Carrier: Send + Sync + 'static {
