@@ -12,56 +12,26 @@
 //! | `x-alias-of` | a property | the property is another name for that property |
 //! | `x-samples` | a string or a map | the decoder does not take every text as this string, or as a key; of some samples, it takes these |
 //!
-//! The crate has no clock and no I/O.
+//! The crate has no clock and no I/O. Everything but [`schema_of`] needs the feature `validate`.
+
+// Most users of the first modules are in `validate`.
+#![cfg_attr(not(feature = "validate"), allow(dead_code))]
 
 // In reading order; each module uses only the modules above it.
 mod subschemas;
-
-mod flaw;
-
-mod references;
-
-mod normal_form;
-
-mod word_class;
-
-mod patterns;
 
 mod formats;
 
 mod example;
 
-mod complexity;
-
-mod field_errors;
-
-mod meter;
-
-mod metered_json;
-
-mod explanation;
-
-mod schema;
-
-mod compiled;
-
-mod nearest;
-
-mod rules;
-
-mod doubts;
-
-mod compatibility;
-
 mod rust_type;
 
-mod asyncapi;
+#[cfg(feature = "validate")]
+mod validate;
 
-pub use asyncapi::asyncapi;
-pub use compatibility::{Compatibility, can_read, can_read_transitively, can_replace};
-pub use compiled::CompiledSchemas;
-pub use flaw::Flaw;
-pub use meter::Budget;
-pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use rust_type::schema_of;
-pub use schema::{InvalidSchema, Schema};
+#[cfg(feature = "validate")]
+pub use validate::{
+    Budget, CheckedEvents, Compatibility, CompiledSchemas, Flaw, InvalidSchema, Refusal, Schema,
+    TopicRules, UnhandledType, asyncapi, can_read, can_read_transitively, can_replace,
+};

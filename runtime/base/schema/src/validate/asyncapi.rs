@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use tidings_api::{TopicTypeInfo, TopicTypesInfo};
 
-use crate::schema::Schema;
+use crate::validate::schema::Schema;
 use crate::subschemas::{DEFINITIONS, SAMPLES, edit_all, names_in, push};
 
 /// The AsyncAPI document of a cluster with these topics.

@@ -9,10 +9,10 @@ use jsonschema::PatternOptions;
 use jsonschema::canonical::{CanonicalSchema, Containment, Satisfiability};
 use serde_json::{Map, Value, json};
 
-use crate::doubts::{narrowed_texts, renamed_field, renamed_variant, reordered_variants};
+use crate::validate::doubts::{narrowed_texts, renamed_field, renamed_variant, reordered_variants};
 use crate::example::example;
 use crate::formats;
-use crate::schema::Schema;
+use crate::validate::schema::Schema;
 use crate::subschemas::{
     DEFINITIONS, Subject, UNCHECKED, branches, edit_all, edit_with_subjects, target, types,
 };

@@ -7,7 +7,7 @@ use tidings_types::name::CredentialName;
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::share::{Share, Usage};
 
-use crate::schema::{InvalidSchema, Schema};
+use crate::validate::schema::{InvalidSchema, Schema};
 
 /// The estimated memory that credentials share.
 const COMPILED_BYTES_MAX: usize = 256 << 20;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::flaw::{Flaw, FlawAt};
+use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{Subject, children, descendants, target};
 
 /// The most subschemas, when each reference is replaced with its target. GitHub's `pull_request` event has about

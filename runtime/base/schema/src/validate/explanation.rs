@@ -1,16 +1,16 @@
 //! Names the wrong fields of a refused payload, within a bound on memory.
 //!
-//! The validator keeps all errors until it returns. So the [meter](crate::meter) counts them as they are made, and
+//! The validator keeps all errors until it returns. So the [meter](crate::validate::meter) counts them as they are made, and
 //! stops it if they are too many. The search is then repeated for only the first error.
 
 use jsonschema::Validator;
 use jsonschema::json::{Array, JsonTextNode, Node, Object};
 use tidings_api::FieldError;
 
-use crate::complexity::Complexity;
-use crate::field_errors::{field_errors, in_payload};
-use crate::meter::{self, ErrorRoom};
-use crate::metered_json::{Metered, MeteredJson};
+use crate::validate::complexity::Complexity;
+use crate::validate::field_errors::{field_errors, in_payload};
+use crate::validate::meter::{self, ErrorRoom};
+use crate::validate::metered_json::{Metered, MeteredJson};
 
 /// The memory of the errors after which the validator is stopped.
 const ERRORS_BYTES_MAX: usize = 16 << 20;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tidings_api::FieldError;
 
 use crate::subschemas::pointer_to;
-use crate::word_class;
+use crate::validate::word_class;
 
 /// The most errors that are reported for one event.
 const ERRORS_MAX: usize = 32;

@@ -1,7 +1,7 @@
 //! The view of a payload through which a validation can be stopped.
 //!
 //! The validator cannot be interrupted, but it reads payloads through traits. Here each read is counted by the
-//! [meter](crate::meter). Once that is exhausted, all strings, arrays and objects look empty, so the validator
+//! [meter](crate::validate::meter). Once that is exhausted, all strings, arrays and objects look empty, so the validator
 //! soon returns.
 
 use std::borrow::Cow;
@@ -14,9 +14,9 @@ use jsonschema_value::json_text::{
 };
 use serde_json::{Number, Value};
 
-use crate::field_errors::TEXT_CHARS_MAX;
-use crate::meter::{spend, spend_on_error, spend_on_text};
-use crate::patterns::PATTERNS_MAX;
+use crate::validate::field_errors::TEXT_CHARS_MAX;
+use crate::validate::meter::{spend, spend_on_error, spend_on_text};
+use crate::validate::patterns::PATTERNS_MAX;
 
 /// The memory of a string in a list, without its text.
 const STRING_BYTES: usize = 48;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::flaw::{Flaw, FlawAt};
-use crate::references::References;
+use crate::validate::flaw::{Flaw, FlawAt};
+use crate::validate::references::References;
 use crate::subschemas::{
     DEFINITIONS, Identity, applied_children, identity, map_children, pointer_of, text,
 };

@@ -9,11 +9,11 @@ use jsonschema::{PatternCache, PatternOptions, Regex};
 use serde_json::{Map, Value, json};
 use tidings_types::limits::EVENT_BYTES_MAX;
 
-use crate::flaw::{Flaw, FlawAt};
+use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{
     Identity, applied_children, descendants, identity, list, map_children, push, target, text,
 };
-use crate::word_class;
+use crate::validate::word_class;
 
 /// The most regular expressions of a schema, each of which takes memory. A repeated `pattern` is compiled and counted
 /// once.

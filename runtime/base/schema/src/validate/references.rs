@@ -7,7 +7,7 @@ use jsonschema::uri;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use crate::flaw::{Flaw, FlawAt};
+use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{Identity, children, identity, text};
 
 /// The address of a document without an `$id`.

@@ -10,11 +10,11 @@ use tidings_api::payload::is_tombstone;
 use tidings_types::event::{NewEvent, kind_without_version};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicTypes};
 
-use crate::compiled::CompiledSchemas;
-use crate::field_errors::in_payload;
-use crate::meter::{self, Budget, EVENT_TIME_MAX};
-use crate::nearest::nearest;
-use crate::schema::{InvalidSchema, Schema};
+use crate::validate::compiled::CompiledSchemas;
+use crate::validate::field_errors::in_payload;
+use crate::validate::meter::{self, Budget, EVENT_TIME_MAX};
+use crate::validate::nearest::nearest;
+use crate::validate::schema::{InvalidSchema, Schema};
 
 /// Types without a handler that are reported for one request.
 const UNHANDLED_MAX: usize = 8;

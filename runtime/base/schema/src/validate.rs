@@ -1,0 +1,44 @@
+//! Reads schemas, checks events against them, compares them, and describes them in AsyncAPI.
+
+// In reading order; each module uses only the modules above it.
+mod flaw;
+
+mod references;
+
+mod normal_form;
+
+mod word_class;
+
+mod patterns;
+
+mod complexity;
+
+mod field_errors;
+
+mod meter;
+
+mod metered_json;
+
+mod explanation;
+
+mod schema;
+
+mod compiled;
+
+mod nearest;
+
+mod rules;
+
+mod doubts;
+
+mod compatibility;
+
+mod asyncapi;
+
+pub use asyncapi::asyncapi;
+pub use compatibility::{Compatibility, can_read, can_read_transitively, can_replace};
+pub use compiled::CompiledSchemas;
+pub use flaw::Flaw;
+pub use meter::Budget;
+pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
+pub use schema::{InvalidSchema, Schema};
