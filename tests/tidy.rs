@@ -73,6 +73,14 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
     ("letter", "dead letter", &["runtime/base/schema/", "tests/accept/schemas/"]),
 ];
 
+/// The crates that only a program with the feature `server` may compile.
+const SERVER_CRATES: &str = "tidings-log tidings-store tidings-state-machine tidings-replica \
+    tidings-node-core tidings-node tidings-admin tidings-gateway raft redb ractor_cluster rcgen \
+    x509-parser jsonschema";
+
+/// The most crates that a program without that feature may compile.
+const THIN_CRATES_MAX: usize = 190;
+
 /// Commands that delete data, skip events, or deliver settled events again.
 const DESTRUCTIVE: [&str; 13] = [
     "dead discard",
@@ -213,18 +221,36 @@ fn crates_use_only_those_below() {
 /// The two commands of the README share one build only if the tests enable no further feature of its crates.
 #[test]
 fn tests_reuse_the_build_of_the_demo() {
-    let crates_with_features = |edges: &str| -> BTreeSet<String> {
-        let mut tree = Command::new(env!("CARGO"));
-        tree.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]", "--edges", edges]);
-        let output = tree.current_dir(root()).output().expect("cargo runs this test");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let text = String::from_utf8_lossy(&output.stdout);
-        text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
-    };
-    let [demo, tests] = ["normal,build", "normal,build,dev"].map(crates_with_features);
+    let [demo, tests] = ["normal,build", "normal,build,dev"]
+        .map(|edges| cargo_tree(&["--format={p} [{f}]", "--edges", edges]));
     let advice = "gets more features in tests; enable them in the root package too";
     let wrong: Vec<_> = demo.difference(&tests).map(|it| format!("{it} {advice}")).collect();
     tell(&format!("features: {} crates are built once", demo.len()), &wrong);
+}
+
+/// A program without the feature `server` must compile no part of a node, also in its tests.
+#[test]
+fn a_thin_build_has_no_server() {
+    let thin = ["--package=tidings", "--no-default-features", "--features=testkit"];
+    let crates = cargo_tree(&[thin.as_slice(), &["--edges=normal,build"]].concat());
+    let is_built = |name: &&str| crates.iter().any(|line| line.starts_with(&format!("{name} v")));
+    assert!(is_built(&"tidings-actors"), "the tree is not understood: {crates:?}");
+    let built = SERVER_CRATES.split_whitespace().filter(is_built);
+    let mut wrong: Vec<_> = built.map(|name| format!("a thin build compiles {name}")).collect();
+    if crates.len() > THIN_CRATES_MAX {
+        wrong.push(format!("a thin build of {} crates exceeds {THIN_CRATES_MAX}", crates.len()));
+    }
+    tell(&format!("thin build: {} crates", crates.len()), &wrong);
+}
+
+/// The different lines that `cargo tree` prints with these arguments.
+fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
+    let mut tree = Command::new(env!("CARGO"));
+    tree.args(["tree", "--locked", "--prefix=none"]).args(arguments);
+    let output = tree.current_dir(root()).output().expect("cargo runs this test");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 /// The first line of a file must say what it is for.

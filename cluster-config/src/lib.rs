@@ -48,4 +48,7 @@ pub mod load;
 pub mod otel;
 
 #[doc(hidden)]
+pub mod test_node;
+
+#[doc(hidden)]
 pub use load::load;

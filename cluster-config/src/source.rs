@@ -15,6 +15,8 @@ use crate::origin::Origin;
 
 /// Environment variable with the path of the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "TIDINGS_CONFIG";
+/// Environment variable with which the test kits find the binary.
+pub(crate) const BINARY_VARIABLE: &str = "TIDINGS_BIN";
 
 /// The text that a source gives for a key.
 #[derive(Clone, Debug)]
@@ -125,6 +127,5 @@ pub(crate) fn from_variables(
 fn is_ours(name: &str, is_kubernetes: bool) -> bool {
     let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return false };
     let is_about_service = rest.starts_with("PORT") || rest.starts_with("SERVICE_");
-    // With `TIDINGS_BIN`, the test kits for Python and TypeScript find the binary.
-    name != FILE_VARIABLE && rest != "BIN" && !(is_kubernetes && is_about_service)
+    name != FILE_VARIABLE && name != BINARY_VARIABLE && !(is_kubernetes && is_about_service)
 }

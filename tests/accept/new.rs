@@ -33,6 +33,7 @@ fn an_existing_folder_and_wrong_names_are_refused() {
     for name in ["Billing", "billing/inner", "1st", "a.b", "tidings", "a".repeat(41).as_str()] {
         new(&folder, &format!("{name} --lang rust")).exits_with(2);
     }
+    assert_contains(&new(&folder, "shop --lang python --thin").error(), "only for --lang rust");
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
 }
 
@@ -75,7 +76,8 @@ fn the_test_in_typescript_passes_with_the_installed_library() {
 mod slow {
     use super::*;
 
-    fn follow_the_readme(language: &str, success: &str) {
+    /// Tests and runs a new project, and returns its cluster. `language` may be followed by further flags.
+    fn follow_the_readme(language: &str, success: &str) -> Cluster {
         let cluster = Cluster::new(&[RELAXED]);
         new(&cluster.folder, &format!("billing --lang {language}")).text();
         let readme = text_of(cluster.folder.join("billing/README.md"));
@@ -85,6 +87,7 @@ mod slow {
         let event = line_after(&readme, "tidings publish ").replace('\'', "");
         cluster.run(&format!("publish {event}"));
         cluster.wait_for_text("tail totals --from start --no-follow -o jsonl", r#""cents":950"#);
+        cluster
     }
 
     #[test]
@@ -100,10 +103,21 @@ mod slow {
     }
 
     mod alone {
+        use super::{assert_contains, shell};
+
         #[test]
         #[ignore = "acceptance"]
         fn a_project_in_rust_is_tested_and_runs() {
             super::follow_the_readme("rust", "1 passed");
+        }
+
+        #[test]
+        #[ignore = "acceptance"]
+        fn a_thin_project_is_tested_and_runs_only_as_an_instance() {
+            let cluster = super::follow_the_readme("rust --thin", "1 passed");
+            let refusal = shell(&cluster.folder, "! target/debug/billing 2>&1");
+            assert_contains(&refusal, "TIDINGS_CONNECT");
+            assert_contains(&refusal, "feature `server`");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! `tidings serve --test`, used as the test kits of the libraries use it.
 
+mod rust;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};

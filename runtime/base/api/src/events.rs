@@ -70,6 +70,14 @@ impl EventInfo {
         }
     }
 
+    /// The payload as it was published. It is empty if `data_base64` is invalid, which no node sends.
+    pub fn payload(&self) -> Vec<u8> {
+        match &self.data_base64 {
+            Some(encoded) => STANDARD.decode(encoded).unwrap_or_default(),
+            None => self.data.as_deref().map_or("null", RawValue::get).into(),
+        }
+    }
+
     /// Whether the event has no payload, and deletes its key.
     pub fn is_tombstone(&self) -> bool {
         self.data_base64.as_deref() == Some("")

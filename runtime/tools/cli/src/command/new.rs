@@ -22,6 +22,9 @@ pub(crate) struct Args {
     /// Language of the service
     #[arg(long)]
     lang: Language,
+    /// Leave the node out of a service in Rust, so that it builds faster
+    #[arg(long)]
+    thin: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,20 +46,28 @@ struct Template {
 }
 
 macro_rules! files {
-    ($folder:literal: $($name:literal),+) => {
+    ($($folder:literal: $($name:literal),+);+) => {
         &[
             ("README.md", include_str!("../../templates/README.md.in")),
-            $(($name, include_str!(concat!("../../templates/", $folder, "/", $name)))),+
+            $($(($name, include_str!(concat!("../../templates/", $folder, "/", $name)))),+),+
         ]
     };
 }
 
 const RUST: Template = Template {
-    files: files!("rust": ".gitignore", "tidings.project.toml", "Cargo.toml.in", "src/main.rs"),
+    files: files!("rust": ".gitignore", "tidings.project.toml", "Cargo.toml.in", "src/main.rs",
+        "src/tests.rs"),
     test: "cargo test",
     packed: "share/tidings/rust",
     library_in_project: "vendor/runtime/sdk/tidings",
     library_in_checkout: "runtime/sdk/tidings",
+};
+
+/// The same service without the feature `server`.
+const THIN_RUST: Template = Template {
+    files: files!("rust": ".gitignore", "tidings.project.toml", "src/main.rs";
+        "rust-thin": "Cargo.toml.in", "src/tests.rs"),
+    ..RUST
 };
 
 const PYTHON: Template = Template {
@@ -77,9 +88,16 @@ const TYPESCRIPT: Template = Template {
     library_in_checkout: "runtime/sdk/typescript",
 };
 
-pub(crate) fn run(context: &Context, Args { name, lang }: Args) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<(), CliError> {
     let template = match lang {
+        Language::Rust if thin => THIN_RUST,
         Language::Rust => RUST,
+        _ if thin => {
+            return Err(CliError::Usage {
+                what: "--thin is only for --lang rust".to_owned(),
+                help: "leave it out: a service in Python or TypeScript never contains a node",
+            });
+        }
         Language::Python => PYTHON,
         Language::Typescript => TYPESCRIPT,
     };

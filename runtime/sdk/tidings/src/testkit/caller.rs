@@ -1,0 +1,54 @@
+//! The calls of a test to its services, which panic where a program would get an error.
+
+use std::fmt;
+use std::time::Duration;
+
+use tidings_api::GroupInfo;
+
+use crate::event::Event;
+use crate::plan::Plan;
+use crate::publish::{Published, Publisher, Request};
+use crate::service::Service;
+use crate::state::Stateful;
+
+/// How long a test waits for a group to settle, by the clock of its node. By default, an event becomes a dead letter
+/// much earlier.
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// The events that a test reads at once.
+pub(super) const PAGE_EVENTS: usize = 1_000;
+
+/// The publisher of a test.
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) publisher: Publisher,
+    /// How long a request waits for its handler.
+    pub(super) timeout: Duration,
+}
+
+impl Caller {
+    pub(super) async fn publish<E: Event>(&self, event: E) -> Published {
+        let published = self.publisher.publish(&event).await;
+        published.unwrap_or_else(|error| panic!("publishing {}: {error}", E::TYPE))
+    }
+
+    pub(super) async fn state<S: Service + Stateful>(&self, key: impl fmt::Display) -> Option<S::State> {
+        self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    pub(super) async fn ask_state<S: Service + Stateful, E: Event>(&self, event: E) -> Option<S::State> {
+        let has_handler = S::plan(Plan::new()).declaration().handles(E::TOPIC, E::TYPE);
+        assert!(has_handler, "{} has no handler for {}", S::GROUP, E::TYPE);
+        let asked = self.publisher.ask_state::<S>(&event, self.timeout).await;
+        asked.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    pub(super) async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
+        let asked = self.publisher.ask(group, &request, self.timeout).await;
+        asked.unwrap_or_else(|error| panic!("{error}"))
+    }
+}
+
+/// Whether each event of a group is handled or a dead letter.
+pub(super) const fn is_settled(group: &GroupInfo) -> bool {
+    group.lag == 0 && group.redriven == 0
+}

@@ -1,0 +1,17 @@
+//! Tests the service on a node in memory.
+
+use tidings::testkit::TestNode;
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn orders_add_up() {
+    let node = TestNode::start(|| Totals).await;
+    for cents in [950, 50] {
+        // This publishes the event, and waits for its handler.
+        node.ask_state::<Totals>(OrderPlaced { customer: "ada".to_owned(), cents }).await;
+    }
+
+    let totals = node.published::<TotalChanged>().await;
+    assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);
+}
