@@ -36,6 +36,7 @@ mod sources;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::answer::Answer;
 use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Holder;
 use tidings_types::duplicate::Duplicate;
@@ -61,7 +62,6 @@ use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{Run, runs};
-use crate::request_table::Answer;
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
@@ -242,8 +242,9 @@ fn append_records(
         "each event gets an offset or is a duplicate"
     );
     if all.n_events > 0 {
-        // The share of the duplicates in the stored bytes is garbage. It is rounded down, because a span must have bytes.
-        let n_bytes = (uncompressed_bytes * records.stored_bytes()).div_ceil(records.n_bytes());
+        // The share of the duplicates in the stored bytes is garbage. Compression is limited to a ratio that leaves each
+        // event some bytes, which its span needs.
+        let n_bytes = uncompressed_bytes * records.stored_bytes() / records.n_bytes();
         let size = EventsSize {
             n_events: all.n_events.into(),
             stored_bytes: n_bytes as u64,

@@ -41,7 +41,7 @@ impl Scope {
 
     /// The entries of the groups within the scope.
     pub fn groups_in<'a, K: Borrow<str> + Ord, V>(
-        &'a self,
+        &self,
         by_group: &'a BTreeMap<K, V>,
     ) -> Vec<(&'a K, &'a V)> {
         match self {

@@ -1,0 +1,135 @@
+//! The questions that an instance asks the leader, because it has no replica to read.
+//!
+//! Questions and answers are JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidings_types::cell::CellSettings;
+use tidings_types::disk_share::DiskShares;
+use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
+use tidings_types::name::{GroupName, TopicName};
+use tokio::time::{Instant, sleep};
+
+use crate::catalog::topics::VisibleTopic;
+use crate::cluster::{KeyQuery, Wait};
+use crate::error::CommandError;
+use crate::messages::peer_message::{PeerReply, PeerRequest};
+use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
+use crate::status::condition::LastError;
+use crate::status::summary::ServiceSummary;
+
+/// The largest question. The leader keeps one report of each instance.
+pub const QUESTION_BYTES_MAX: usize = 256 * 1_024;
+
+/// A question of an instance for the leader.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Question {
+    /// Tells operators how the instance is. The answer is a [`ReportAnswer`].
+    Report(Box<InstanceReport>),
+    /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
+    View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
+    /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
+    Wait(Wait),
+    /// The answer is as in [`Cluster::position`](crate::cluster::Cluster::position). It is also `null` if the instance may not join the group.
+    Positions(GroupName),
+    /// The answer has the ids and names of the groups among these whose handlers also run in another process.
+    ServedElsewhere(BTreeSet<GroupName>),
+    /// The answer is as in [`Cluster::read_key`](crate::cluster::Cluster::read_key).
+    Key(KeyQuery),
+}
+
+/// The part of the replicated state that an instance needs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClusterView {
+    pub nodes: Vec<NodeId>,
+
+    /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
+    pub full_schedules: BTreeSet<TopicId>,
+    /// The shares of the disk. Of the holders, they have only topics to which the instance may publish.
+    pub disk_shares: DiskShares,
+    /// The topics of the question that exist and that the instance may use.
+    pub topics: Vec<VisibleTopic>,
+    /// The cell, with the shared topics that the instance may use.
+    pub cell: Option<CellSettings>,
+}
+
+/// An instance's own account of itself. Nothing in it is checked, so it is only for display.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InstanceReport {
+    pub program: Program,
+    /// Wall time of its start, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// Whether `/readyz` succeeds.
+    pub is_ready: bool,
+    pub is_draining: bool,
+    /// The services, by group.
+    pub services: BTreeMap<String, ServiceSummary>,
+    /// The services that have published, by topic.
+    pub publishers: BTreeMap<String, BTreeSet<String>>,
+    pub last_error: Option<LastError>,
+    /// Wall time of the last erasure for which it has forgotten its error texts.
+    pub erased_at_ms: u64,
+}
+
+impl InstanceReport {
+    /// Removes the texts that may quote an erased event.
+    pub fn forget_error_texts(&mut self) {
+        self.last_error = None;
+        for failures in self.services.values_mut().flat_map(|service| &mut service.undecodable) {
+            failures.last_error = ERASED_TEXT.to_owned();
+        }
+    }
+}
+
+/// The requests of the leader to an instance.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReportAnswer {
+    /// The groups whose services it has to restart.
+    pub restarts: BTreeSet<GroupName>,
+    /// Wall time of an erasure for which it has to forget its error texts.
+    pub erased_at_ms: Option<u64>,
+}
+
+/// The program that runs as an instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Program {
+    /// The name of its executable.
+    pub name: String,
+    /// Tells its builds apart during a deploy.
+    pub version: String,
+    /// The name of its machine or pod.
+    pub host: String,
+    pub pid: u32,
+}
+
+/// Asks the leader.
+///
+/// # Errors
+/// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`], or the question is too large.
+pub(crate) async fn ask<T: DeserializeOwned>(
+    pubsub: &PubSubClient,
+    question: &Question,
+) -> Result<T, CommandError> {
+    let question = serde_json::to_vec(question).expect("questions are plain data");
+    if question.len() > QUESTION_BYTES_MAX {
+        return Err(CommandError::NotProposed);
+    }
+    let request = PeerRequest::Instance(question.into());
+    let deadline = Instant::now() + LEADER_WAIT_MAX;
+    loop {
+        match pubsub.ask_leader(request.clone(), CALL_TIMEOUT).await {
+            Ok(PeerReply::Part { part, .. }) => {
+                return serde_json::from_slice(&part).map_err(|_| CommandError::Unknown);
+            }
+            Err(error @ CommandError::Call(_)) => return Err(error),
+            _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
+            _ => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}

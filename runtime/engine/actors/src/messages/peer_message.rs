@@ -1,0 +1,148 @@
+//! Messages between the PubSub actors of two processes. An instance may send only a few of them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_core::Message;
+use tidings_types::id::ProcessId;
+use tidings_types::layout::entry::CommitMark;
+use tidings_types::offset::LogIndex;
+
+use crate::time::clock_agreement::ClockReading;
+
+/// A message between two processes of a cluster. It is encoded with bincode, so variants may only be added at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PeerMessage {
+    /// A message from one process to another process.
+    Process(Message),
+    Request {
+        /// The id of the request, which is returned in the reply.
+        id: u64,
+        request: PeerRequest,
+    },
+    /// The reply to a request; `None` if only the leader could answer, and the sender does not lead. Then it has done
+    /// nothing.
+    Reply { id: u64, reply: Option<PeerReply> },
+    /// The sender is shutting down. Until it is drained, it needs a majority to commit the outcomes
+    /// of its handlers.
+    ShuttingDown { is_drained: bool },
+    /// The receiver was removed from the cluster for good.
+    Removed,
+    /// Asks for the receiver's wall time.
+    AskTime {
+        /// Monotonic time of the sender; returned in the answer.
+        asked: Duration,
+    },
+    /// The answer to `AskTime`.
+    Time { asked: Duration, reading: ClockReading },
+    /// The sender has halted and is about to exit. It will not start on its data directory again.
+    Halted { reason: String },
+    /// From an instance that the sender hosts to the leader.
+    FromHosted(RelayedLink, RelayedEvent),
+    /// From the leader to an instance that the receiver hosts.
+    ToHosted(RelayedLink, RelayedEvent),
+    /// Relayed events of this many bytes have arrived since the last message of this kind.
+    RelayReceived { n_bytes: u64 },
+}
+
+/// Identifies a link that a node relays for an instance. Events of an earlier link are dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayedLink {
+    /// The hosted instance.
+    pub process: ProcessId,
+    pub number: u64,
+}
+
+/// The news of a relayed link. Only the host opens a link, and it answers the leader's `Close` with its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayedEvent {
+    Open,
+    /// An encoded [`PeerMessage`].
+    Message(#[serde(deserialize_with = "shared_bytes")] Bytes),
+    Close,
+}
+
+impl RelayedEvent {
+    /// The bytes that count towards the window.
+    pub const fn n_bytes(&self) -> usize {
+        match self {
+            Self::Message(body) => size_of::<RelayedLink>() + body.len(),
+            Self::Open | Self::Close => size_of::<RelayedLink>(),
+        }
+    }
+}
+
+/// A request from one node to another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PeerRequest {
+    /// The last committed log entry. Only the leader knows it, and tells it only to a node whose
+    /// committed entries it has. Otherwise that node would answer reads from another history.
+    CommitIndex(CommitMark),
+    /// An HTTP request for the leader, in the layout of the gateway.
+    Http(Bytes),
+    /// A question for the admin of the node. Question and reply are JSON.
+    Admin(Bytes),
+    /// The groups of which the node could take more events. The reply is a list of names in JSON.
+    ServedGroups,
+    /// A [question](crate::instance::question) of an instance for the leader.
+    Instance(Bytes),
+    /// An HTTP request that only the receiver can answer, in the layout of the gateway.
+    HttpForPeer(Bytes),
+    /// The shared topics whose backlog the cell has yet to read from the broker. The reply is a list of names in JSON.
+    TopicsBehindBroker,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PeerReply {
+    CommitIndex(LogIndex),
+    /// A part of an HTTP response, or of JSON.
+    Part {
+        part: Bytes,
+        is_last: bool,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::codec::{decode, encode};
+
+    use super::*;
+
+    /// Nodes of different versions must understand each other.
+    #[test]
+    fn layout_is_pinned() {
+        let part = Bytes::from_static(b"ab");
+        let mark = CommitMark { index: LogIndex::new(9), timeline: None };
+        let question = PeerRequest::Admin(Bytes::from_static(b"a"));
+        let messages: [(PeerMessage, &[u8]); 8] = [
+            (PeerMessage::Removed, &[4, 0, 0, 0]),
+            (
+                PeerMessage::Request { id: 7, request: PeerRequest::ServedGroups },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0],
+            ),
+            (PeerMessage::Process(Message::IsLeader), &[0, 0, 0, 0, 2, 0, 0, 0]),
+            (
+                PeerMessage::Request { id: 7, request: PeerRequest::CommitIndex(mark) },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0],
+            ),
+            (PeerMessage::Reply { id: 7, reply: None }, &[2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0]),
+            (
+                PeerMessage::Reply { id: 7, reply: Some(PeerReply::Part { part, is_last: true }) },
+                &[
+                    2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0,
+                    b'a', b'b', 1,
+                ],
+            ),
+            (PeerMessage::ShuttingDown { is_drained: true }, &[3, 0, 0, 0, 1]),
+            (
+                PeerMessage::Request { id: 7, request: question },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a'],
+            ),
+        ];
+        for (message, bytes) in messages {
+            assert_eq!(encode(&message), bytes, "{message:?}");
+            assert_eq!(decode(bytes), Ok(message));
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! A service as its process sees it: its description, its policies, and the events that its handlers take.
+
+mod event_source;
+pub mod headers;
+pub(crate) mod policy;
+pub mod row_edits;
+pub(crate) mod spec;
+pub(crate) mod worker_events;
+
+pub use event_source::EventSource;
+pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
+pub use spec::{Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler};
+pub use worker_events::{WorkerEvents, WorkerParts};

@@ -1,0 +1,155 @@
+//! The leader's answers to the [questions](tidings_actors::instance::question) of instances.
+//!
+//! An instance learns nothing of the topics that its credential does not name.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use tidings_actors::catalog::topics::VisibleTopic;
+use tidings_actors::cluster::{Goal, ReadStateError, Wait, WaitEnd};
+use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
+use tidings_replica::Replica;
+use tidings_state_machine::StateMachine;
+use tidings_types::credential::Permissions;
+use tidings_types::disk_share::Holder;
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::name::{GroupName, TopicName};
+
+use crate::bridges::Bridges;
+use crate::instances::links::InstanceLinks;
+use crate::replica::group_position;
+use crate::storage::keyed_state::KeyLookup;
+
+/// The answer to a question.
+pub(crate) enum Answer {
+    Ready(Value),
+    /// It has to be read from the store.
+    Key(KeyLookup),
+    /// It is known when this wait ends.
+    Later(Wait),
+}
+
+/// The facts beside the replicated state from which the leader answers.
+pub(crate) struct Sources<'a> {
+    pub(crate) links: &'a InstanceLinks,
+    pub(crate) bridges: &'a Bridges,
+    /// Wall time of the last erasure, or 0.
+    pub(crate) erased_at_ms: u64,
+}
+
+/// Answers the question of an instance; `None` if the instance is closed or its credential is revoked.
+pub(crate) fn answer(
+    sources: &Sources<'_>,
+    replica: &Replica,
+    instance: NodeId,
+    question: Question,
+) -> Option<Answer> {
+    let state = replica.state();
+    // An instance without a credential is hosted by a node, and only sends reports.
+    let none = Permissions::default();
+    let permissions = match &state.instance(instance)?.credential {
+        Some(name) => &state.credential(name)?.permissions,
+        None => &none,
+    };
+    Some(Answer::Ready(match question {
+        Question::Key(query) => {
+            let is_allowed = permissions.may_join(&query.group);
+            match if is_allowed {
+                KeyLookup::resolve(query, state)
+            } else {
+                Err(ReadStateError::Forbidden)
+            } {
+                Ok(lookup) => return Some(Answer::Key(lookup)),
+                Err(error) => json!(Err::<(), _>(error)),
+            }
+        }
+        Question::Report(report) => json!(take_report(sources, instance, *report)),
+        Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
+        Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
+        Question::Wait(mut wait) => {
+            // An instance gets only its own answers, whichever caller it names.
+            if let Goal::Answered { caller, .. } = &mut wait.goal {
+                *caller = Some(state.instance(instance)?.credential.clone()?);
+            }
+            return Some(Answer::Later(wait));
+        }
+        Question::Positions(group) => {
+            let position = group_position(state, &group, &sources.bridges.topics_behind_broker());
+            json!(position.filter(|_| permissions.may_join(&group)))
+        }
+        Question::ServedElsewhere(mut groups) => {
+            groups.retain(|group| permissions.may_join(group));
+            json!(served_elsewhere(sources.links, state, instance, &groups))
+        }
+    }))
+}
+
+fn take_report(
+    sources: &Sources<'_>,
+    instance: NodeId,
+    mut report: InstanceReport,
+) -> ReportAnswer {
+    let texts_since_ms = report.started_ms.max(report.erased_at_ms);
+    let erased_at_ms = Some(sources.erased_at_ms).filter(|&at_ms| at_ms > texts_since_ms);
+    if erased_at_ms.is_some() {
+        report.forget_error_texts();
+    }
+    ReportAnswer { restarts: sources.links.set_report(instance, report), erased_at_ms }
+}
+
+fn view(
+    replica: &Replica,
+    permissions: &Permissions,
+    mut topics: BTreeSet<TopicName>,
+    groups: &BTreeSet<GroupId>,
+) -> ClusterView {
+    let state = replica.state();
+    topics.retain(|name| permissions.may_use(name));
+    for (group, read) in groups.iter().filter_map(|&group| state.group_topics(group)) {
+        let names = read.filter_map(|topic| state.topic_name(topic));
+        topics.extend(names.filter(|name| permissions.may_consume(group, name)).cloned());
+    }
+    let describe = |name: TopicName| {
+        let id = state.topic_id(&name)?;
+        Some(VisibleTopic { may_publish: permissions.may_publish(&name), name, id })
+    };
+    let may_publish =
+        |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
+    let may_use =
+        |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_use(name));
+    let mut disk_shares = state.disk_shares().clone();
+    disk_shares
+        .used_up
+        .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_use(id)));
+    disk_shares.overdrafts.retain(|group, _| permissions.may_join(group));
+    let mut cell = state.cell_settings();
+    cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
+    ClusterView {
+        cell,
+        nodes: replica.members().into_keys().collect(),
+
+        full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
+        disk_shares,
+        topics: topics.into_iter().filter_map(describe).collect(),
+    }
+}
+
+/// The groups among `names` that a member other than `asker` serves. A node that is a member counts as serving. If its
+/// handlers block too, it stays in the group, because the instance has left.
+fn served_elsewhere(
+    links: &InstanceLinks,
+    state: &StateMachine,
+    asker: NodeId,
+    names: &BTreeSet<GroupName>,
+) -> Vec<(GroupId, GroupName)> {
+    let serves = |member: NodeId, group: &GroupName| {
+        let report = links.describe(member).and_then(|it| it.report);
+        let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
+        member != asker
+            && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))
+    };
+    let groups = names.iter().filter_map(|name| state.group(name));
+    let served =
+        groups.filter(|group| group.members.iter().any(|member| serves(member.node, &group.name)));
+    served.map(|group| (group.id, group.name)).collect()
+}
