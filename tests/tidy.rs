@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 27] = [
+const LAYERS: [(&str, &str); 28] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -27,6 +27,7 @@ const LAYERS: [(&str, &str); 27] = [
     ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/link", "tidings-link"),
     ("runtime/engine/node", "tidings-node"),
+    ("runtime/operate/http", "tidings-http"),
     ("runtime/operate/admin", "tidings-admin"),
     ("runtime/operate/gateway", "tidings-gateway"),
     ("runtime/sdk/derive", "tidings-derive"),
@@ -109,10 +110,11 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 11] = [
+const EDGES: [&str; 12] = [
     "runtime/sdk/bridges/",
     "runtime/engine/link/",
     "runtime/engine/node/",
+    "runtime/operate/http/",
     "runtime/operate/gateway/",
     "runtime/tools/client/",
     "runtime/tools/launcher/",

@@ -8,7 +8,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tidings::Event;
 use tidings::api::GroupInfo;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_benches::{Result, peak_resident_mib};
 use tidings_client::{Connection, JSON, PublishOutcome};
 use tidings_launcher::process::{NodeCommand, NodeProcess};

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use serde::Deserialize;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_benches::Result;
 
 use crate::Figure;

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fmt, io};
 
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_benches::Result;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};

@@ -24,7 +24,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use mimalloc::MiMalloc;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_benches::{Result, cpu_time, resident_mib};
 
 use crate::client::Load;

@@ -26,6 +26,7 @@ mod credentials;
 mod dead_letters;
 mod endpoint;
 mod erasures;
+pub mod error_codes;
 mod events;
 mod fields;
 mod groups;

@@ -107,15 +107,22 @@ pub enum StartError {
 /// [`StartError::Connect`] if the credential is refused or no node is reached within
 /// [`INSTANCE_START_TIMEOUT`](tidings_types::limits::INSTANCE_START_TIMEOUT), [`StartError::DataDir`], or the
 /// errors of services with invalid options.
+pub fn start(options: InstanceOptions) -> BoxFuture<'static, Result<RunningInstance, StartError>> {
+    start_with_clock(options, Arc::new(SystemClock))
+}
+
+/// As [`start`], with the clock of a test.
 // Every crate that awaits an async function compiles it again, here with all actors and links. A boxed
 // future is compiled only in this crate, and with this crate's optimization.
 #[inline(never)]
-pub fn start(options: InstanceOptions) -> BoxFuture<'static, Result<RunningInstance, StartError>> {
+pub fn start_with_clock(
+    options: InstanceOptions,
+    clock: Arc<dyn Clock>,
+) -> BoxFuture<'static, Result<RunningInstance, StartError>> {
     Box::pin(async move {
         let threads =
             Threads::start(N_CORE_THREADS, BLOCKING_THREADS_MAX).map_err(StartError::Threads)?;
-        let instance =
-            start_on(options, Arc::new(SystemClock), threads.runtimes(), TlsDialer).await?;
+        let instance = start_on(options, clock, threads.runtimes(), TlsDialer).await?;
         info!(instance = %instance.handle.id(), "instance started");
         Ok(RunningInstance { _threads: Some(threads), ..instance })
     })

@@ -3,4 +3,5 @@
 pub(crate) mod agreed_clock;
 pub mod clock;
 pub mod clock_agreement;
+pub mod skipping_clock;
 pub(crate) mod timer;

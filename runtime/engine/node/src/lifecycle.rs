@@ -32,9 +32,10 @@ use tidings_actors::process::Profile;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_actors::time::clock::SystemClock;
+use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_core::Output;
-use tidings_link::certs::cluster_id;
-use tidings_link::{Carrier, LinkError, LinkOptions, Links};
+use tidings_link::cluster::certs::cluster_id;
+use tidings_link::cluster::{Carrier, LinkError, LinkOptions, Links};
 use tidings_log::{
     Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle, WriterThread,
 };
@@ -68,7 +69,6 @@ use crate::peers::watchdog::hand_over_while_stuck;
 use crate::replica::ToReplica;
 use crate::storage::log_writer::LogWriter;
 use crate::storage::scrub::{Files, scrub};
-use crate::test_mode::SkippingClock;
 
 /// Options of a node.
 #[derive(Clone, Debug)]
@@ -91,9 +91,8 @@ pub struct NodeOptions {
     pub relaxed: bool,
     /// The highest cluster version to which this node agrees; at most [`ClusterVersion::NEWEST`].
     pub version_max: ClusterVersion,
-    /// Allows [`NodeHandle::advance_time`]. Only for a lone node without a port for instances, because other
-    /// processes would not follow.
-    pub can_skip_time: bool,
+    /// The clock of a node in test mode, whose time a test can advance.
+    pub test_clock: Option<Arc<SkippingClock>>,
     /// How long shutdown waits for running handlers.
     pub drain_timeout: Duration,
     /// Bytes of events that this node holds for delivery while it leads.
@@ -154,7 +153,7 @@ impl NodeOptions {
             cell: None,
             relaxed: false,
             version_max: ClusterVersion::NEWEST,
-            can_skip_time: false,
+            test_clock: None,
             drain_timeout: DRAIN_TIMEOUT,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             retention: Retention::FOREVER,
@@ -256,7 +255,7 @@ pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<RunningNode, Sta
 
 async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> {
     check_services(&options.services, options.node.into())?;
-    let test_clock = options.can_skip_time.then(|| Arc::new(SkippingClock::start()));
+    let test_clock = options.test_clock.clone();
     let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
     let started = clock.now();
     let drain_timeout = options.drain_timeout;

@@ -16,7 +16,7 @@ use tidings_actors::messages::address::Address;
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pending_requests::PeerResult;
 use tidings_core::Output;
-use tidings_link::{Carrier, LinkInfo};
+use tidings_link::cluster::{Carrier, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::seam::Clock;

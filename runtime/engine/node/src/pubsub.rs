@@ -19,7 +19,7 @@ use tidings_actors::messages::to_pubsub::{CommandPort, ToPubSub};
 use tidings_core::compression::CompressionJob;
 use tidings_core::{Leader, Output};
 use tidings_link::LinkEvent;
-use tidings_link::remote::{BoxedDowncastErr, SerializedMessage, frame};
+use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
 use tidings_replica::Damage;

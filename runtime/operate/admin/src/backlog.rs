@@ -4,9 +4,9 @@ use tidings_api::{
     BacklogInfo, CircuitBreakerInfo, GroupInfo, UnhealthyMemberInfo, WaitInfo, WaitReason,
     WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo, time_text,
 };
-use tidings_node::storage::reader::{EventReader};
-use tidings_node_core::{backlog};
-use tidings_node_core::backlog::{Backlog};
+use tidings_node::storage::reader::EventReader;
+use tidings_node_core::backlog;
+use tidings_node_core::backlog::Backlog;
 use tidings_types::offset::Offset;
 
 /// A backlog as the API shows it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{InstanceInfo, NodeInfo, time_text};
-use tidings_link::LinkInfo;
+use tidings_link::cluster::LinkInfo;
 use tidings_node::handle::reports::{NodeReport, Scope};
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
 use tidings_types::id::{GroupId, NodeId};

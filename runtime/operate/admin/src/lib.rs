@@ -9,7 +9,6 @@
 
 mod admin;
 pub mod error;
-pub mod handler_journal;
 
 // The methods of `Admin`.
 mod audit;

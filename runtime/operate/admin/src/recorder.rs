@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings_actors::telemetry::incidents::{IncidentKind, IncidentSink};
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
-use tidings_node::observer::{Observer};
+use tidings_node::observer::Observer;
 use tidings_node_core::{NodeNote, Notice, PauseReason};
 use tidings_types::effect::Effect;
 use tidings_types::event::NewEvent;

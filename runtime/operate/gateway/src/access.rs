@@ -14,14 +14,14 @@ use axum::http::{HeaderMap, Uri, header};
 use subtle::ConstantTimeEq;
 use tidings_actors::instance::Secret;
 use tidings_api::Permission;
+use tidings_api::error_codes;
+use tidings_http::limits::TOKEN_BYTES_MIN;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_types::credential::Role;
 
 use crate::caller::{Action, Caller, invalid_secret};
-use crate::error_codes;
 use crate::identity::Identity;
-use crate::limits::TOKEN_BYTES_MIN;
 use crate::params::{group, topic};
 use crate::problem::Problem;
 use crate::routes::Matched;

@@ -5,11 +5,11 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::MethodRouter;
 use tidings_actors::error::CommandError;
+use tidings_api::error_codes;
 use tidings_node::http_consumers::{LeaseError, LeaseId};
 
 use crate::api::Api;
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::forward::{IsForwarded, read_response, write_request};
 use crate::limits::{COMMAND_BYTES_MAX, REPORT_BYTES_MAX};
 use crate::params::PathParams;

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_actors::error::CommandError;
+use tidings_api::error_codes;
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, time_text};
 use tidings_cloudevents::percent;
@@ -26,7 +27,6 @@ use tracing::warn;
 
 use crate::api::Api;
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
 use crate::limits::{BODY_BYTES_MAX, COMMAND_BYTES_MAX};

@@ -9,13 +9,14 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
+use tidings_api::error_codes;
+use tidings_http::limits::BODY_TIMEOUT;
 use tidings_node::credentials::shares::Reservation;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::error_codes;
-use crate::limits::{BODIES_BYTES_MAX, BODY_TIMEOUT};
+use crate::limits::BODIES_BYTES_MAX;
 use crate::problem::Problem;
 
 /// The memory budget that all bodies share. Cheap to clone.

@@ -3,6 +3,7 @@
 use axum::http::{Extensions, HeaderMap, header};
 use tidings_actors::error::CommandError;
 use tidings_actors::instance::Secret;
+use tidings_api::error_codes;
 use tidings_api::time_text;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
@@ -11,7 +12,6 @@ use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::share::{Share, ShareExceeded};
 use tokio::time::timeout;
 
-use crate::error_codes;
 use crate::event_request::EventRequest;
 use crate::identity::Identity;
 use crate::limits::{BRIEF_PARSE_BYTES_MAX, CHECK_TIMEOUT};

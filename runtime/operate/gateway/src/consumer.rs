@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tidings_actors::instance::question::Program;
 use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
+use tidings_api::error_codes;
 use tidings_api::{
     ClientRequest, HandlerRequest, LastResort, LeaseRequest, PlanRequest, RetryPolicyRequest,
     StartPosition,
@@ -31,7 +32,6 @@ use tidings_types::seam::millis;
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::limits::{
     BACK_OFF_MS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
     LEASE_WAIT_MS_DEFAULT, STALL_MS,

@@ -8,6 +8,7 @@ use tidings_actors::publish::RawPublisher;
 use tidings_actors::service::headers::of_emitted;
 use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_api::EmittedEvent;
+use tidings_api::error_codes;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
@@ -22,7 +23,6 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
 
 use crate::caller::{Action, Caller};
-use crate::error_codes;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{json_problem, read_one};
 use crate::problem::Problem;

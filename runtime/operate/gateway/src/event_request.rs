@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
+use tidings_api::error_codes;
 use tidings_api::{EventBody, Text};
 use tidings_cloudevents::attribute::TRACE_CONTEXT;
 use tidings_cloudevents::{BadCloudEvent, Binding, CloudEvent, Fields};
@@ -19,7 +20,6 @@ use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::layout::headers::{self, ReplyAddress};
 use tidings_types::name::GroupName;
 
-use crate::error_codes;
 use crate::limits::{REQUEST_ENCODED_BYTES_MAX, TRACE_HEADER_BYTES_MAX};
 use crate::payload::payload;
 use crate::problem::Problem;

@@ -15,12 +15,12 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use tidings_actors::instance::Secret;
+use tidings_api::error_codes;
 use tidings_node::handle::NodeHandle;
 use tidings_types::codec::{decode, encode};
 use tidings_types::id::NodeId;
 
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::identity::Identity;
 use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;

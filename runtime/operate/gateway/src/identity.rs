@@ -2,10 +2,10 @@
 
 use axum::http::Extensions;
 use serde::{Deserialize, Serialize};
+use tidings_api::error_codes;
 use tidings_types::credential::{Permissions, Role};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 
-use crate::error_codes;
 use crate::problem::Problem;
 
 /// Who a caller is, and what it may read. The default may read nothing, so a request that has lost its identity reveals

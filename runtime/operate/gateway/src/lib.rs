@@ -4,13 +4,10 @@
 //! except 504 and 500, after which the events may be stored. All errors are problems (RFC 9457)
 //! with a stable code, including the errors for missing routes and for panics.
 //!
-//! There are no actors here, only tasks on the node's core runtime, so a handler that blocks its
-//! thread cannot delay a probe or a publish. Users' routes run on the application's runtime.
+//! The server below it is `tidings-http`, which instances use too.
 
 // In dependency order: each module uses only the modules above it.
 pub mod limits;
-
-pub mod error_codes;
 
 pub mod problem;
 
@@ -55,17 +52,7 @@ mod access;
 
 mod audit;
 
-mod user_routes;
-
-mod instance;
-
-mod connections;
-
 mod request_handler;
-
-mod client_timeouts;
-
-mod tls;
 
 pub mod serve;
 

@@ -1,8 +1,9 @@
-//! All limits of the HTTP API, checked against the limits of the runtime.
+//! The limits of the HTTP API, checked against the limits of the runtime.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use tidings_http::limits::{CONNECTIONS_MAX, HEAD_BYTES_MAX};
 use tidings_types::limits::{EVENT_BYTES_MAX, FRAME_BYTES_MAX, NODE_ADMITTED_BYTES_MAX};
 
 const KIB: usize = 1024;
@@ -94,67 +95,9 @@ pub const REPORT_EMITTED_BYTES_MAX: usize = 4 << 20;
 /// How often the credential of a waiting request is checked again.
 pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Largest head of a request: request line and headers.
-pub const HEAD_BYTES_MAX: usize = 16 * KIB;
-/// Read buffer of one connection.
-pub const READ_AHEAD_BYTES_MAX: usize = 256 * KIB;
-/// Time for a new client to send the head of its first request.
-pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time from a response to the complete head of the next request.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time to send a request's body.
-pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client may read nothing of a response.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the server keeps reading after an error response, so that the client sees it and no
-/// reset.
-pub const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most bytes that are discarded meanwhile.
-pub const LINGER_BYTES_MAX: usize = 8 * MIB;
 /// How long a publish waits for admission before the response is "busy".
 pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `/metrics` waits for the node's gauges; after that it shows their last values.
 pub const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time until a user's route must start its response.
-pub const USER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most concurrent requests to users' routes.
-pub const USER_REQUESTS_MAX: usize = 1_024;
-/// Largest error text of a user's route that becomes the detail of a problem.
-pub const USER_ERROR_BYTES_MAX: usize = 16 * KIB;
-/// Largest response of a user's route that is buffered before it is sent.
-pub const USER_ANSWER_BYTES_MAX: usize = MIB;
-
 /// Most clients that watch the system live.
 pub const LIVE_VIEWERS_MAX: usize = 64;
-/// Most connections, if the process may open enough files.
-pub const CONNECTIONS_MAX: usize = 4_096;
-/// Open files for each connection: at most 1/2 of the process's open files are connections.
-pub const FILES_PER_CONNECTION: usize = 2;
-/// The divisor of the share of one address: an address other than loopback may hold 1/4 of all permits for connections
-/// without a credential.
-pub const ADDRESS_SHARE: usize = 4;
-/// The divisor of the share of guests, which are new clients and probes: 1/4 of all connections are kept for them.
-pub const GUEST_SHARE: usize = 4;
-/// Most connections that are kept for guests.
-pub const GUESTS_KEPT_MAX: usize = 64;
-/// Time for a new client to send its request, if other clients wait for its connection.
-pub const GUEST_GRACE: Duration = Duration::from_millis(50);
-/// How long a connection may be idle, if other clients need its permit.
-pub const IDLE_GRACE: Duration = Duration::from_secs(1);
-/// How long a connection may be idle after its credential was revoked.
-pub const REVOKED_GRACE: Duration = Duration::from_millis(500);
-/// How often the node looks for room while it has no room for another connection.
-pub const ROOM_WAIT: Duration = Duration::from_millis(20);
-/// Length of the kernel's accept queue.
-pub const BACKLOG: u32 = 1_024;
-/// First pause after the system refused to accept a connection; it doubles each time.
-pub const ACCEPT_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Longest such pause.
-pub const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Shortest token that is accepted.
-pub const TOKEN_BYTES_MIN: usize = 16;
-
-const _: () = assert!(
-    HEAD_BYTES_MAX < READ_AHEAD_BYTES_MAX,
-    "a head that is allowed must fit into the read-ahead buffer"
-);

@@ -6,11 +6,11 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Uri, header};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tidings_api::error_codes::{self, ErrorCode};
 use tidings_cloudevents::json as envelope;
 use tidings_types::name::{BadName, CredentialName, GroupName, ScheduleName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::error_codes::{self, ErrorCode};
 use crate::page::Format;
 use crate::problem::Problem;
 

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
+use tidings_api::error_codes;
 use tidings_api::json;
 
-use crate::error_codes;
 use crate::problem::Problem;
 
 /// The bytes to store.

@@ -1,17 +1,16 @@
-//! The format of all HTTP errors: problem+json (RFC 9457) with a stable code.
+//! Gives each error of a node its code, and so its status.
 
-use std::time::Duration;
+use std::ops::Deref;
 
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tidings_actors::error::{CallError, CommandError};
 use tidings_admin::error::{
     EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
     StateError,
 };
-use tidings_api::FieldError;
-use tidings_api::routes::ExplainCode;
+use tidings_api::error_codes::{self, ErrorCode};
 use tidings_core::error::PublishError;
+use tidings_http::error_response::ErrorResponse;
 use tidings_node::error::ReadError;
 use tidings_node::http_consumers::LeaseError;
 use tidings_schema::{InvalidSchema, Refusal};
@@ -21,156 +20,72 @@ use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
 use tidings_types::share::ShareExceeded;
 
-use crate::error_codes::{self, ErrorCode};
-
-pub const PROBLEM_JSON: &str = "application/problem+json";
-
-/// Value of `retry-after` when the node is busy.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-
-/// An error response.
+/// The [`ErrorResponse`] for an error of a node. It is a type of this crate, so that `?` can convert those errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    code: &'static ErrorCode,
-    status: u16,
-    retry: RetryClass,
-    detail: String,
-    line: Option<usize>,
-    start: Option<u64>,
-    errors: Vec<FieldError>,
-}
+pub struct Problem(ErrorResponse);
 
 impl Problem {
     /// An error with the status and the retry advice of its code. `detail` names the cause and the limit.
     pub fn new(code: &'static ErrorCode, detail: impl Into<String>) -> Self {
-        let status = code.status;
-        let retry = code.retry;
-        Self {
-            code,
-            status,
-            retry,
-            detail: detail.into(),
-            line: None,
-            start: None,
-            errors: Vec::new(),
-        }
+        Self(ErrorResponse::new(code, detail))
     }
 
     /// Adds the line of the bad event in a batch, counted from 1.
     #[must_use]
-    pub fn at_line(mut self, line: usize) -> Self {
-        self.detail = format!("line {line}: {}", self.detail);
-        self.line = Some(line);
-        self
+    pub fn at_line(self, line: usize) -> Self {
+        Self(self.0.at_line(line))
     }
 
     /// Says which part of the request is wrong, such as `emit 2 of users@7`.
     #[must_use]
-    pub(crate) fn at_part(mut self, part: &str) -> Self {
-        self.detail = format!("{part}: {}", self.detail);
-        self
+    pub(crate) fn at_part(self, part: &str) -> Self {
+        Self(self.0.at_part(part))
     }
+}
 
-    /// An error of a user's route, which keeps its own status.
-    pub(crate) fn of_service(status: StatusCode, detail: String) -> Self {
-        let retry = match status.as_u16() {
-            429 | 503 => RetryClass::SameRequest,
-            400..500 => RetryClass::Never,
-            _ => RetryClass::Unknown,
-        };
-        Self { status: status.as_u16(), retry, ..Self::new(error_codes::SERVICE_ERROR, detail) }
-    }
+impl Deref for Problem {
+    type Target = ErrorResponse;
 
-    pub fn code(&self) -> &'static ErrorCode {
-        self.code
-    }
-
-    pub fn status(&self) -> StatusCode {
-        StatusCode::from_u16(self.status).expect("each row has a status that HTTP knows")
-    }
-
-    pub fn detail(&self) -> &str {
-        &self.detail
-    }
-
-    fn retry_after(&self) -> Option<Duration> {
-        matches!(self.status, 429 | 503).then_some(RETRY_AFTER)
-    }
-
-    fn body(&self) -> Vec<u8> {
-        let body = tidings_api::Problem {
-            kind: ExplainCode::path(self.code.code),
-            title: self.code.title.to_owned(),
-            status: self.status,
-            detail: self.detail.clone(),
-            code: self.code.code.to_owned(),
-            retry: self.retry.as_str().to_owned(),
-            help: Some(self.code.help.to_owned()),
-            retry_after_ms: self.retry_after().map(|wait| wait.as_secs() * 1_000),
-            line: self.line.map(|line| line as u64),
-            start: self.start,
-            errors: self.errors.clone(),
-        };
-        serde_json::to_vec(&body).expect("a struct of text and numbers is always JSON")
+    fn deref(&self) -> &ErrorResponse {
+        &self.0
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let mut response = (self.status(), self.body()).into_response();
-        let mut set = |name: HeaderName, value| response.headers_mut().insert(name, value);
-        set(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-        if let Some(wait) = self.retry_after() {
-            set(header::RETRY_AFTER, wait.as_secs().into());
-        }
-        if self.status == StatusCode::UNAUTHORIZED.as_u16() {
-            set(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        response
+        self.0.into_response()
+    }
+}
+
+impl From<ErrorResponse> for Problem {
+    fn from(response: ErrorResponse) -> Self {
+        Self(response)
     }
 }
 
 impl From<&PublishError> for Problem {
     fn from(error: &PublishError) -> Self {
-        let code = error_codes::find(error.code()).unwrap_or(error_codes::PUBLISH_REFUSED);
-        let status = match error {
-            PublishError::BadEvent(BadEvent::TooLarge { .. }) => 413,
-            &PublishError::Refused(Refused::ShareExceeded(exceeded)) => return exceeded.into(),
-            // Decided by the retry class, so that new kinds of refusal keep the promise about
-            // statuses too.
-            PublishError::Refused(refused) => match refused.retry() {
-                RetryClass::Never => 422,
-                RetryClass::AfterRefresh => 404,
-                RetryClass::SameRequest => 503,
-                RetryClass::Unknown => 504,
-            },
-            _ => code.status,
-        };
-        Self { status, retry: error.retry(), ..Self::new(code, error.to_string()) }
+        Self(error.into())
     }
 }
 
 impl From<ShareExceeded> for Problem {
     fn from(exceeded: ShareExceeded) -> Self {
-        let code = match exceeded.share.retry() {
-            RetryClass::SameRequest => error_codes::SHARE_EXCEEDED,
-            _ => error_codes::SHARE_FULL,
-        };
-        Self::new(code, exceeded.to_string())
+        Self(exceeded.into())
     }
 }
 
 impl From<InvalidSchema> for Problem {
     fn from(invalid: InvalidSchema) -> Self {
-        let problem = Self::new(error_codes::BAD_SCHEMA, invalid.to_string());
-        Self { errors: vec![invalid.field_error()], ..problem }
+        let response = ErrorResponse::new(error_codes::BAD_SCHEMA, invalid.to_string());
+        Self(response.with_errors(vec![invalid.field_error()]))
     }
 }
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        let problem = Self::new(error_codes::SCHEMA_MISMATCH, refusal.to_string());
-        Self { errors: refusal.errors, ..problem }
+        let response = ErrorResponse::new(error_codes::SCHEMA_MISMATCH, refusal.to_string());
+        Self(response.with_errors(refusal.errors))
     }
 }
 
@@ -240,9 +155,9 @@ impl From<&ReadError> for Problem {
             ReadError::NoSuchTopic { .. } => {
                 Self::new(error_codes::UNKNOWN_TOPIC, error.to_string())
             }
-            ReadError::BelowStart { start, .. } => {
-                Self { start: Some(*start), ..Self::new(error_codes::GONE, error.to_string()) }
-            }
+            ReadError::BelowStart { start, .. } => Self(
+                ErrorResponse::new(error_codes::GONE, error.to_string()).with_start(Some(*start)),
+            ),
             ReadError::AtBroker { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
             ReadError::OutOfDescriptors => {
                 Self::new(error_codes::OUT_OF_DESCRIPTORS, error.to_string())
@@ -353,9 +268,9 @@ impl From<&FindError> for Problem {
         match error {
             FindError::NotFound { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
             FindError::Ambiguous { .. } => Self::new(error_codes::AMBIGUOUS_ID, error.to_string()),
-            &FindError::OtherHistory { start, .. } => {
-                Self { start, ..Self::new(error_codes::OTHER_HISTORY, error.to_string()) }
-            }
+            &FindError::OtherHistory { start, .. } => Self(
+                ErrorResponse::new(error_codes::OTHER_HISTORY, error.to_string()).with_start(start),
+            ),
             FindError::Incomplete { .. } => Self::new(error_codes::INCOMPLETE, error.to_string()),
             FindError::Call(call) => call.into(),
             FindError::Read(read) => read.into(),
@@ -411,56 +326,12 @@ owned!(
 
 #[cfg(test)]
 mod tests {
-    use tidings_types::id::TopicId;
-    use tidings_types::name::TopicName;
-
     use super::*;
 
-    fn publish_errors() -> Vec<(PublishError, u16)> {
-        vec![
-            (BadEvent::KeyTooLong { n_bytes: 2_000 }.into(), 422),
-            (BadEvent::TooLarge { n_bytes: 2 << 20 }.into(), 413),
-            (PublishError::TooLarge { n_bytes: 2 << 20 }, 413),
-            (PublishError::NoSuchTopic { name: TopicName::new("users").unwrap() }, 404),
-            (Refused::NoSuchTopic { topic: TopicId::new(1) }.into(), 404),
-            (PublishError::Busy, 429),
-            (PublishError::StorageFull, 503),
-            (PublishError::Unavailable, 503),
-            (PublishError::Stopping, 503),
-            (PublishError::Unknown, 504),
-            (Refused::ProducerExpired.into(), 504),
-            (Refused::Malformed.into(), 422),
-        ]
-    }
-
-    /// The status is 504 if, and only if, an event may be stored.
     #[test]
-    fn statuses_of_a_publish_keep_the_promise() {
-        for (error, status) in publish_errors() {
-            let problem = Problem::from(&error);
-            assert_eq!(problem.status(), status, "{error}");
-            assert_eq!(problem.code().code, error.code(), "{error}");
-            assert_eq!(status == 504, error.retry() == RetryClass::Unknown, "{error}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_problem_says_all_that_a_script_needs() {
+    fn a_read_below_the_start_names_the_start() {
         let below = ReadError::BelowStart { name: "users".to_owned(), from: 1, start: 7 };
-        for (problem, status, field, value) in [
-            (Problem::from(&PublishError::Busy).at_line(7), 429, "line", 7),
-            (Problem::from(&PublishError::Busy), 429, "retry_after_ms", 1_000),
-            (Problem::from(&below), 410, "start", 7),
-        ] {
-            let response = problem.clone().into_response();
-            assert_eq!(response.status(), status);
-            assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM_JSON);
-            assert_eq!(response.headers().contains_key(header::RETRY_AFTER), status == 429);
-            let body: serde_json::Value = serde_json::from_slice(&problem.body()).unwrap();
-            assert_eq!(body[field], value);
-            assert_eq!(body["type"], format!("/v1/problems/{}", problem.code().code));
-            assert_eq!(body["status"], status);
-            assert_eq!(body["detail"], problem.detail());
-        }
+        let expected = ErrorResponse::new(error_codes::GONE, below.to_string()).with_start(Some(7));
+        assert_eq!(*Problem::from(&below), expected);
     }
 }

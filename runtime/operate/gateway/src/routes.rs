@@ -7,8 +7,10 @@ use axum::extract::{Request, State};
 use axum::http::{Method, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::on;
+use tidings_api::error_codes;
 use tidings_api::routes::{self, Route};
 use tidings_api::{Endpoint, Permission};
+use tidings_http::routers::is_reserved;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
@@ -16,12 +18,8 @@ use crate::api::{
     files, groups, leases, probes, publish, replies, reports, scheduled, schedules, schemas,
     services, state, test_mode, topics,
 };
-use crate::error_codes;
 use crate::params::PathParams;
 use crate::problem::Problem;
-
-/// First path segments that are reserved for the node. All other segments belong to users' routes.
-const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz"];
 
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
@@ -158,12 +156,6 @@ async fn no_method(uri: Uri) -> Problem {
 
 fn shown(uri: &Uri) -> String {
     uri.path().chars().take(200).collect()
-}
-
-/// Whether a path belongs to the node.
-pub(crate) fn is_reserved(path: &str) -> bool {
-    let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    RESERVED.contains(&first)
 }
 
 /// The facts that the route table has about a request.

@@ -1,165 +1,31 @@
-//! Listens, serves connections, and shuts down without interrupting responses.
-//!
-//! This is our own loop over hyper, because `axum::serve` sets no timeouts: a client that never
-//! completes a request head would hold its connection for ever. When the process runs out of file
-//! descriptors, the loop uses spare descriptors, and without any of these it waits instead of
-//! spinning.
+//! Starts the gateway of a node.
 
-use std::convert::Infallible;
-use std::fmt;
-use std::future::poll_fn;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use axum::Router;
-use axum::body::HttpBody;
-use axum::http::{HeaderValue, header};
-use axum::response::Response;
-use hyper::Request;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use thiserror::Error;
-use tidings_actors::instance::handle::InstanceHandle;
-use tidings_actors::process::ProcessHandle;
+use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
-use tidings_link::bind_socket;
-use tidings_resources::descriptors::{HTTP, is_exhausted};
-use tidings_types::backoff::Backoff;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_rustls::TlsAcceptor;
+use tidings_http::server::{self, BindError, RunningServer, ServerOptions};
 
 use crate::access::{AccessControl, Token};
-use crate::client_timeouts::ClientStream;
-use crate::connections::{Connection, Connections};
-use crate::limits::{
-    ACCEPT_PAUSE_MAX, ACCEPT_PAUSE_MIN, BACKLOG, HEAD_BYTES_MAX, HEAD_TIMEOUT, IDLE_TIMEOUT,
-    READ_AHEAD_BYTES_MAX, TOKEN_BYTES_MIN,
-};
-use crate::request_handler::{Audience, RequestHandler};
-use crate::tls::Tls;
-pub use crate::tls::TlsFiles;
-
-/// Where to listen, and the token to require.
-#[derive(Clone)]
-pub struct GatewayOptions {
-    /// The address to listen on. Port 0 takes a free port.
-    pub listen: SocketAddr,
-    /// The token that every request must send. Without a token only loopback addresses are allowed.
-    pub token: Option<String>,
-    /// The certificate and the key with which `listen` serves HTTPS, if they are set.
-    pub tls: Option<TlsFiles>,
-    /// Another address, which serves only users' routes: without a token, for every host name.
-    pub routes_listen: Option<SocketAddr>,
-    /// How long running requests may take after the shutdown has begun.
-    pub drain_timeout: Duration,
-}
-
-impl fmt::Debug for GatewayOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let token = self.token.as_ref().map(|_| "..");
-        f.debug_struct("GatewayOptions")
-            .field("listen", &self.listen)
-            .field("token", &token)
-            .field("tls", &self.tls)
-            .field("routes_listen", &self.routes_listen)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Why the gateway could not start.
-#[derive(Debug, Error)]
-pub enum BindError {
-    /// Without a token everyone on the network could publish and read.
-    #[error(
-        "listening on {address}, which others can reach, needs a token; set one or listen on \
-         loopback"
-    )]
-    Exposed { address: SocketAddr },
-    /// The token is easy to guess, or cannot be sent in a header.
-    #[error("token must have at least {TOKEN_BYTES_MIN} visible ASCII characters")]
-    BadToken,
-    /// The certificate or the key cannot be used.
-    #[error("cannot serve HTTPS: {reason}")]
-    Tls { reason: String },
-    /// The system refused.
-    #[error("cannot listen on {address}: {error}")]
-    Io { address: SocketAddr, error: io::Error },
-}
-
-impl BindError {
-    /// Whether the configuration must change. The process then exits with 78.
-    pub const fn is_configuration(&self) -> bool {
-        matches!(self, Self::Exposed { .. } | Self::BadToken | Self::Tls { .. })
-    }
-
-    /// The stable error code.
-    pub const fn code(&self) -> &'static str {
-        match self {
-            Self::Exposed { .. } => "T0240",
-            Self::BadToken => "T0241",
-            Self::Io { .. } => "T0242",
-            Self::Tls { .. } => "T0243",
-        }
-    }
-}
-
-#[derive(Debug)]
-pub struct RunningGateway {
-    local_addr: SocketAddr,
-    has_tls: bool,
-    routes_addr: Option<SocketAddr>,
-    task: JoinHandle<()>,
-}
-
-impl RunningGateway {
-    /// The address that it listens on.
-    pub const fn local_addr(&self) -> SocketAddr {
-        self.local_addr
-    }
-
-    /// The URL of that address, such as `https://127.0.0.1:7270`.
-    pub fn url(&self) -> String {
-        format!("{}://{}", if self.has_tls { "https" } else { "http" }, self.local_addr)
-    }
-
-    /// The address that serves only users' routes, if there is one.
-    pub const fn routes_addr(&self) -> Option<SocketAddr> {
-        self.routes_addr
-    }
-
-    /// Waits for the end of the shutdown: all running requests have their responses, or the drain
-    /// timed out.
-    pub async fn ended(self) {
-        if let Err(error) = self.task.await {
-            tracing::error!(%error, "gateway stopped unexpectedly");
-        }
-    }
-}
+use crate::request_handler::RequestHandler;
 
 /// Serves HTTP until `shutdown`: the node's routes, and users' routes at all other paths.
 ///
-/// The gateway listens when this returns. Its tasks run on the node's core runtime, users' routes
-/// on the application's runtime. On shutdown idle connections are closed and running requests
-/// finish. If the node drains, the gateway first keeps serving until all leases have ended.
+/// Every request must send the `token`. Without a token, only loopback addresses are allowed. If the node drains, the
+/// gateway keeps serving until all leases have ended.
 ///
 /// # Errors
 /// If the address needs a token, or cannot be listened on.
 pub fn serve(
-    options: GatewayOptions,
+    options: &ServerOptions,
+    token: Option<&str>,
     admin: Arc<Admin>,
     user_routes: Router,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<RunningGateway, BindError> {
-    let access = AccessControl::new(checked_token(&options)?);
+    shutdown: BoxFuture<'static, ()>,
+) -> Result<RunningServer, BindError> {
+    let access = AccessControl::new(checked_token(token, options.listen)?);
     let handle = admin.node().clone();
     let handler = Arc::new(RequestHandler::new(access, admin, user_routes));
     // Weak, because the handler holds the node.
@@ -173,329 +39,33 @@ pub fn serve(
             }
         })
     }));
-    start(&options, &handle, handler, shutdown)
+    server::start(options, handle.core(), handler, shutdown)
 }
 
-/// Serves the probes, the metrics and the users' routes of a service instance until `shutdown`. They need no
-/// token.
-///
-/// # Errors
-/// If the address cannot be listened on.
-pub fn serve_instance(
-    options: &GatewayOptions,
-    instance: &InstanceHandle,
-    user_routes: Router,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<RunningGateway, BindError> {
-    start(options, instance, Arc::new(RequestHandler::of_instance(instance, user_routes)), shutdown)
-}
-
-fn start(
-    options: &GatewayOptions,
-    process: &ProcessHandle,
-    handler: Arc<RequestHandler>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<RunningGateway, BindError> {
-    let _entered = process.core().enter();
-    let tls = options.tls.clone().map(Tls::load).transpose();
-    let tls = tls.map_err(|reason| BindError::Tls { reason })?;
-    let (node, local_addr) = listen(options.listen)?;
-    let (routes, routes_addr) = options.routes_listen.map(listen).transpose()?.unzip();
-    let listeners = Listeners { node, tls, routes };
-    let task = process.core().spawn(run(listeners, handler, options.drain_timeout, shutdown));
-    Ok(RunningGateway { local_addr, has_tls: options.tls.is_some(), routes_addr, task })
-}
-
-fn checked_token(options: &GatewayOptions) -> Result<Option<Token>, BindError> {
-    match &options.token {
-        Some(token) => Token::new(token.clone()).map(Some).ok_or(BindError::BadToken),
-        None if options.listen.ip().is_loopback() => Ok(None),
-        None => Err(BindError::Exposed { address: options.listen }),
-    }
-}
-
-/// Listens, and returns the address with its port.
-fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
-    let try_listen = || {
-        let listener = bind_socket(address)?.listen(BACKLOG)?;
-        let local_addr = listener.local_addr()?;
-        Ok((listener, local_addr))
-    };
-    try_listen().map_err(|error| BindError::Io { address, error })
-}
-
-/// The open ports. Both share the limits on connections.
-struct Listeners {
-    node: TcpListener,
-    /// The certificate, which applies only to `node`.
-    tls: Option<Tls>,
-    routes: Option<TcpListener>,
-}
-
-/// A connection that one of the ports has accepted.
-struct Accepted {
-    stream: TcpStream,
-    peer: SocketAddr,
-    audience: Audience,
-}
-
-impl Listeners {
-    async fn accept(&self) -> io::Result<Accepted> {
-        let accept_for_all = async {
-            match &self.routes {
-                Some(routes) => accept_one(routes).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            accepted = accept_one(&self.node) => {
-                accepted.map(|(stream, peer)| Accepted { stream, peer, audience: Audience::Operators })
-            }
-            accepted = accept_for_all => {
-                accepted.map(|(stream, peer)| Accepted { stream, peer, audience: Audience::Everybody })
-            }
-        }
-    }
-}
-
-async fn accept_one(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    poll_fn(|context| HTTP.poll_open(|| listener.poll_accept(context))).await
-}
-
-async fn run(
-    listeners: Listeners,
-    handler: Arc<RequestHandler>,
-    drain_timeout: Duration,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) {
-    let connections = Connections::of_process();
-    let graceful = GracefulShutdown::new();
-    let mut tasks = JoinSet::new();
-    let serving = async {
-        shutdown.await;
-        let deadline = Instant::now() + drain_timeout;
-        // Without the reports of consumers, every restart would repeat their events. The node logs a timeout.
-        let _ = timeout_at(deadline, handler.wait_for_reports()).await;
-        deadline
-    };
-    let deadline = tokio::select! {
-        deadline = serving => deadline,
-        never = accept(&listeners, &handler, &connections, &graceful, &mut tasks) => match never {},
-    };
-    drop(listeners);
-    handler.close_streams();
-    if timeout_at(deadline, graceful.shutdown()).await.is_err() {
-        tracing::warn!(timeout = ?drain_timeout, "drain timed out; open connections closed");
-        tasks.abort_all();
-    }
-}
-
-async fn accept(
-    listeners: &Listeners,
-    handler: &Arc<RequestHandler>,
-    connections: &Connections,
-    graceful: &GracefulShutdown,
-    tasks: &mut JoinSet<()>,
-) -> Infallible {
-    let mut backoff = Backoff::new(ACCEPT_PAUSE_MIN, ACCEPT_PAUSE_MAX);
-    loop {
-        connections.wait_for_room().await;
-        match listeners.accept().await {
-            Ok(Accepted { stream, peer, audience }) => {
-                backoff.reset();
-                // Drop the handles of closed connections.
-                while tasks.try_join_next().is_some() {}
-                let connection = connections.add(peer.ip());
-                let handler = Arc::clone(handler);
-                let tls = listeners.tls.as_ref().filter(|_| audience == Audience::Operators);
-                tasks.spawn(serve_client(
-                    stream,
-                    tls.map(Tls::acceptor),
-                    handler,
-                    audience,
-                    graceful.watcher(),
-                    connection,
-                ));
-            }
-            // The node reports the shortage.
-            Err(error) if is_exhausted(&error) => connections.evict_guest().await,
-            // The client disconnected before its connection was accepted.
-            Err(error) if is_of_one_client(&error) => {}
-            Err(error) => {
-                let pause = backoff.next_delay();
-                tracing::warn!(%error, ?pause, "cannot accept connections; retrying after a pause");
-                sleep(pause).await;
-            }
-        }
-    }
-}
-
-fn is_of_one_client(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted
-            | io::ErrorKind::ConnectionReset
-            | io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::Interrupted
-    )
-}
-
-/// Serves one connection until it ends or is evicted.
-async fn serve_client(
-    stream: TcpStream,
-    tls: Option<TlsAcceptor>,
-    handler: Arc<RequestHandler>,
-    audience: Audience,
-    watcher: Watcher,
-    connection: Connection,
-) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "connection failed before its first request");
-        return;
-    }
-    let handler = &handler;
-    let connection = &connection;
-    let answer = |request| async move {
-        let has_permit = connection.begin_request().await;
-        let mut response = handler.answer(request, audience, connection, has_permit).await;
-        if !has_permit {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        // A stream keeps its connection busy.
-        if response.size_hint().exact().is_some() {
-            connection.end_request();
-        }
-        response
-    };
-    let serving = async {
-        let Some(tls) = tls else { return serve_stream(stream, watcher, answer).await };
-        match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
-            Ok(Ok(stream)) => serve_stream(stream, watcher, answer).await,
-            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
-            Err(_) => tracing::debug!("timed out waiting for the TLS handshake"),
-        }
-    };
-    tokio::select! {
-        () = serving => {}
-        () = handler.revoked(connection) => tracing::debug!("connection closed with its credential"),
-        () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
-    }
-}
-
-async fn serve_stream<F: Future<Output = Response>>(
-    stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    watcher: Watcher,
-    answer: impl Fn(Request<Incoming>) -> F,
-) {
-    let has_request = AtomicBool::new(false);
-    let lingers = Arc::new(AtomicBool::new(false));
-    let service = service_fn(|request| {
-        has_request.store(true, Ordering::Relaxed);
-        let response = answer(request);
-        let lingers = &lingers;
-        async move {
-            let response = response.await;
-            if response.status().is_client_error() || response.status().is_server_error() {
-                lingers.store(true, Ordering::Relaxed);
-            }
-            Ok::<_, Infallible>(response)
-        }
-    });
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new())
-        // hyper's header timer also runs between requests, so the first request needs a shorter
-        // timeout.
-        .header_read_timeout(IDLE_TIMEOUT)
-        .max_header_size(HEAD_BYTES_MAX)
-        .max_buf_size(READ_AHEAD_BYTES_MAX);
-    let stream = TokioIo::new(ClientStream::new(stream, Arc::clone(&lingers)));
-    let first_request_timeout = async {
-        sleep(HEAD_TIMEOUT).await;
-        if has_request.load(Ordering::Relaxed) {
-            std::future::pending().await
-        }
-    };
-    tokio::select! {
-        result = watcher.watch(http.serve_connection(stream, service)) => {
-            if let Err(error) = result {
-                tracing::debug!(%error, "connection failed");
-            }
-        }
-        () = first_request_timeout => tracing::debug!("timed out waiting for the first request"),
+fn checked_token(token: Option<&str>, listen: SocketAddr) -> Result<Option<Token>, BindError> {
+    match token {
+        Some(token) => Token::new(token.to_owned()).map(Some).ok_or(BindError::BadToken),
+        None if listen.ip().is_loopback() => Ok(None),
+        None => Err(BindError::Exposed { address: listen }),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use axum::body::Body;
-    use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
-
     use super::*;
-
-    fn options(listen: &str, token: Option<&str>) -> GatewayOptions {
-        let listen = listen.parse().unwrap();
-        let token = token.map(str::to_owned);
-        let drain_timeout = Duration::ZERO;
-        GatewayOptions { listen, token, tls: None, routes_listen: None, drain_timeout }
-    }
 
     /// Without a token only loopback addresses are accepted.
     #[test]
     fn exposure_needs_a_token() {
+        let check = |listen: &str, token| checked_token(token, listen.parse().unwrap());
         for listen in ["127.0.0.1:0", "[::1]:0"] {
-            assert!(matches!(checked_token(&options(listen, None)), Ok(None)));
+            assert!(matches!(check(listen, None), Ok(None)));
         }
         for listen in ["0.0.0.0:0", "[::]:0", "10.0.0.1:7270"] {
-            let error = checked_token(&options(listen, None)).unwrap_err();
+            let error = check(listen, None).unwrap_err();
             assert!(matches!(error, BindError::Exposed { .. }) && error.is_configuration());
-            assert!(matches!(
-                checked_token(&options(listen, Some("0123456789abcdef"))),
-                Ok(Some(_))
-            ));
+            assert!(matches!(check(listen, Some("0123456789abcdef")), Ok(Some(_))));
         }
-        let error = checked_token(&options("127.0.0.1:0", Some("secret"))).unwrap_err();
-        assert!(matches!(error, BindError::BadToken));
-        assert!(!format!("{:?}", options("127.0.0.1:0", Some("secret"))).contains("secret"));
-    }
-
-    #[test]
-    fn accepting_backs_off_unless_one_client_has_failed() {
-        assert!(is_of_one_client(&io::ErrorKind::ConnectionAborted.into()));
-        assert!(!is_of_one_client(&io::Error::from_raw_os_error(24)), "EMFILE must make it wait");
-    }
-
-    /// How long the server keeps a connection open on which the client sends this.
-    async fn time_open(client: impl AsyncFnOnce(&mut DuplexStream)) -> Duration {
-        let (mut stream, served) = duplex(1_024);
-        let graceful = GracefulShutdown::new();
-        let answer = async |_| {
-            sleep(2 * IDLE_TIMEOUT).await;
-            Response::new(Body::empty())
-        };
-        let started = Instant::now();
-        tokio::join!(serve_stream(served, graceful.watcher(), answer), client(&mut stream));
-        started.elapsed()
-    }
-
-    async fn drip(stream: &mut DuplexStream) {
-        while stream.write_all(b"x").await.is_ok() {
-            sleep(Duration::from_secs(1)).await;
-        }
-    }
-
-    /// A client that never completes a request head loses its connection, even if it keeps sending
-    /// single bytes. A request may take as long as it needs.
-    #[tokio::test(start_paused = true)]
-    async fn waits_for_heads_no_longer_than_allowed() {
-        const REQUEST: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
-        assert_eq!(time_open(async |_| {}).await, HEAD_TIMEOUT);
-        assert_eq!(time_open(drip).await, HEAD_TIMEOUT);
-        let idle = time_open(async |stream| stream.write_all(REQUEST).await.unwrap()).await;
-        assert_eq!(idle, 3 * IDLE_TIMEOUT);
-        let dripping = time_open(async |stream| {
-            stream.write_all(REQUEST).await.unwrap();
-            drip(stream).await;
-        });
-        assert_eq!(dripping.await, 3 * IDLE_TIMEOUT);
+        assert!(matches!(check("127.0.0.1:0", Some("secret")), Err(BindError::BadToken)));
     }
 }

@@ -12,8 +12,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use tidings_api::error_codes;
 
-use crate::error_codes;
 use crate::problem::Problem;
 
 /// Where browsers are sent to from `/` and `/ui`. It is relative, so it keeps the path prefix of a reverse proxy.

@@ -41,3 +41,20 @@ fn failing(checks: &[CheckInfo]) -> String {
     words.collect::<Vec<_>>().join("; ")
 }
 
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let check = |check: &str, ok, detail: &str| CheckInfo {
+            is_degraded: false,
+            check: check.to_owned(),
+            ok,
+            detail: detail.to_owned(),
+        };
+        let checks =
+            [check("a", true, "x"), check("leader", false, "none"), check("b", false, "y")];
+        assert_eq!(failing(&checks), "leader: none; b: y");
+    }
+}

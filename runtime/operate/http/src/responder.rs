@@ -4,7 +4,7 @@ use std::future::pending;
 
 use axum::extract::Request;
 use axum::response::Response;
-use tidings_actors::service::BoxFuture;
+use tidings_actors::cluster::BoxFuture;
 use tidings_link::instances::Secret;
 
 use crate::connections::Connection;

@@ -43,13 +43,9 @@ impl Routers {
         &self.own
     }
 
-    /// Answers a request with the routes that its path belongs to.
-    pub async fn answer(&self, request: Request, audience: Audience) -> Response {
-        if is_own(request.uri().path(), audience) {
-            self.answer_own(request).await
-        } else {
-            self.users.answer(request).await
-        }
+    /// Answers a request with users' routes, on the application's runtime.
+    pub async fn answer_users(&self, request: Request) -> Response {
+        self.users.answer(request).await
     }
 
     /// Answers a request with the own routes, on the caller's task.

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tidings_actors::service;
+use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
 use crate::publish::Publisher;
-use tidings_admin::handler_journal::HandlerJournal;
 
 /// Subdirectory of the node's data directory for data that services derive from events.
 pub(crate) const SERVICES_DIR: &str = "services";

@@ -28,8 +28,15 @@ pub enum Error {
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The node could not start.
+    #[cfg(feature = "server")]
     #[error(transparent)]
     Start(#[from] tidings_node::lifecycle::StartError),
+    /// The program lacks the settings of an instance, and cannot be a node without the feature `server`.
+    #[error(
+        "this program contains no node: set TIDINGS_CONNECT and TIDINGS_CREDENTIAL to run it as an \
+         instance, as `tidings up` does, or enable the feature `server` of the crate tidings"
+    )]
+    NoServer,
     /// The instance could not start.
     #[error(transparent)]
     Instance(#[from] tidings_actors::instance::StartError),
@@ -44,9 +51,8 @@ pub enum Error {
     #[error(transparent)]
     Service(ServiceFailure),
     /// The HTTP address cannot be used.
-    #[cfg(feature = "http")]
     #[error(transparent)]
-    Http(#[from] tidings_gateway::serve::BindError),
+    Http(#[from] tidings_http::server::BindError),
     /// The URL of a database is invalid.
     #[cfg(feature = "postgres")]
     #[error(transparent)]
@@ -93,12 +99,22 @@ impl Error {
         }
     }
 
+    /// Whether a node has not started because it contradicts its cluster, so that a restart cannot help.
+    pub(crate) fn contradicts_cluster(&self) -> bool {
+        #[cfg(feature = "server")]
+        if let Self::Start(error) = self {
+            return error.contradicts_cluster();
+        }
+        false
+    }
+
     /// Whether another start can succeed: only once the reported problem is fixed. No acknowledged
     /// event is lost.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Config(_)
             | Self::Plan(_)
+            | Self::NoServer
             | Self::Credential(_)
             | Self::LogLevel(_)
             | Self::Tracing(_)

@@ -1,21 +1,18 @@
-//! HTTP of a node: the gateway, routes of services, and the response for a failed publish.
+//! HTTP of a process: its server, the routes of services, and the response for a failed publish.
 
 use std::fmt;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
-use tidings_actors::instance::handle::InstanceHandle;
 use tidings_actors::process::ProcessHandle;
-use tidings_admin::Admin;
+use tidings_api::error_codes;
 use tidings_config::config::Config;
-use tidings_gateway::error_codes;
-use tidings_gateway::problem::Problem;
-use tidings_gateway::serve::{GatewayOptions, RunningGateway, TlsFiles, serve, serve_instance};
+use tidings_http::error_response::ErrorResponse;
+use tidings_http::server::{RunningServer, ServerOptions, TlsFiles};
 use tokio::sync::oneshot;
 
 use crate::error::Result;
+use crate::process::Process;
 use crate::publish::{PublishError, Publisher};
 
 /// Creates the routes of services once the node has started.
@@ -51,101 +48,52 @@ impl fmt::Debug for Routes {
     }
 }
 
-/// The running gateway.
+/// The running HTTP server.
 #[derive(Debug)]
 pub(crate) struct Http {
-    gateway: RunningGateway,
+    pub(crate) server: RunningServer,
     stop: oneshot::Sender<()>,
 }
 
 impl Http {
-    /// Serves the API of a node, and the routes of its services.
-    pub(crate) fn of_node(config: &Config, admin: &Arc<Admin>, routes: Routes) -> Result<Self> {
-        let (stop, shutdown) = stop_signal();
-        let routes = routes.make(admin.node());
-        Ok(Self {
-            gateway: serve(Self::options(config), Arc::clone(admin), routes, shutdown)?,
-            stop,
-        })
-    }
-
-    /// Serves the probes of an instance, and the routes of its services.
-    pub(crate) fn of_instance(
-        config: &Config,
-        instance: &InstanceHandle,
-        routes: Routes,
-    ) -> Result<Self> {
-        let (stop, shutdown) = stop_signal();
-        let routes = routes.make(instance);
-        Ok(Self {
-            gateway: serve_instance(&Self::options(config), instance, routes, shutdown)?,
-            stop,
-        })
-    }
-
-    fn options(config: &Config) -> GatewayOptions {
-        let token = &config.http.token;
-        let token = (!token.is_empty()).then(|| token.expose().to_owned());
+    /// Serves the own routes of a process, and the routes of its services.
+    pub(crate) fn start(config: &Config, process: &dyn Process, routes: Routes) -> Result<Self> {
         let certificate = config.http.tls_cert.clone();
         let key = config.http.tls_key.clone();
-        GatewayOptions {
+        let options = ServerOptions {
             listen: config.http_address(),
-            token,
             tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
-        }
-    }
-
-    pub(crate) const fn addr(&self) -> SocketAddr {
-        self.gateway.local_addr()
-    }
-
-    pub(crate) fn url(&self) -> String {
-        self.gateway.url()
-    }
-
-    pub(crate) const fn routes_addr(&self) -> Option<SocketAddr> {
-        self.gateway.routes_addr()
+        };
+        let (stop, stopped) = oneshot::channel();
+        // Dropping the sender also stops the server.
+        let shutdown = Box::pin(async move { drop(stopped.await) });
+        let server = process.serve(&options, routes.make(process.handle()), shutdown)?;
+        Ok(Self { server, stop })
     }
 
     pub(crate) async fn stop(self) {
-        // This fails only if the gateway has stopped already.
+        // This fails only if the server has stopped already.
         let _ = self.stop.send(());
-        self.gateway.ended().await;
-    }
-}
-
-/// A sender, and a future that ends once that sender is used or dropped.
-fn stop_signal() -> (oneshot::Sender<()>, impl Future<Output = ()>) {
-    let (stop, stopped) = oneshot::channel();
-    (stop, async move { drop(stopped.await) })
-}
-
-/// The same status codes as on the node's own routes: with 4xx, 429 and 503 the event is not
-/// stored, with 504 the outcome is unknown.
-impl From<&PublishError> for Problem {
-    fn from(error: &PublishError) -> Self {
-        match error {
-            PublishError::Node(error) => Self::from(error),
-            PublishError::Encode { .. } | PublishError::TopicName { .. } => {
-                Self::new(error_codes::BAD_EVENT, error.to_string())
-            }
-            PublishError::Topic { .. } => Self::new(error_codes::UNAVAILABLE, error.to_string()),
-        }
-    }
-}
-
-impl From<PublishError> for Problem {
-    fn from(error: PublishError) -> Self {
-        Self::from(&error)
+        self.server.ended().await;
     }
 }
 
 /// Lets a route return the error of `publisher.publish(&event).await?` as its response.
+///
+/// The statuses are those of the node's own routes: with 4xx, 429 and 503 the event is not stored, with 504 the
+/// outcome is unknown.
 impl IntoResponse for PublishError {
     fn into_response(self) -> Response {
-        Problem::from(&self).into_response()
+        let response = match &self {
+            Self::Node(error) => ErrorResponse::from(error),
+            Self::Encode { .. } | Self::TopicName { .. } => {
+                ErrorResponse::new(error_codes::BAD_EVENT, self.to_string())
+            }
+            Self::Topic { .. } => ErrorResponse::new(error_codes::UNAVAILABLE, self.to_string()),
+        };
+        response.into_response()
     }
 }
 

@@ -85,14 +85,17 @@
 //! # Testing
 //!
 //! With the feature `testkit`, `testkit::TestNode` runs services on a node with an in-memory disk
-//! and a paused clock.
+//! and a paused clock. A program without the feature `server` uses `testkit::TestServer`, which starts the real binary.
 //!
 //! # Features
 //!
-//! - `http` (default): HTTP API of the node, and [`Node::routes`](node::Node::routes).
+//! - `server` (default): the node, with its log, HTTP API and dashboard. Without it the same source builds faster, and
+//!   the program is always an instance, with its own [routes](node::Node::routes), probes and metrics.
+//! - `otel`: spans for OpenTelemetry.
 //! - `postgres`: the inbox and the outbox of a service that owns a PostgreSQL database.
 //! - `projection`: read models in a redb file, with each event applied exactly once.
-//! - `testkit`: `TestNode`, for tests only.
+//! - `testkit`: `TestNode` and `TestServer`, for tests only.
+//! - `validate`: `testkit::check_schema`. The feature `server` includes it.
 //!
 //! # Stability
 //!
@@ -187,12 +190,19 @@ pub mod logging;
 #[doc(hidden)]
 pub mod signals;
 
-#[cfg(feature = "http")]
+mod process;
+
 mod http;
 
 mod instance;
 
+#[cfg_attr(not(feature = "server"), path = "no_server.rs")]
+mod server;
+
 pub mod node;
+
+#[cfg(feature = "server")]
+mod internals;
 
 #[cfg(feature = "projection")]
 pub mod projection;
@@ -242,7 +252,6 @@ struct Replies;
 #[doc = include_str!("../../../../docs/recipes/inbox.md")]
 struct Inbox;
 
-#[cfg(feature = "http")]
 pub use axum;
 pub use error::{Error, Result};
 pub use event::Event;

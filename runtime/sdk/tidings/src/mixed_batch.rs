@@ -15,12 +15,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_actors::service::WorkerEvents;
+use tidings_actors::telemetry::handler_journal::RunningBatch;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 
 use crate::plan::{HandlerMatch, Plan};
 use crate::run::BatchFn;
 use crate::worker_context::WorkerContext;
-use tidings_admin::handler_journal::RunningBatch;
 
 /// A started event of a mixed batch.
 struct StartedEvent<'a, S> {

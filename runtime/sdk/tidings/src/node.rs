@@ -8,34 +8,30 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::instance::RunningInstance;
 use tidings_actors::instance::directory::DataDir;
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::service::ServiceSpec;
-use tidings_admin::{Admin, NodeInternals, Recorder};
-use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
+use tidings_actors::telemetry::handler_journal::HandlerJournal;
+use tidings_config::config::{Config, LogConfig};
 use tidings_config::error::ConfigError;
-use tidings_node::handle::NodeHandle;
-use tidings_node::lifecycle::{ClusterOptions, Extensible, NodeOptions, RunningNode, start};
-use tidings_types::retention::Retention;
-use tidings_types::version::ClusterVersion;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::error::{Error, Result, ServiceFailure};
 use crate::failure::{Failure, Handled};
-#[cfg(feature = "http")]
 use crate::http::{Http, Routes};
 use crate::plan::{Restart, task_spec};
+use crate::process::Process;
 use crate::publish::Publisher;
+use crate::server::Server;
 use crate::service::{PlanError, Service, node_task, spec};
 use crate::signals::ShutdownSignal;
 use crate::{instance, logging};
-use tidings_admin::handler_journal::HandlerJournal;
 
 /// Builder for a node: one process with its log, HTTP API and services.
 ///
 /// With the settings `TIDINGS_CONNECT` and `TIDINGS_CREDENTIAL`, the same program is a *service instance*: it
-/// runs its services for the nodes of a cluster, and has no log, no vote and no id of its own.
+/// runs its services for the nodes of a cluster, and has no log, no vote and no id of its own. Without the
+/// feature `server`, it can only be an instance.
 ///
 /// ```no_run
 /// # use tidings::prelude::*;
@@ -56,18 +52,14 @@ use tidings_admin::handler_journal::HandlerJournal;
 /// }
 /// ```
 pub struct Node {
-    config: Config,
+    pub(crate) config: Config,
     data: DataDir,
     services: Vec<Result<ServiceSpec, PlanError>>,
     escalate_after: Option<Duration>,
     probes: Result<Probes>,
-    extensions: Vec<Extension>,
-    #[cfg(feature = "http")]
+    pub(crate) server: Server,
     routes: Routes,
 }
-
-/// Changes the options with which the node starts.
-type Extension = Box<dyn FnOnce(&mut NodeOptions) -> Result<()> + Send>;
 
 impl Node {
     /// Reads the configuration from `TIDINGS_*` variables and from the file that `TIDINGS_CONFIG`
@@ -100,8 +92,7 @@ impl Node {
             services: Vec::new(),
             escalate_after: None,
             probes,
-            extensions: Vec::new(),
-            #[cfg(feature = "http")]
+            server: Server::default(),
             routes: Routes::default(),
         }
     }
@@ -205,7 +196,6 @@ impl Node {
     /// Routes run on the same threads as the services. The closure is called once the node has
     /// started. Operators see the events of routes as published by the service that was added
     /// before them.
-    #[cfg(feature = "http")]
     #[must_use]
     pub fn routes(
         mut self,
@@ -248,20 +238,15 @@ impl Node {
             () = signal.wait(), if is_instance => return Ok(()),
         };
         let running = started.inspect_err(|error| {
-            if matches!(error, Error::Start(error) if error.contradicts_cluster()) {
+            if error.contradicts_cluster() {
                 // The exit code says the same, if nothing can be written.
                 let _ = writeln!(io::stderr(), "Error: {error}");
                 std::process::exit(ConfigError::EXIT.into());
             }
         })?;
-        #[cfg(feature = "http")]
-        let started = {
-            let routes = running.routes_addr();
-            let routes = routes.map_or_else(String::new, |at| format!("   routes: http://{at}"));
-            format!("listening: {}{routes}", running.url())
-        };
-        #[cfg(not(feature = "http"))]
-        let started = "started";
+        let routes = running.routes_addr();
+        let routes = routes.map_or_else(String::new, |at| format!("   routes: http://{at}"));
+        let started = format!("listening: {}{routes}", running.url());
         // A node works without a log, for example on a full disk.
         let _ = if is_instance {
             writeln!(io::stderr(), "{started}   instance: {}", running.process.handle().id())
@@ -286,7 +271,8 @@ impl Node {
     ///   admits it within 30 s.
     /// - [`Error::Credential`] if the credential of an instance is malformed.
     /// - [`Error::Tracing`] if the variables of OpenTelemetry are invalid.
-    /// - `Error::Http` if the HTTP address cannot be used.
+    /// - [`Error::NoServer`] if the program is no instance, and lacks the feature `server`.
+    /// - [`Error::Http`] if the HTTP address cannot be used.
     /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker, an outbox or a
     ///   webhook that this program cannot use.
     pub async fn start(self) -> Result<Running> {
@@ -306,25 +292,18 @@ impl Node {
             service.escalate_after = service.escalate_after.or(self.escalate_after);
         }
         let process = if self.config.is_instance() {
-            let options = instance::options(&self.config, self.data, services)?;
-            Process::Instance(tidings_actors::instance::start(options).await?)
+            instance::start(&self.config, self.data, services).await?
         } else {
-            start_node(&self.config, services, self.extensions).await?
+            self.server.start(&self.config, services).await?
         };
-        #[cfg(feature = "http")]
-        let http = match process.serve(&self.config, self.routes) {
+        let http = match Http::start(&self.config, &*process, self.routes) {
             Ok(http) => http,
             Err(error) => {
                 process.stop().await;
                 return Err(error);
             }
         };
-        Ok(Running {
-            process,
-
-            #[cfg(feature = "http")]
-            http,
-        })
+        Ok(Running { process, http })
     }
 }
 
@@ -337,66 +316,6 @@ async fn exit_if_hanging(process: ProcessHandle) {
     }
 }
 
-async fn start_node(
-    config: &Config,
-    services: Vec<ServiceSpec>,
-    extensions: Vec<Extension>,
-) -> Result<Process> {
-    let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within, .. } =
-        config.retention;
-    let node = config.node.id;
-    let cluster = &config.cluster;
-    let cluster = cluster.own_address(node).map(|address| ClusterOptions {
-        nodes: cluster.nodes.clone(),
-        address: address.to_owned(),
-        proxies: cluster.proxies.clone(),
-        certs: cluster.certs.clone(),
-    });
-    let recorder = Arc::<Recorder>::default();
-    let mut options = NodeOptions {
-        node,
-        cluster,
-        instances: config.instances.listen,
-        services,
-        version_max: config
-            .cluster
-            .version_max
-            .map_or(ClusterVersion::NEWEST, |it| it.min(ClusterVersion::NEWEST)),
-        relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
-        drain_timeout: config.node.drain_timeout,
-        payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
-        retention: Retention { age, bytes, idle_group, archive_after },
-        wipe_within,
-        scrub_interval: config.node.scrub_interval,
-        observer: Arc::<Recorder>::clone(&recorder),
-        ..NodeOptions::new(&config.node.data_dir)
-    };
-    for extension in extensions {
-        extension(&mut options)?;
-    }
-    let node = start(options).await?;
-    let admin = Admin::start(&node.handle, recorder);
-    Ok(Process::Node { node, admin })
-}
-
-#[doc(hidden)]
-impl Extensible for Node {
-    type Config = Config;
-    type Error = Error;
-
-    fn config_mut(&mut self) -> &mut Config {
-        &mut self.config
-    }
-
-    fn extend(
-        mut self,
-        extension: impl FnOnce(&mut NodeOptions) -> Result<()> + Send + 'static,
-    ) -> Self {
-        self.extensions.push(Box::new(extension));
-        self
-    }
-}
-
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node")
@@ -406,103 +325,44 @@ impl fmt::Debug for Node {
     }
 }
 
-/// The process that the settings have asked for.
-#[derive(Debug)]
-enum Process {
-    Node { node: RunningNode, admin: Arc<Admin> },
-    Instance(RunningInstance),
-}
-
-impl Process {
-    const fn handle(&self) -> &ProcessHandle {
-        match self {
-            Self::Node { node, .. } => node.handle.process(),
-            Self::Instance(instance) => instance.handle.process(),
-        }
-    }
-
-    #[cfg(feature = "http")]
-    fn serve(&self, config: &Config, routes: Routes) -> Result<Http> {
-        match self {
-            Self::Node { admin, .. } => Http::of_node(config, admin, routes),
-            Self::Instance(instance) => Http::of_instance(config, &instance.handle, routes),
-        }
-    }
-
-    fn close_intake(&self) {
-        match self {
-            Self::Node { node, .. } => node.close_intake(),
-            Self::Instance(instance) => instance.close_intake(),
-        }
-    }
-
-    async fn finish_handlers(&self) {
-        match self {
-            Self::Node { node, .. } => node.finish_handlers().await,
-            Self::Instance(instance) => instance.finish_handlers().await,
-        }
-    }
-
-    async fn stop(self) {
-        match self {
-            Self::Node { node, .. } => node.stop().await,
-            Self::Instance(instance) => instance.stop().await,
-        }
-    }
-}
-
 /// A running node or instance.
 #[derive(Debug)]
 pub struct Running {
-    process: Process,
-    #[cfg(feature = "http")]
+    pub(crate) process: Box<dyn Process>,
     http: Http,
 }
 
 impl Running {
     /// Address that serves only the routes of services, if `http.routes_listen` is set.
-    #[cfg(feature = "http")]
     pub const fn routes_addr(&self) -> Option<SocketAddr> {
-        self.http.routes_addr()
+        self.http.server.routes_addr()
     }
 
     /// Address on which HTTP listens.
-    #[cfg(feature = "http")]
     pub const fn addr(&self) -> SocketAddr {
-        self.http.addr()
+        self.http.server.local_addr()
     }
 
     /// URL of that address: `http://…`, or `https://…` if `http.tls_cert` is set.
-    #[cfg(feature = "http")]
     pub fn url(&self) -> String {
-        self.http.url()
+        self.http.server.url()
     }
 
     /// Address on which this node admits instances, if `instances.listen` is set.
     pub fn instances_addr(&self) -> Option<SocketAddr> {
-        match &self.process {
-            Process::Node { node, .. } => node.instances_addr(),
-            Process::Instance(_) => None,
-        }
+        self.process.instances_addr()
     }
 
     /// Whether `/readyz` succeeds.
     pub fn is_ready(&self) -> bool {
-        let checks = match &self.process {
-            Process::Node { admin, .. } => admin.checks(),
-            Process::Instance(instance) => instance.handle.checks(),
-        };
-        checks.iter().all(|check| check.ok)
+        self.process.checks().iter().all(|check| check.ok)
     }
 
     /// Waits until only a new process can go on: the cluster refuses this instance for good ([`Error::Refused`]),
     /// or a service has failed ([`Error::Service`]). The program should then [stop](Self::stop) the node and end with
     /// the error, as [`Node::run`] does. Until then, `/livez` fails.
     pub async fn failed(&self) -> Error {
-        match &self.process {
-            Process::Node { node, .. } => Error::Service(node.handle.service_failure().await),
-            Process::Instance(instance) => Error::wait_for_fatal(&instance.handle).await,
-        }
+        self.process.failed().await
     }
 
     /// Returns a publisher.
@@ -515,25 +375,9 @@ impl Running {
     pub async fn stop(self) {
         self.process.close_intake();
         // Both at once, because they share the time that a shutdown may take.
-        #[cfg(feature = "http")]
         tokio::join!(self.http.stop(), self.process.finish_handlers());
-        #[cfg(not(feature = "http"))]
-        self.process.finish_handlers().await;
         self.process.stop().await;
         #[cfg(feature = "otel")]
         crate::otel::flush().await;
-    }
-}
-
-impl NodeInternals for Running {
-    fn admin(&self) -> &Arc<Admin> {
-        match &self.process {
-            Process::Node { admin, .. } => admin,
-            Process::Instance(_) => unreachable!("the tools of tidings start nodes"),
-        }
-    }
-
-    fn handle(&self) -> &NodeHandle {
-        self.admin().node()
     }
 }

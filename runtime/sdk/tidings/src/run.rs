@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::service::row_edits::RowEdits;
+use tidings_actors::telemetry::handler_journal::RunningBatch;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
@@ -21,7 +22,6 @@ use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
 use crate::run_inbox;
 use crate::worker_context::WorkerContext;
-use tidings_admin::handler_journal::RunningBatch;
 
 /// A handler whose event type is erased. Its boxed future is the only allocation per run.
 pub enum Runner<S> {

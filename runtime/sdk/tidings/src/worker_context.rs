@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::service::WorkerEvents;
+use tidings_actors::telemetry::handler_journal::{Place, RunningHandler};
 use tidings_actors::telemetry::spans::Parent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::TopicId;
@@ -27,7 +28,6 @@ use crate::logging::call_span::{CallFields, CallSpan};
 use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
-use tidings_admin::handler_journal::{Place, RunningHandler};
 
 /// The pause of a worker whose reaction finds a system unavailable, because the leader repeats a reaction at once.
 const REACTION_PAUSE: Duration = Duration::from_secs(1);

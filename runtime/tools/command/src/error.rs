@@ -11,7 +11,7 @@ use tidings_client::{ClientError, Problem};
 use tidings_config::error::ConfigError;
 use tidings_launcher::cluster::command_for;
 use tidings_launcher::error::LaunchError;
-use tidings_link::certs::CertsError;
+use tidings_link::cluster::certs::CertsError;
 
 /// Why a command failed.
 #[derive(Debug, Error)]

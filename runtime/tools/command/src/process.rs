@@ -9,7 +9,7 @@ use tidings_admin::NodeInternals;
 use tidings_config::config::{Config, LogConfig};
 use tidings_config::error::{ConfigError, ConfigProblem};
 use tidings_config::load::Loaded;
-use tidings_link::LinkError;
+use tidings_link::cluster::LinkError;
 use tidings_log::OpenError;
 use tidings_node::lifecycle::StartError;
 

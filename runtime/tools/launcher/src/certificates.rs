@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tidings_link::certs::{self, AUTHORITY, CERTIFICATE};
+use tidings_link::cluster::certs::{self, AUTHORITY, CERTIFICATE};
 use tidings_types::id::{ClusterId, NodeId};
 
 use crate::error::LaunchError;

@@ -12,7 +12,7 @@ use tidings_client::NodeClient;
 use tidings_config::config::{ClientConfig, Config, Secret};
 use tidings_config::file::file_of;
 use tidings_config::key::variable;
-use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
+use tidings_link::cluster::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 

@@ -10,7 +10,7 @@ use rustix::process::Pid;
 use thiserror::Error;
 use tidings_client::ClientError;
 use tidings_config::error::ConfigError;
-use tidings_link::certs::CertsError;
+use tidings_link::cluster::certs::CertsError;
 use tidings_types::id::NodeId;
 use tidings_types::name::CredentialName;
 

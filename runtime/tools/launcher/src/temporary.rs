@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tidings_config::config::ClusterConfig;
 use tidings_config::nodes::show_nodes;
-use tidings_link::certs;
+use tidings_link::cluster::certs;
 use tidings_types::id::NodeId;
 
 use crate::cell::cell_dir;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use tidings_api::{TopicTypeInfo, TopicTypesInfo};
 
-use crate::validate::schema::Schema;
 use crate::subschemas::{DEFINITIONS, SAMPLES, edit_all, names_in, push};
+use crate::validate::schema::Schema;
 
 /// The AsyncAPI document of a cluster with these topics.
 pub fn asyncapi(topics: &[TopicTypesInfo]) -> Value {

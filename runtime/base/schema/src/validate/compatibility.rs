@@ -9,13 +9,13 @@ use jsonschema::PatternOptions;
 use jsonschema::canonical::{CanonicalSchema, Containment, Satisfiability};
 use serde_json::{Map, Value, json};
 
-use crate::validate::doubts::{narrowed_texts, renamed_field, renamed_variant, reordered_variants};
 use crate::example::example;
 use crate::formats;
-use crate::validate::schema::Schema;
 use crate::subschemas::{
     DEFINITIONS, Subject, UNCHECKED, branches, edit_all, edit_with_subjects, target, types,
 };
+use crate::validate::doubts::{narrowed_texts, renamed_field, renamed_variant, reordered_variants};
+use crate::validate::schema::Schema;
 
 /// The name under which the root of a schema is defined.
 const ROOT: &str = "tidings.root";

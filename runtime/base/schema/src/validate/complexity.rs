@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{Subject, children, descendants, target};
+use crate::validate::flaw::{Flaw, FlawAt};
 
 /// The most subschemas, when each reference is replaced with its target. GitHub's `pull_request` event has about
 /// 20,000.

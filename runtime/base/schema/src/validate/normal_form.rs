@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::validate::flaw::{Flaw, FlawAt};
-use crate::validate::references::References;
 use crate::subschemas::{
     DEFINITIONS, Identity, applied_children, identity, map_children, pointer_of, text,
 };
+use crate::validate::flaw::{Flaw, FlawAt};
+use crate::validate::references::References;
 
 const DEFAULT_DRAFT: &str = "https://json-schema.org/draft/2020-12/schema";
 /// Begins the name of a definition that had no usable name.

@@ -9,10 +9,10 @@ use jsonschema::{PatternCache, PatternOptions, Regex};
 use serde_json::{Map, Value, json};
 use tidings_types::limits::EVENT_BYTES_MAX;
 
-use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{
     Identity, applied_children, descendants, identity, list, map_children, push, target, text,
 };
+use crate::validate::flaw::{Flaw, FlawAt};
 use crate::validate::word_class;
 
 /// The most regular expressions of a schema, each of which takes memory. A repeated `pattern` is compiled and counted

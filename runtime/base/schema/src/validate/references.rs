@@ -7,8 +7,8 @@ use jsonschema::uri;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use crate::validate::flaw::{Flaw, FlawAt};
 use crate::subschemas::{Identity, children, identity, text};
+use crate::validate::flaw::{Flaw, FlawAt};
 
 /// The address of a document without an `$id`.
 const DEFAULT_URI: &str = "json-schema:///";

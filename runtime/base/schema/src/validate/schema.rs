@@ -13,19 +13,19 @@ use tidings_types::schema::SchemaOwner;
 use tidings_types::share::ShareExceeded;
 use uuid::Uuid;
 
-use crate::validate::complexity::{Complexity, TEXT_MEMORY_FACTOR};
-use crate::validate::explanation::explain;
-use crate::validate::field_errors::{TEXT_CHARS_MAX, in_payload};
-use crate::validate::flaw::Flaw;
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
-use crate::validate::meter;
-use crate::validate::metered_json::{Metered, MeteredJson};
-use crate::validate::normal_form::NormalForm;
-use crate::validate::patterns::Patterns;
 use crate::subschemas::{
     ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, descendants, edit_all, names_in, pointer_of,
     properties, target, text,
 };
+use crate::validate::complexity::{Complexity, TEXT_MEMORY_FACTOR};
+use crate::validate::explanation::explain;
+use crate::validate::field_errors::{TEXT_CHARS_MAX, in_payload};
+use crate::validate::flaw::Flaw;
+use crate::validate::meter;
+use crate::validate::metered_json::{Metered, MeteredJson};
+use crate::validate::normal_form::NormalForm;
+use crate::validate::patterns::Patterns;
 
 /// The most subschemas of a schema that can be part of a brief check.
 const BRIEF_SUBSCHEMAS_MAX: usize = 256;

@@ -21,7 +21,7 @@ use tidings_link::instances::{
     read_greeting,
 };
 use tidings_link::log_limit::LogLimit;
-use tidings_link::{Body, Carrier, LinkEvent};
+use tidings_link::{Body, LinkEvent};
 use tidings_types::id::{ClusterId, InstanceNonce, NodeId};
 use tidings_types::limits::{
     CALL_TIMEOUT, INSTANCE_START_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX,

@@ -10,7 +10,6 @@ use std::time::Duration;
 use ractor::{Actor, ActorCell, ActorRef};
 use tidings_core::producer::OpenBatches;
 use tidings_core::{Input, Parts};
-use tidings_link::Carrier;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::WORKER_STOP_TIMEOUT;
 use tidings_types::name::{GroupName, GroupOwner};

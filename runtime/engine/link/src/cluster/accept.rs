@@ -21,13 +21,13 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tracing::{debug, warn};
 
 use crate::cluster::connection::{Connection, ShutdownOnDrop, Stream};
-use crate::tls::prepare;
 use crate::cluster::hello::{Hello, Refusal, read_hello, write_refusal};
-use crate::log_limit::LogLimit;
 use crate::cluster::network::Network;
 use crate::cluster::peer::Peer;
 use crate::cluster::problem::Problem;
 use crate::cluster::tls::is_named;
+use crate::log_limit::LogLimit;
+use crate::tls::prepare;
 
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

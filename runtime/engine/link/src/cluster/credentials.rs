@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::cluster::carrier::{CertificateStatus};
+use crate::cluster::carrier::CertificateStatus;
 use crate::cluster::certs::{AUTHORITY, CLUSTER_LABEL, CertsError, cluster_id};
 use crate::cluster::tls::Tls;
 

@@ -8,12 +8,12 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use crate::cluster::connection::{Connection, ShutdownOnDrop, Stream};
-use crate::tls::prepare;
 use crate::cluster::hello::{read_hello, write_hello};
 use crate::cluster::network::Network;
 use crate::cluster::peer::Peer;
 use crate::cluster::problem::Problem;
 use crate::cluster::tls::server_name;
+use crate::tls::prepare;
 
 /// Connects, and says hello. The peer has accepted this node when it returns.
 pub(crate) async fn dial(network: &Network, peer: &Peer) -> Result<Connection, Problem> {

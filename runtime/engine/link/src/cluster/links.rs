@@ -15,20 +15,20 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::{Level, error, info, warn};
 
-use crate::cluster::accept::Acceptor;
 use crate::body::Body;
+use crate::cluster::accept::Acceptor;
 use crate::cluster::carrier::{Carrier, CertificateStatus, LinkInfo};
-use crate::event::LinkEvent;
 use crate::cluster::credentials::Credentials;
 use crate::cluster::frame::Frame;
 use crate::cluster::hello::Identity;
 use crate::cluster::keeper::{keep_accepting, keep_dialling};
-use crate::log_limit::LogLimit;
 use crate::cluster::network::{Network, random};
 use crate::cluster::options::{LinkError, LinkOptions};
 use crate::cluster::peers::{Addresses, NewPeer, Peers};
 use crate::cluster::remote;
 use crate::cluster::session::Sessions;
+use crate::event::LinkEvent;
+use crate::log_limit::LogLimit;
 use crate::socket::bind_socket;
 
 /// Connections that wait to be accepted.

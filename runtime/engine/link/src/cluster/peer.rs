@@ -13,12 +13,12 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
 use crate::body::Body;
-use crate::cluster::carrier::{LinkInfo};
-use crate::event::LinkEvent;
+use crate::cluster::carrier::LinkInfo;
 use crate::cluster::frame::Frame;
 use crate::cluster::hello::{Identity, Refusal};
 use crate::cluster::link::{Link, Outlet, Received};
 use crate::cluster::problem::Problem;
+use crate::event::LinkEvent;
 
 /// Tells the PubSub actor about an event of a link. It must not call back.
 pub(crate) type Report = Box<dyn Fn(LinkEvent) + Send + Sync>;

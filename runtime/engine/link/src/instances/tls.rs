@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     ClientConfig, ConnectionCommon, DigitallySignedStruct, Error, SignatureScheme,
 };
-use tokio_rustls::TlsConnector;
 
 use crate::instances::connection::Connection;
 use crate::instances::secret::Key;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidings_link::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY};
+use tidings_link::cluster::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY};
 use tidings_types::id::NodeId;
 use tidings_types::limits::LINK_STRANGERS_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

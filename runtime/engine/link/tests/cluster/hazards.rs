@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rustix::process::Signal;
-use tidings_link::{LinkError, Links};
+use tidings_link::cluster::{LinkError, Links};
 
 use crate::process::{Cluster, Node, TIMEOUT};
 

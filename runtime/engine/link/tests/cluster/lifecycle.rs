@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tidings_link::certs;
+use tidings_link::cluster::certs;
 use tidings_types::id::NodeId;
 
 use crate::node::{self, Settings};

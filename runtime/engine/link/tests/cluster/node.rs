@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tidings_link::remote::{self, BoxedDowncastErr, SerializedMessage};
-use tidings_link::{Carrier, LinkEvent, LinkOptions, Links, certs};
+use tidings_link::LinkEvent;
+use tidings_link::cluster::remote::{self, BoxedDowncastErr, SerializedMessage};
+use tidings_link::cluster::{Carrier, LinkOptions, Links, certs};
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::version::ClusterVersion;
 use tokio::runtime::Builder;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tidings_link::certs;
+use tidings_link::cluster::certs;
 use tidings_types::id::NodeId;
 
 use crate::node::Settings;

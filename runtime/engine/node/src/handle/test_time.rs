@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tidings_actors::error::CallError;
+use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_core::Input;
 use tidings_node_core::{NextWork, NodeProcess};
 use tidings_types::id::GroupId;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tracing::error;
 
 use crate::handle::NodeHandle;
-use crate::test_mode::{SkippingClock, TestMode, TestSource};
+use crate::test_mode::{TestMode, TestSource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The most time that can be skipped: a hundred years, which keeps all times in the range that the API can show.

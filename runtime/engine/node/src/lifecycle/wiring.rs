@@ -12,7 +12,8 @@ use tidings_actors::messages::address::Address;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::failure::OnHang;
 use tidings_actors::telemetry::incidents::IncidentKind;
-use tidings_link::Carrier;
+use tidings_actors::time::skipping_clock::SkippingClock;
+use tidings_link::cluster::Carrier;
 use tidings_log::Disk;
 use tidings_node_core::NodeParts;
 use tidings_replica::Replica;
@@ -42,7 +43,7 @@ use crate::schemas::SchemaTable;
 use crate::storage::Storage;
 use crate::storage::log_writer::LogWriter;
 use crate::storage::scrub::recheck_damage;
-use crate::test_mode::{SkippingClock, TestMode};
+use crate::test_mode::TestMode;
 
 /// How long another node may take to say that it is shutting down.
 const PEERS_NOTICE_DELAY: Duration = Duration::from_millis(100);

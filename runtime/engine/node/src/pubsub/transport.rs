@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tidings_actors::messages::transport::Transport;
 use tidings_core::Leader;
-use tidings_link::{Body, Carrier};
+use tidings_link::Body;
+use tidings_link::cluster::Carrier;
 use tidings_types::id::NodeId;
 use tidings_types::version::ClusterVersion;
 

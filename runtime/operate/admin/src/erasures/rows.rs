@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
-use tidings_node::error::{ReadError};
-use tidings_node_core::{StateEdit};
+use tidings_node::error::ReadError;
+use tidings_node_core::StateEdit;
 use tidings_state_machine::StateMachine;
 use tidings_store::{Page, Read, Store};
 use tidings_types::data_kind::DataKind;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use tidings_actors::error::{CommandError};
-use tidings_node::error::{ReadError};
+use tidings_actors::error::CommandError;
+use tidings_node::error::ReadError;
 use tidings_node_core::task::scheduled::{EventOwner, ScheduledId};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;

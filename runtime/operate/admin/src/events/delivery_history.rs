@@ -11,10 +11,10 @@ use tidings_api::{
     AttemptInfo, DeliveryHistoryInfo, DuplicateInfo, EventInfo, GroupDeliveryInfo,
     RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
 };
-use tidings_node::error::{ReadError};
+use tidings_node::error::ReadError;
 use tidings_node::handle::reports::Scope;
-use tidings_node::storage::reader::{StoredEvent};
-use tidings_node_core::backlog::{Backlog};
+use tidings_node::storage::reader::StoredEvent;
+use tidings_node_core::backlog::Backlog;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;

@@ -7,6 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use tidings_api::error_codes;
 use tidings_api::routes::{
     ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
 };
@@ -17,7 +18,6 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::api::{Api, ApiResult, Call, cleared};
-use crate::error_codes;
 use crate::identity::Clearance;
 use crate::problem::Problem;
 

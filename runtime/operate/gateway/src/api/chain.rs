@@ -2,11 +2,11 @@
 
 use tidings_admin::ChainOf;
 use tidings_api::ChainInfo;
+use tidings_api::error_codes;
 use tidings_api::routes::ShowChain;
 use tidings_types::offset::Offset;
 
 use crate::api::{Api, ApiResult, Call, ok_for};
-use crate::error_codes;
 use crate::params::topic;
 use crate::problem::Problem;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::http::{HeaderValue, StatusCode, header};
+use tidings_api::error_codes;
 use tidings_api::routes::{
     ContinueWithout, DrainNode, ListIncidents, ListInstances, ListNodes, RemoveNodes, ShowHistory,
     Watch,
@@ -14,7 +15,6 @@ use tidings_api::{
 use tidings_types::id::NodeId;
 
 use crate::api::{Api, ApiResult, Call, json, ok, ok_for, untyped};
-use crate::error_codes;
 use crate::limits::LIVE_VIEWERS_MAX;
 use crate::problem::Problem;
 

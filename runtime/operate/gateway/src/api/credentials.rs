@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use tidings_api::error_codes;
 use tidings_api::routes::{
     CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetExpiry,
     SetPermissions, ShowCaller, ShowCredential,
@@ -15,7 +16,6 @@ use tidings_api::{
 use tidings_types::credential::Permissions;
 
 use crate::api::{Api, ApiResult, Call, Reply, json, ok};
-use crate::error_codes;
 use crate::identity::Identity;
 use crate::params::credential;
 use crate::problem::Problem;

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use tidings_admin::{
     BulkAction, BulkCursor, BulkStep, DeadLetterFilter, DeadLetterPage, DeadLetterSelection,
 };
+use tidings_api::error_codes::{self, ErrorCode};
 use tidings_api::routes::{
     Discard, EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, Redrive, ShowDeadLetter,
 };
@@ -16,7 +17,6 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
 use crate::api::{Api, ApiResult, Call, Incoming, ok, ok_cleared, ok_for};
-use crate::error_codes::{self, ErrorCode};
 use crate::identity::Identity;
 use crate::limits::BODY_BYTES_MAX;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};

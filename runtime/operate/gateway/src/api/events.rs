@@ -6,13 +6,13 @@
 
 use axum::http::{HeaderName, HeaderValue, header};
 use tidings_admin::EventFilter;
+use tidings_api::error_codes;
 use tidings_api::routes::{ReadEvents, ShowEvent, ShowEventAt};
 use tidings_api::{DeliveryHistoryInfo, EventInfo, EventPage, PageQuery};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
 use crate::api::{Api, ApiResult, Call, cleared, ok_cleared, ok_for};
-use crate::error_codes;
 use crate::limits::{PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX, READ_BYTES_AIM, READ_EVENTS_FIRST};
 use crate::page::Page;
 use crate::params::{field, page_format, topic};

@@ -1,6 +1,7 @@
 //! `/v1/groups`: list, show, pause, resume and seek groups, and retry or give up their events.
 
 use tidings_admin::{GroupRemoval, RetrySelection, SeekTo};
+use tidings_api::error_codes;
 use tidings_api::routes::{
     AddDeadLetter, ChangeGroup, ForgetType, ListGroups, ListRetrying, PauseGroup, RemoveGroup,
     ResumeGroup, Retry, Seek, ShowGroup, Unsubscribe,
@@ -16,7 +17,6 @@ use tidings_types::offset::{EventPosition, Offset};
 use crate::api::dead_letters::{event_positions, wrong_shape};
 use crate::api::topics::parse_bytes;
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared, ok_for};
-use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
 use crate::params::{field, group, topic};
 use crate::problem::Problem;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::error::FindError;
+use tidings_api::error_codes;
 use tidings_api::routes::Publish;
 use tidings_api::{EventResult, PublishedInfo, time_text};
 use tidings_core::error::PublishError;
@@ -28,7 +29,6 @@ use crate::api::replies::ReplyWait;
 use crate::api::retries::{Arrival, Retry};
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{
     EventRequest, inherit_trace_context, name_publisher, read_cloud_events, read_lines, read_one,

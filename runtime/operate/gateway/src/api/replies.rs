@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::{HeaderValue, StatusCode};
 use serde_json::value::RawValue;
 use tidings_actors::process::waits::StoredRequest;
+use tidings_api::error_codes;
 use tidings_api::routes::WaitForReply;
 use tidings_api::{EventResult, PublishQuery, PublishedInfo, ReplyQuery, RequestOutcome};
 use tidings_core::error::PublishError;
@@ -20,7 +21,6 @@ use tidings_types::share::Share;
 
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
-use crate::error_codes;
 use crate::event_request::EventRequest;
 use crate::limits::{REPLY_WAIT_MS_DEFAULT, REPLY_WAIT_MS_MAX, WAITING_REQUESTS_MAX};
 use crate::params;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
+use tidings_api::error_codes;
 use tidings_api::routes::Report;
 use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
 use tidings_node::http_consumers::{
@@ -21,7 +22,6 @@ use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
 use crate::emit::Emitted;
-use crate::error_codes;
 use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
 use crate::problem::Problem;
 

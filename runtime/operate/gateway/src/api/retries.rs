@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use tidings_api::PublishedInfo;
+use tidings_api::error_codes;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::duplicate::DuplicateCheck;
@@ -16,7 +17,6 @@ use tidings_types::id::TopicId;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::GroupName;
 
-use crate::error_codes;
 use crate::problem::Problem;
 
 /// The milliseconds since the client sent the first attempt whose outcome it does not know.

@@ -1,12 +1,12 @@
 //! `/v1/scheduled`: list and cancel events that are appended to their topic later.
 
 use tidings_admin::error::FindError;
+use tidings_api::error_codes;
 use tidings_api::routes::{CancelScheduled, ListScheduled};
 use tidings_api::{CancelInfo, ScheduledList};
 
 use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::caller::Action;
-use crate::error_codes;
 use crate::params::topic;
 use crate::problem::Problem;
 

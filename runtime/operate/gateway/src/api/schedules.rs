@@ -1,5 +1,6 @@
 //! `/v1/schedules`: list, show, set, run and remove cron schedules.
 
+use tidings_api::error_codes;
 use tidings_api::routes::{ListSchedules, RemoveSchedule, RunSchedule, SetSchedule, ShowSchedule};
 use tidings_api::{Empty, NewSchedule, ScheduleInfo, json};
 use tidings_core::cron::{Cron, parse_named};
@@ -9,7 +10,6 @@ use tidings_types::name::{ScheduleName, TopicName};
 
 use crate::api::{Api, ApiResult, Call, ok_for};
 use crate::consumer::wrong;
-use crate::error_codes;
 use crate::event_check::check_events;
 use crate::params::{field, schedule};
 

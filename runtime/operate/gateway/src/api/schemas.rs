@@ -3,6 +3,7 @@
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_admin::error::FindError;
+use tidings_api::error_codes;
 use tidings_api::routes::{
     DescribeEvents, ListSchemas, RegisterSchema, RemoveSchemas, ShowSchemas,
 };
@@ -17,7 +18,6 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
 use crate::api::{Api, ApiResult, Call, description, ok};
 use crate::caller::{Action, Caller};
-use crate::error_codes;
 use crate::event_request::json_problem;
 use crate::params::{field, topic};
 use crate::problem::Problem;

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tidings_admin::StateQuery;
+use tidings_api::error_codes;
 use tidings_api::routes::{ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState};
 use tidings_api::{
     KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo, ResetRequest,
@@ -15,7 +16,6 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
-use crate::error_codes;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
 use crate::params::group;
 use crate::problem::Problem;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use tidings_api::error_codes;
 use tidings_api::routes::AdvanceTime;
 use tidings_api::{AdvanceInfo, AdvanceRequest};
 use tidings_node::handle::test_time::AdvanceError;
 
 use crate::api::{Api, ApiResult, Call, ok};
-use crate::error_codes;
 use crate::problem::Problem;
 
 /// The default time limit of a wait. Many clients give up after 30 s, and would then miss the explanation.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use tidings_api::error_codes;
 use tidings_api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
 use tidings_api::{NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings};
 use tidings_config::quantity::{parse_duration, parse_size, show_duration, show_size};
@@ -11,7 +12,6 @@ use tidings_types::retention::{FOREVER, TopicRetention};
 
 use crate::api::{Api, ApiResult, Call, json, ok};
 use crate::caller::Action;
-use crate::error_codes;
 use crate::params::{field, topic};
 use crate::problem::Problem;
 

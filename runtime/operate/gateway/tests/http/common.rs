@@ -13,7 +13,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidings_actors::service::ServiceSpec;
 use tidings_admin::{Admin, Recorder};
-use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
+use tidings_gateway::serve::serve;
+use tidings_http::server::{RunningServer, ServerOptions};
 use tidings_node::lifecycle::{NodeOptions, RunningNode, start};
 use tidings_node::testkit::{TestCore, TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
@@ -29,7 +30,7 @@ pub(crate) struct Served {
     pub(crate) admin: Arc<Admin>,
     /// The services' threads.
     pub(crate) services_runtime: Runtime,
-    pub(crate) running: Option<RunningGateway>,
+    pub(crate) running: Option<RunningServer>,
     end: Option<oneshot::Sender<()>>,
     node: Option<RunningNode>,
     /// Replaces `node` if the node runs in memory.
@@ -117,9 +118,11 @@ impl Served {
         let token = token.map(str::to_owned);
         let drain_timeout = ANSWER_TIMEOUT;
         let options =
-            GatewayOptions { listen, token, tls: None, routes_listen: Some(listen), drain_timeout };
+            ServerOptions { listen, tls: None, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
-        let running = serve(options, Arc::clone(&admin), routes, shutdown).unwrap();
+        let running =
+            serve(&options, token.as_deref(), Arc::clone(&admin), routes, Box::pin(shutdown))
+                .unwrap();
         let addr = running.local_addr();
         let running = Some(running);
         let end = Some(end);

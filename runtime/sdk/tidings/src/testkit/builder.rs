@@ -22,7 +22,54 @@ pub struct TestBuilder<N> {
 }
 
 impl<N> TestBuilder<N> {
-@METHODS@}
+    /// Adds a service, as [`Node::service`](crate::node::Node::service) does.
+    ///
+    /// # Panics
+    /// If the plan is invalid.
+    #[must_use]
+    pub fn service<S: Service>(self, new_service: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        self.service_with(move |_| ready(Ok(new_service())))
+    }
+
+    /// Adds a service, as [`Node::service_with`](crate::node::Node::service_with) does.
+    ///
+    /// # Panics
+    /// If the plan is invalid.
+    #[must_use]
+    pub fn service_with<S, F>(
+        mut self,
+        new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Service,
+        F: Future<Output = Result<S, Failure>> + Send + 'static,
+    {
+        let n_attempts = Some(Arc::clone(&self.n_attempts));
+        let probes = Probes { n_attempts, journal: None };
+        let spec = spec(new_service, probes);
+        self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        self
+    }
+
+    /// Adds a task, as [`Node::task`](crate::node::Node::task) does.
+    ///
+    /// # Panics
+    /// If the name is invalid.
+    #[must_use]
+    pub fn task<F>(
+        mut self,
+        name: &'static str,
+        restart: Restart,
+        run: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Handled> + Send + 'static,
+    {
+        let spec = node_task(task_spec(name, restart, run));
+        self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        self
+    }
+}
 
 impl<N> Default for TestBuilder<N> {
     fn default() -> Self {

@@ -31,11 +31,17 @@ impl Caller {
         published.unwrap_or_else(|error| panic!("publishing {}: {error}", E::TYPE))
     }
 
-    pub(super) async fn state<S: Service + Stateful>(&self, key: impl fmt::Display) -> Option<S::State> {
+    pub(super) async fn state<S: Service + Stateful>(
+        &self,
+        key: impl fmt::Display,
+    ) -> Option<S::State> {
         self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    pub(super) async fn ask_state<S: Service + Stateful, E: Event>(&self, event: E) -> Option<S::State> {
+    pub(super) async fn ask_state<S: Service + Stateful, E: Event>(
+        &self,
+        event: E,
+    ) -> Option<S::State> {
         let has_handler = S::plan(Plan::new()).declaration().handles(E::TOPIC, E::TYPE);
         assert!(has_handler, "{} has no handler for {}", S::GROUP, E::TYPE);
         let asked = self.publisher.ask_state::<S>(&event, self.timeout).await;

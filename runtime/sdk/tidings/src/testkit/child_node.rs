@@ -48,8 +48,9 @@ impl ChildNode {
         let output = BufReader::new(process.stdout.take().expect("the output is piped"));
         let first_line = timeout(NODE_TIMEOUT, spawn_blocking(|| output.lines().next())).await;
         let ready = match first_line {
-            Ok(Ok(Some(Ok(line)))) => serde_json::from_str(&line)
-                .map_err(|error| format!("has printed {line:?} ({error}); is it of another version?")),
+            Ok(Ok(Some(Ok(line)))) => serde_json::from_str(&line).map_err(|error| {
+                format!("has printed {line:?} ({error}); is it of another version?")
+            }),
             Ok(_) => Err("has ended".to_owned()),
             Err(_) => Err(format!("has not started within {NODE_TIMEOUT:?}")),
         };
@@ -84,7 +85,8 @@ impl ChildNode {
         let Request { method, path, body, .. } = request;
         let mut head = format!("{method} {path} HTTP/1.0\r\n");
         if let Some((content_type, content)) = body {
-            head += &format!("content-type: {content_type}\r\ncontent-length: {}\r\n", content.len());
+            head +=
+                &format!("content-type: {content_type}\r\ncontent-length: {}\r\n", content.len());
         }
         let content = body.as_ref().map(|(_, content)| content.as_ref()).unwrap_or_default();
         let mut stream = TcpStream::connect(self.ready.url.trim_start_matches("http://")).await?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidings_actors::instance::uplink::SecretSource;
 use tidings_actors::instance::{self, InstanceOptions, RunningInstance};
 use tidings_actors::service::ServiceSpec;
-use tidings_actors::time::clock::SkippingClock;
+use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_api::routes::{
     AdvanceTime, CreateCredential, ListDeadLetters, ReadEvents, SetPermissions, ShowGroup,
 };
@@ -115,10 +115,9 @@ impl TestBuilder<TestServer> {
         let connect = vec![node.ready.connect.clone()];
         let options = InstanceOptions {
             services,
-            clock: Arc::new(clock),
             ..InstanceOptions::new(connect, SecretSource::Value(secret.clone()))
         };
-        let instance = instance::start(options).await;
+        let instance = instance::start_with_clock(options, Arc::new(clock)).await;
         let instance = instance.unwrap_or_else(|error| panic!("instance did not start: {error}"));
         wait_until_ready(&instance).await;
         let publisher = Publisher::new(instance.handle.process().clone(), "test");

@@ -12,7 +12,9 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_launcher::certificates::{create_authority, issue};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
-use tidings_link::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id};
+use tidings_link::cluster::certs::{
+    self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id,
+};
 use tidings_types::id::{ClusterId, NodeId};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;

@@ -13,7 +13,7 @@ use tidings::api::{
     DeadLetterInfo, DeadLetterList, DeadLetterQuery, EventInfo, GroupInfo, PageQuery, Request,
     StatusInfo,
 };
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
 use tidings_types::name::{GroupOwner, service_of};

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, parse};
+use tidings_actors::telemetry::handler_journal::{HandlerStep, JournalEntry, JournalLine, parse};
 use tidings_checker::history::{HandlerOutcome, HistoryEvent, Line};
 use tidings_checker::program::{GroupSummary, ProgramSummary};
 use tidings_types::name::{TopicName, service_of};
@@ -643,7 +643,7 @@ mod tests {
     use std::io::Write;
 
     use crate::harness::workload::Stream;
-    use tidings_admin::handler_journal::now_us;
+    use tidings_actors::telemetry::handler_journal::now_us;
     use tidings_checker::history::jsonl;
 
     use super::*;

@@ -16,7 +16,7 @@ use std::{fs, io};
 use rustix::process::Signal;
 use thiserror::Error;
 use tidings::api::routes::ShowStatus;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
 use tidings_checker::program::ProgramFailure;
 use tidings_client::{Connection, NodeClient};

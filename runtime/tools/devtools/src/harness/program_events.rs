@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tidings::api::EventInfo;
-use tidings_admin::handler_journal::{HandlerStep, JournalEntry};
+use tidings_actors::telemetry::handler_journal::{HandlerStep, JournalEntry};
 use tidings_checker::history::{Event, HistoryEvent, Key, Line, PROGRAMS};
 use tidings_types::layout::headers::{CAUSE, SOURCE};
 

@@ -3,12 +3,15 @@
 #[cfg(feature = "postgres")]
 mod outbox;
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use serde_json::json;
 use tidings::Node;
 use tidings::signals::ShutdownSignal;
+use tidings_actors::time::skipping_clock::SkippingClock;
 #[cfg(feature = "postgres")]
 use tidings_admin::NodeInternals;
 use tidings_bridges::Bridges;
@@ -40,6 +43,9 @@ pub(super) async fn run(
     config.node.data_dir = folder.path().to_owned();
     config.node.drain_timeout = DRAIN_TIMEOUT;
     config.http.port = port.unwrap_or(0);
+    config.instances.listen = Some(SocketAddr::new(config.http.address, 0));
+    let clock_file = tempfile::Builder::new().prefix("tidings-clock-").tempfile()?;
+    let clock = Arc::new(SkippingClock::open(clock_file.path())?);
     if let Some(url) = outbox_url.map(Secret::new) {
         let outbox =
             OutboxConfig { url, poll_interval: OUTBOX_POLL_INTERVAL, ..OutboxConfig::default() };
@@ -51,7 +57,7 @@ pub(super) async fn run(
         None => None,
     };
     let node = Node::with(config).bridges().map_err(process::not_started)?.extend(|options| {
-        options.can_skip_time = true;
+        options.test_clock = Some(clock);
         // A test that has skipped a month still wants to read all its events.
         options.retention = Retention::FOREVER;
         Ok(())
@@ -61,7 +67,9 @@ pub(super) async fn run(
     if let Some(outbox) = outbox {
         running.handle().set_test_source(Box::new(outbox));
     }
-    context.output.json_line(&json!({"url": running.url()}))?;
+    let connect = running.instances_addr();
+    let ready = json!({"url": running.url(), "connect": connect, "clock": clock_file.path()});
+    context.output.json_line(&ready)?;
     tokio::select! {
         () = signal.wait() => {}
         () = end_of_input() => {}

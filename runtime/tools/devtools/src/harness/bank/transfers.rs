@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tidings::Event;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
 use tidings_client::PublishOutcome;
 use tidings_types::seam::{Rng, SplitMix};

@@ -1,4 +1,4 @@
-//! TLS for the HTTP API, with a certificate that can be renewed while the node runs.
+//! TLS for HTTP, with a certificate that can be renewed while the process runs.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use tokio_rustls::rustls::version::TLS13;
 /// The time after which the next connection reads the files again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The PEM files with which the gateway serves HTTPS.
+/// The PEM files with which the server serves HTTPS.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
     /// The certificate, followed by its intermediate certificates.
@@ -25,7 +25,7 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// The current certificate of the gateway.
+/// The current certificate of the server.
 pub(crate) struct Tls {
     files: TlsFiles,
     /// The acceptor, and the time at which the files were last read.

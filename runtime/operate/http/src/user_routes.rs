@@ -21,15 +21,15 @@ use hyper::body::{Frame, SizeHint};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tidings_actors::telemetry::spans::Parent;
+use tidings_api::error_codes;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::error_codes;
+use crate::error_response::ErrorResponse;
 use crate::limits::{
     BODY_TIMEOUT, USER_ANSWER_BYTES_MAX, USER_ERROR_BYTES_MAX, USER_REQUESTS_MAX, USER_TIMEOUT,
 };
-use crate::problem::Problem;
 
 /// Chunks of a streamed response that are buffered between the user's thread and the connection.
 const PIECES_MAX: usize = 4;
@@ -58,22 +58,22 @@ impl UserRoutes {
     pub(crate) async fn answer(&self, request: Request) -> Response {
         let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
             let detail = format!("{USER_REQUESTS_MAX} requests to services are already running");
-            return Problem::new(error_codes::TOO_MANY_REQUESTS, detail).into_response();
+            return ErrorResponse::new(error_codes::TOO_MANY_REQUESTS, detail).into_response();
         };
         let request = request.map(|body| Body::new(DeadlineBody::new(body)));
         let task = self.threads.spawn(run(self.routes.clone(), request, permit));
         match timeout(USER_TIMEOUT, task).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) if error.is_panic() => {
-                Problem::new(error_codes::DEFECT, "service panicked while handling the request")
-                    .into_response()
-            }
-            Ok(Err(_)) => {
-                Problem::new(error_codes::DEFECT, "service threads have stopped").into_response()
-            }
+            Ok(Err(error)) if error.is_panic() => ErrorResponse::new(
+                error_codes::DEFECT,
+                "service panicked while handling the request",
+            )
+            .into_response(),
+            Ok(Err(_)) => ErrorResponse::new(error_codes::DEFECT, "service threads have stopped")
+                .into_response(),
             Err(_) => {
                 let detail = format!("service did not respond within {USER_TIMEOUT:?}");
-                Problem::new(error_codes::SERVICE_SLOW, detail).into_response()
+                ErrorResponse::new(error_codes::SERVICE_SLOW, detail).into_response()
             }
         }
     }
@@ -103,7 +103,7 @@ async fn run(
             Ok(whole) => Body::from(whole.to_bytes()),
             Err(error) => {
                 let detail = format!("service failed while sending its response: {error}");
-                return Problem::new(error_codes::DEFECT, detail).into_response();
+                return ErrorResponse::new(error_codes::DEFECT, detail).into_response();
             }
         }
     } else {
@@ -153,11 +153,12 @@ async fn as_problem(response: Response) -> Response {
     let is_routed = parts.extensions.get::<IsRouted>().is_some();
     let problem = match status.canonical_reason() {
         // This is how axum responds to an unknown route: no handler ran.
-        _ if is_empty && !is_routed && status == StatusCode::NOT_FOUND => {
-            Problem::new(error_codes::NO_ROUTE, "neither the node nor a service has this path")
-        }
-        Some(reason) if is_empty => Problem::of_service(status, reason.to_lowercase()),
-        _ => Problem::of_service(status, text),
+        _ if is_empty && !is_routed && status == StatusCode::NOT_FOUND => ErrorResponse::new(
+            error_codes::NO_ROUTE,
+            "neither the node nor a service has this path",
+        ),
+        Some(reason) if is_empty => ErrorResponse::of_service(status, reason.to_lowercase()),
+        _ => ErrorResponse::of_service(status, text),
     };
     let problem = problem.into_response();
     // Keep the service's other headers, such as `allow` or `retry-after`.
@@ -255,7 +256,7 @@ mod tests {
         let is_problem = response
             .headers()
             .get(header::CONTENT_TYPE)
-            .is_some_and(|value| value == crate::problem::PROBLEM_JSON);
+            .is_some_and(|value| value == crate::error_response::PROBLEM_JSON);
         let status = response.status().as_u16();
         assert!(status < 400 || is_problem || status == 409, "{status} is not a problem");
         (status, response.into_body().collect().await.unwrap().to_bytes())

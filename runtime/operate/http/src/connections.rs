@@ -12,16 +12,14 @@
 //! Without one it counts towards the share of its address. After a refusal it is a guest again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_actors::instance::Secret;
-use tidings_node::credentials::shares::{Reservation, Shares};
-use tidings_node::handle::NodeHandle;
+use tidings_link::instances::Secret;
 use tidings_resources::descriptors::{self, HTTP, Refill};
 use tidings_resources::shortage::Resource;
-use tidings_types::share::{Share, ShareExceeded};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -75,12 +73,19 @@ struct State {
 
 /// One open connection. It must be dropped right after its socket.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     client: Arc<Client>,
     shared: Arc<Shared>,
-    /// The secret of the last request that had one, and this connection as a part of its share.
-    holder: watch::Sender<Option<(Secret, Reservation)>>,
+    holder: watch::Sender<Option<Holder>>,
     _refill: Refill,
+}
+
+/// The credential of the last request of a connection that had one.
+#[derive(Debug)]
+struct Holder {
+    secret: Secret,
+    /// The connection as a part of the share of that credential.
+    _reservation: Box<dyn fmt::Debug + Send + Sync>,
 }
 
 impl Connections {
@@ -182,21 +187,30 @@ impl Connection {
     }
 
     /// Counts the connection towards the share of a valid credential. Its address may be a proxy for many.
-    pub(crate) fn assign_to(&self, secret: &Secret, shares: &Shares) -> Result<(), ShareExceeded> {
-        if self.holder.borrow().as_ref().is_some_and(|(holder, _)| holder == secret) {
+    ///
+    /// `reserve` gets the number of all permits, and takes one from the share. Its result is kept as long as the
+    /// connection counts.
+    ///
+    /// # Errors
+    /// The error of `reserve`.
+    pub fn assign_to<R: fmt::Debug + Send + Sync + 'static, E>(
+        &self,
+        secret: &Secret,
+        reserve: impl FnOnce(usize) -> Result<R, E>,
+    ) -> Result<(), E> {
+        if self.holder.borrow().as_ref().is_some_and(|holder| holder.secret == *secret) {
             return Ok(());
         }
         self.holder.send_replace(None);
-        let mut share =
-            shares.reservation(secret.name(), Share::Connections, self.shared.n_permits_max);
-        share.grow(1)?;
-        self.holder.send_replace(Some((secret.clone(), share)));
+        let reservation = Box::new(reserve(self.shared.n_permits_max)?);
+        self.holder
+            .send_replace(Some(Holder { secret: secret.clone(), _reservation: reservation }));
         lock(&self.shared.table).forget_address(&self.client);
         Ok(())
     }
 
     /// Makes the connection a guest again, so that refused clients take no room from others.
-    pub(crate) fn give_up_permit(&self) {
+    pub fn give_up_permit(&self) {
         self.holder.send_replace(None);
         let mut table = lock(&self.shared.table);
         table.remove(&self.client);
@@ -205,12 +219,13 @@ impl Connection {
     }
 
     /// Resolves when the connection must close, because it is idle and its credential is revoked.
-    pub(crate) async fn revoked(&self, node: &NodeHandle) {
+    /// `until_revoked` waits for the end of a credential.
+    pub(crate) async fn revoked<F: Future>(&self, until_revoked: impl Fn(Secret) -> F) {
         let mut holders = self.holder.subscribe();
         loop {
-            let secret = holders.borrow_and_update().as_ref().map(|(secret, _)| secret.clone());
+            let secret = holders.borrow_and_update().as_ref().map(|holder| holder.secret.clone());
             let ended = async {
-                node.revoked(&secret?).await;
+                until_revoked(secret?).await;
                 // A running request gets its response first.
                 while evict([&self.client].into_iter(), REVOKED_GRACE).is_none() {
                     sleep(REVOKED_GRACE).await;
@@ -289,6 +304,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use tidings_types::name::CredentialName;
+    use tokio::sync::Semaphore;
 
     use super::*;
 
@@ -331,12 +347,14 @@ mod tests {
             ["noise", "quiet"].map(|it| Secret::generate(CredentialName::new(it).unwrap()));
         for proxy in [NEAR, FAR] {
             let connections = Connections::new(16);
-            let shares = Shares::default();
+            let [of_noise, of_quiet] = [3, 3].map(|n_permits| Arc::new(Semaphore::new(n_permits)));
             let mut open = Vec::new();
             let mut accepted = Vec::new();
-            for secret in [&noise; 14].into_iter().chain([&quiet]) {
+            for (secret, share) in
+                [(&noise, &of_noise); 14].into_iter().chain([(&quiet, &of_quiet)])
+            {
                 let connection = busy(&connections, proxy, 1).await.remove(0);
-                match connection.assign_to(secret, &shares) {
+                match connection.assign_to(secret, |_| Arc::clone(share).try_acquire_owned()) {
                     Ok(()) => accepted.push(secret.name().as_str()),
                     Err(_) => connection.give_up_permit(),
                 }
@@ -344,7 +362,7 @@ mod tests {
             }
             assert_eq!(accepted, ["noise", "noise", "noise", "quiet"]);
             open.clear();
-            assert_eq!(busy(&connections, proxy, 1).await[0].assign_to(&noise, &shares), Ok(()));
+            assert_eq!(of_noise.available_permits(), 3);
         }
     }
 

@@ -1,0 +1,122 @@
+//! A program as a node, which needs the feature `server`.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use tidings_actors::cluster::BoxFuture;
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::service::ServiceSpec;
+use tidings_admin::{Admin, Recorder};
+use tidings_api::CheckInfo;
+use tidings_config::config::{Config, RetentionConfig, Secret, TimeoutProfile};
+use tidings_http::server::{BindError, RunningServer, ServerOptions};
+use tidings_node::lifecycle::{ClusterOptions, NodeOptions, RunningNode, start};
+use tidings_types::retention::Retention;
+use tidings_types::version::ClusterVersion;
+
+use crate::error::{Error, Result};
+use crate::process::Process;
+
+/// The node that a program starts unless it is an instance.
+#[derive(Default)]
+pub(crate) struct Server {
+    pub(crate) extensions: Vec<Extension>,
+}
+
+/// Changes the options with which the node starts.
+type Extension = Box<dyn FnOnce(&mut NodeOptions) -> Result<()> + Send>;
+
+/// A process that stores events.
+#[derive(Debug)]
+pub(crate) struct EmbeddedNode {
+    node: RunningNode,
+    pub(crate) admin: Arc<Admin>,
+    /// The setting `http.token`.
+    token: Secret,
+}
+
+impl Server {
+    /// Starts the node with its services.
+    pub(crate) async fn start(
+        self,
+        config: &Config,
+        services: Vec<ServiceSpec>,
+    ) -> Result<Box<dyn Process>> {
+        let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within, .. } =
+            config.retention;
+        let node = config.node.id;
+        let cluster = &config.cluster;
+        let cluster = cluster.own_address(node).map(|address| ClusterOptions {
+            nodes: cluster.nodes.clone(),
+            address: address.to_owned(),
+            proxies: cluster.proxies.clone(),
+            certs: cluster.certs.clone(),
+        });
+        let recorder = Arc::<Recorder>::default();
+        let mut options = NodeOptions {
+            node,
+            cluster,
+            instances: config.instances.listen,
+            services,
+            version_max: config
+                .cluster
+                .version_max
+                .map_or(ClusterVersion::NEWEST, |it| it.min(ClusterVersion::NEWEST)),
+            relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
+            drain_timeout: config.node.drain_timeout,
+            payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
+            retention: Retention { age, bytes, idle_group, archive_after },
+            wipe_within,
+            scrub_interval: config.node.scrub_interval,
+            observer: Arc::<Recorder>::clone(&recorder),
+            ..NodeOptions::new(&config.node.data_dir)
+        };
+        for extension in self.extensions {
+            extension(&mut options)?;
+        }
+        let node = start(options).await?;
+        let admin = Admin::start(&node.handle, recorder);
+        Ok(Box::new(EmbeddedNode { node, admin, token: config.http.token.clone() }))
+    }
+}
+
+impl Process for EmbeddedNode {
+    fn handle(&self) -> &ProcessHandle {
+        self.node.handle.process()
+    }
+
+    fn serve(
+        &self,
+        options: &ServerOptions,
+        routes: Router,
+        shutdown: BoxFuture<'static, ()>,
+    ) -> Result<RunningServer, BindError> {
+        let token = (!self.token.is_empty()).then(|| self.token.expose());
+        tidings_gateway::serve::serve(options, token, Arc::clone(&self.admin), routes, shutdown)
+    }
+
+    fn instances_addr(&self) -> Option<SocketAddr> {
+        self.node.instances_addr()
+    }
+
+    fn checks(&self) -> Vec<CheckInfo> {
+        self.admin.checks()
+    }
+
+    fn failed(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async { Error::Service(self.node.handle.service_failure().await) })
+    }
+
+    fn close_intake(&self) {
+        self.node.close_intake();
+    }
+
+    fn finish_handlers(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.node.finish_handlers())
+    }
+
+    fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(self.node.stop())
+    }
+}
