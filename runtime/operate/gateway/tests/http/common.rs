@@ -115,13 +115,12 @@ impl Served {
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
-        let token = token.map(str::to_owned);
         let drain_timeout = ANSWER_TIMEOUT;
         let options =
             ServerOptions { listen, tls: None, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
         let running =
-            serve(&options, token.as_deref(), Arc::clone(&admin), routes, Box::pin(shutdown))
+            serve(&options, token, Arc::clone(&admin), routes, Box::pin(shutdown))
                 .unwrap();
         let addr = running.local_addr();
         let running = Some(running);
