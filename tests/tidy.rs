@@ -26,6 +26,7 @@ const LAYERS: [(&str, &str); 28] = [
     ("runtime/engine/core", "tidings-core"),
     ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/link", "tidings-link"),
+    ("runtime/engine/actors", "tidings-actors"),
     ("runtime/engine/node", "tidings-node"),
     ("runtime/operate/http", "tidings-http"),
     ("runtime/operate/admin", "tidings-admin"),
@@ -51,7 +52,11 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ("SystemTime::now", "the clock of types/seam", &EDGES),
     ("tokio::spawn", "an actor, or a named runtime handle", &[]),
     ("raft::", "the types of tidings-replica", &["runtime/storage/replica/"]),
-    ("ractor::", "the handles of tidings-node", &["runtime/engine/link/", "runtime/engine/node/"]),
+    (
+        "ractor::",
+        "the handles of tidings-actors",
+        &["runtime/engine/link/", "runtime/engine/actors/", "runtime/engine/node/"],
+    ),
     ("env::var", "tidings_config::load", &["cluster-config/", "runtime/base/protobuf-build/"]),
 ];
 
@@ -66,6 +71,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
             "README.md",
             "ARCHITECTURE.md",
             "runtime/base/types/src/limits.rs",
+            "runtime/engine/actors/",
             "runtime/engine/node/",
         ],
     ),
@@ -113,6 +119,7 @@ const NO_ADVICE: [&str; 4] = [
 const EDGES: [&str; 12] = [
     "runtime/sdk/bridges/",
     "runtime/engine/link/",
+    "runtime/engine/actors/",
     "runtime/engine/node/",
     "runtime/operate/http/",
     "runtime/operate/gateway/",

@@ -27,9 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use thiserror::Error;
 use tidings_actors::cluster::Cluster;
-use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::error::{CallError, CommandError, NoNode};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::process::ProcessHandle;
@@ -43,7 +42,6 @@ use tidings_types::limits::LEADER_WAIT_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
-use tracing::error;
 
 use crate::handle::parts::ServerParts;
 use crate::instances::port::Port;
@@ -57,11 +55,6 @@ pub struct NodeHandle {
     process: ProcessHandle,
     pub(crate) parts: Arc<ServerParts>,
 }
-
-/// A service that needs the log was started in an instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("only a node can run this service, because an instance has no log")]
-pub struct NoNode;
 
 impl NodeHandle {
     pub(crate) const fn new(process: ProcessHandle, parts: Arc<ServerParts>) -> Self {

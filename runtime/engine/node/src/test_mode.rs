@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use tidings_actors::time::skipping_clock::SkippingClock;
-use tidings_core::Output;
 
 /// The state of a node whose time a test can advance.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use thiserror::Error;
-use tidings_core::{Leader, Output};
+use tidings_core::Leader;
 use tidings_link::instances::{
     Admission, Connection, HandshakeError, Refusal, Secret, Sender, apply, channel, dial,
     read_greeting,

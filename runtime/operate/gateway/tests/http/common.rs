@@ -120,8 +120,7 @@ impl Served {
             ServerOptions { listen, tls: None, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
         let running =
-            serve(&options, token, Arc::clone(&admin), routes, Box::pin(shutdown))
-                .unwrap();
+            serve(&options, token, Arc::clone(&admin), routes, Box::pin(shutdown)).unwrap();
         let addr = running.local_addr();
         let running = Some(running);
         let end = Some(end);
