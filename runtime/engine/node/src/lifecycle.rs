@@ -90,7 +90,8 @@ pub struct NodeOptions {
     pub relaxed: bool,
     /// The highest cluster version to which this node agrees; at most [`ClusterVersion::NEWEST`].
     pub version_max: ClusterVersion,
-    /// The clock of a node in test mode, whose time a test can advance.
+    /// The clock that [`NodeHandle::advance_time`] moves. Only for a lone node whose instances share this clock,
+    /// because other processes would not follow.
     pub test_clock: Option<Arc<SkippingClock>>,
     /// How long shutdown waits for running handlers.
     pub drain_timeout: Duration,

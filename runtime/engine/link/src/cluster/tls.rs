@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tidings_types::id::NodeId;
 use tokio_rustls::TlsAcceptor;

@@ -17,7 +17,7 @@ use tidings_actors::telemetry::spans;
 use tidings_actors::time::clock_agreement::ClockStatus;
 use tidings_api::{BridgeInfo, ServiceInfo};
 use tidings_core::Leader;
-use tidings_link::cluster::{Carrier, CertificateStatus, LinkInfo};
+use tidings_link::cluster::{CertificateStatus, LinkInfo};
 use tidings_log::Identity;
 use tidings_node_core::backlog::Backlog;
 use tidings_replica::Replica;

@@ -18,8 +18,8 @@ use crate::publish::Published;
 use crate::publish::Request;
 use crate::service::Service;
 use crate::state::Stateful;
-use crate::testkit::instance::{TestCredential, TestInstance, permissions};
-use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
+use crate::testkit::node::instance::{TestCredential, TestInstance, permissions};
+use crate::testkit::node::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 
 /// A cluster in a test. All nodes run the same services, until [`TestCluster::deploy`] changes them.
 ///
