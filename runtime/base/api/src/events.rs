@@ -13,6 +13,7 @@ use tidings_types::offset::EventPosition;
 
 use crate::backlog::WaitInfo;
 use crate::fields::null_as_default;
+use crate::open_enum::open_enum;
 use crate::payload::{TOMBSTONE, json_text};
 use crate::text::time_text;
 
@@ -245,7 +246,6 @@ pub struct RetryingEventInfo {
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
     /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
-    #[serde(default)]
     pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
     pub next_attempt_at: Option<String>,
@@ -345,34 +345,44 @@ pub struct RelatedEventInfo {
 pub struct GroupDeliveryInfo {
     pub group: String,
     pub service: String,
-    /// The state of the event in the group: `pending`, `retrying`, `paused`, `settled`, `dead`, `redriven` or
-    /// `not_subscribed`.
-    pub state: String,
+    pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
-    #[serde(default)]
     pub settled_as: Option<SettledAs>,
     /// The number of failed attempts, as recorded in the log.
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
     /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
-    #[serde(default)]
     pub uncounted_attempts: u32,
     /// Error text of a dead letter.
-    #[serde(default)]
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
     /// The reason why an unsettled event waits, if the backlog of the group shows that.
-    #[serde(default)]
     pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.
     pub attempt_history: Vec<AttemptInfo>,
     /// The events that its handler emitted.
-    #[serde(default)]
     pub emitted: Vec<RelatedEventInfo>,
     /// The events that its handler emitted and that were not stored, as far as this process remembers them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateInfo>,
+}
+
+open_enum! {
+    /// The state of an event in a group.
+    pub enum DeliveryState {
+        /// It is not settled, and no attempt has failed.
+        Pending = "pending",
+        Retrying = "retrying",
+        /// It waits until an operator retries it.
+        Paused = "paused",
+        Settled = "settled",
+        /// It is a dead letter.
+        Dead = "dead",
+        /// It was a dead letter, and is delivered again.
+        Redriven = "redriven",
+        NotSubscribed = "not_subscribed",
+    }
 }
 
 /// An emitted event that was dropped, because its group had emitted that id to the topic before.
@@ -383,23 +393,21 @@ pub struct DuplicateInfo {
     pub id: String,
 }
 
-/// How a group settled an event. The log only records that it did; the rest comes from the attempts
-/// that the leader remembers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum SettledAs {
-    /// A handler finished it.
-    Handled,
-    /// A handler ran and chose to skip it.
-    Skipped,
-    /// The group had no handler for its type.
-    Ignored,
-    /// No attempt is remembered, and the program that runs the group now has no handler for its type.
-    ProbablyIgnored,
-    /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
-    #[serde(other)]
-    Unknown,
+open_enum! {
+    /// How a group settled an event. The log only records that it did; the rest comes from the attempts
+    /// that the leader remembers.
+    pub enum SettledAs {
+        /// A handler finished it.
+        Handled = "handled",
+        /// A handler ran and chose to skip it.
+        Skipped = "skipped",
+        /// The group had no handler for its type.
+        Ignored = "ignored",
+        /// No attempt is remembered, and the program that runs the group now has no handler for its type.
+        ProbablyIgnored = "probably_ignored",
+        /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
+        Unknown = "unknown",
+    }
 }
 
 /// One attempt, as this process remembers it.
@@ -411,16 +419,28 @@ pub struct AttemptInfo {
     /// The number of the attempt, counted from 1.
     pub attempt: u32,
     /// The node that ran the handler.
-    #[serde(default)]
     pub node: String,
     /// Number of the worker.
     pub worker: u32,
     /// Run time of the handler, in microseconds.
     pub duration_us: u64,
-    /// The outcome of the attempt: `done`, `skipped`, `ignored`, `failed` or `dead`.
-    pub outcome: String,
+    pub outcome: AttemptOutcome,
     /// Text of the error.
     pub message: Option<String>,
+}
+
+open_enum! {
+    /// How an attempt has ended.
+    pub enum AttemptOutcome {
+        Done = "done",
+        /// The handler chose to skip the event.
+        Skipped = "skipped",
+        /// The group has no handler for its type.
+        Ignored = "ignored",
+        Failed = "failed",
+        /// It has failed, and the event is given up.
+        Dead = "dead",
+    }
 }
 
 /// Responses omit partition 0.

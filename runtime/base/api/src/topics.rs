@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::open_enum::open_enum;
+
 /// A topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -12,34 +14,34 @@ pub struct TopicInfo {
     /// The offset of the next event.
     pub end: u64,
     /// The retained events. Compacted and erased events stop counting soon after their bytes are removed.
-    #[serde(default)]
     pub events: u64,
     /// The bytes that the retained events take on the disk of a node, in the log and in the archive. Retention
     /// counts these bytes.
-    #[serde(default)]
     pub bytes: u64,
     /// Size of the retained events in bytes without compression, with their ids, types, keys and headers.
-    #[serde(default)]
     pub uncompressed_bytes: u64,
     /// How long the topic keeps events.
-    #[serde(default)]
     pub retention: RetentionInfo,
     /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
-    /// How retention treats events that a group has not settled: `keep` or `drop`.
-    #[serde(default)]
-    pub overrun: String,
+    pub overrun: OverrunPolicy,
     /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
     /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
     /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
     /// clients once a node knows 32 publishers.
-    #[serde(default)]
     pub publishers: Vec<String>,
     /// The rate of published events, over about 10 s.
-    #[serde(default)]
     pub published_per_second: f64,
+}
+
+open_enum! {
+    /// How the retention of a topic treats events that a group has not settled.
+    pub enum OverrunPolicy {
+        Keep = "keep",
+        Drop = "drop",
+    }
 }
 
 /// The limits by which retention deletes the oldest events of a topic.
@@ -55,7 +57,6 @@ pub struct RetentionInfo {
     /// The setting `retention.bytes`, if the topic shares that limit with other topics.
     pub shared_bytes: Option<u64>,
     /// Whether settled events are removed once their key has a newer event.
-    #[serde(default)]
     pub compact: bool,
 }
 
@@ -94,7 +95,7 @@ pub struct TopicSettings {
     pub compact: Option<bool>,
 }
 
-/// How retention treats events that a group has not settled.
+/// The `OverrunPolicy` that a request can choose.
 #[derive(Clone, Debug, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

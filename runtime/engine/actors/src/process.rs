@@ -14,20 +14,19 @@ use std::time::Duration;
 use tidings_types::cell::{CellSettings, ForeignKey, partition_key};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, NodeId, ProcessId};
-use tidings_types::layout::command::Command;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
-use crate::catalog::topic_store::TopicStore;
 use crate::cluster::{Cluster, KeyQuery, KeyReading, ReadStateError};
 use crate::delivery::member_lease::MemberLease;
 use crate::delivery::running_file::RunningFile;
 use crate::error::CommandError;
 use crate::messages::pubsub_client::PubSubClient;
-use crate::publish::RawPublisher;
+use crate::publish::{RawPublisher, TopicStore};
 use crate::status::condition::Condition;
 use crate::status::failure::ServiceFailure;
 use crate::status::read_models::ReadModels;
@@ -113,7 +112,7 @@ impl ProcessHandle {
 
     /// The system that stores some topics in place of the log.
     pub fn topic_store(&self) -> Option<&dyn TopicStore> {
-        self.0.catalog.store.as_deref()
+        self.0.publisher.topic_store()
     }
 
     /// The runtime for HTTP and reads. Handlers and user routes must not run on it.
@@ -146,14 +145,17 @@ impl ProcessHandle {
         self.0.pubsub.address.is_running()
     }
 
-    /// Runs a command, and waits until this process knows of it: the caller's next read includes
-    /// its effect.
+    /// Runs a command or another request to the leader, and waits until this process knows of its effect: the
+    /// caller's next read includes it.
     ///
     /// # Errors
     /// [`CommandError::Refused`] or [`CommandError::NotProposed`] if nothing was changed. After other
     /// errors the command may have been applied.
-    pub async fn run(&self, command: Command) -> Result<CommandReply, CommandError> {
-        let reply = self.0.pubsub.run(command).await?;
+    pub async fn run(
+        &self,
+        request: impl Into<LeaderRequest>,
+    ) -> Result<CommandReply, CommandError> {
+        let reply = self.0.pubsub.run(request).await?;
         self.0.cluster.catch_up().await.map_err(|_| CommandError::Unknown)?;
         Ok(reply)
     }

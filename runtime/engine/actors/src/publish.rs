@@ -19,19 +19,20 @@ use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::{EventTiming, ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::headers::with_publisher;
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
 };
 use tidings_types::name::{CredentialName, TopicName};
+use tidings_types::offset::EventPosition;
 use tidings_types::seam::{Clock, SplitMix};
 use tidings_types::sync::{ByteGate, Permit, Waiting, section_bytes};
 
 use crate::catalog::Catalog;
-use crate::catalog::topic_store::StoreReceipt;
-use crate::cluster::Cluster;
+use crate::cluster::{BoxFuture, Cluster};
 use crate::error::CommandError;
 use crate::messages::pubsub_client::PubSubClient;
 use crate::messages::to_pubsub::{CommandResult, ToPubSub};
@@ -55,6 +56,8 @@ struct Inner {
     catalog: Arc<Catalog>,
     clock: Arc<dyn Clock>,
     batches: Arc<OpenBatches>,
+    /// Stores some topics in place of the log.
+    store: Option<Arc<dyn TopicStore>>,
     /// The credential of an instance.
     credential: Option<CredentialName>,
     /// Limits the bytes of events without a result.
@@ -69,6 +72,7 @@ impl RawPublisher {
         catalog: Arc<Catalog>,
         clock: Arc<dyn Clock>,
         batches: Arc<OpenBatches>,
+        store: Option<Arc<dyn TopicStore>>,
         credential: Option<CredentialName>,
         seed: u64,
     ) -> Self {
@@ -81,11 +85,16 @@ impl RawPublisher {
                 catalog,
                 clock,
                 batches,
+                store,
                 credential,
                 gate,
                 ids,
             }),
         }
+    }
+
+    pub(crate) fn topic_store(&self) -> Option<&dyn TopicStore> {
+        self.inner.store.as_deref()
     }
 
     /// The id of a topic, which is created if it does not exist.
@@ -109,7 +118,8 @@ impl RawPublisher {
         if let Some(topic) = self.known_topic(name) {
             return Ok(topic);
         }
-        let create = Command::CreateTopic { name: name.clone() }.on_behalf_of(credential);
+        let create =
+            Command::CreateTopic { name: name.clone(), creator: None }.on_behalf_of(credential);
         match self.inner.pubsub.run(create).await? {
             CommandReply::Topic { topic, .. } => {
                 self.inner.cluster.learn_topic(name, topic);
@@ -280,9 +290,9 @@ impl RawPublisher {
         let mut records = RecordsBuilder::with_capacity(n_bytes);
         records.push_all(events, checks);
         records.mark_scheduled();
-        let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+        let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
         let check_room = || self.check_room(topic, EventTiming::Scheduled);
-        match self.run_patiently(Command::Schedule { records }, check_room).await {
+        match self.run_patiently(Command::Schedule { records }.into(), check_room).await {
             Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
             Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
@@ -307,7 +317,7 @@ impl RawPublisher {
     /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
     pub async fn cancel_scheduled(&self, topic: TopicId, id: &str) -> Result<u32, PublishError> {
         let id = id.to_owned();
-        let cancel = Command::CancelScheduled { topic, id, key: None, credential: None };
+        let cancel = LeaderRequest::CancelScheduled { topic, id, key: None, credential: None };
         match self.run_patiently(cancel, || Ok(())).await {
             Ok(CommandReply::Discarded(n_events)) => Ok(n_events),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
@@ -318,18 +328,18 @@ impl RawPublisher {
         }
     }
 
-    /// Repeats the command while the leader is busy, as the producer repeats a batch.
+    /// Repeats the request while the leader is busy, as the producer repeats a batch.
     /// `check` runs before each attempt.
     async fn run_patiently(
         &self,
-        command: Command,
+        request: LeaderRequest,
         check: impl Fn() -> Result<(), Refused>,
     ) -> CommandResult {
         let deadline = self.inner.clock.now() + PUBLISH_TIMEOUT;
         let mut pauses = Backoff::new(PUBLISH_REFUSED_PAUSE, 16 * PUBLISH_REFUSED_PAUSE);
         loop {
             check()?;
-            match self.inner.pubsub.run(command.clone()).await {
+            match self.inner.pubsub.run(request.clone()).await {
                 Err(CommandError::NotProposed) if self.inner.clock.now() < deadline => {
                     tokio::time::sleep(pauses.next_delay()).await;
                 }
@@ -400,7 +410,7 @@ impl RawPublisher {
         checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<Pending, PublishError> {
-        if let Some(store) = &self.inner.catalog.store
+        if let Some(store) = &self.inner.store
             && let Some(name) = self.inner.catalog.topics.name(topic)
             && store.address_of(&name).is_some()
         {
@@ -469,4 +479,49 @@ impl Future for RawReceipt {
         };
         Poll::Ready(self.spans.record(stored))
     }
+}
+
+/// The result of publishing a batch: a position for each event, in order.
+pub type Published = Result<Vec<EventPosition>, PublishError>;
+
+/// Resolves when the store has confirmed a batch, or has not done so in time. Dropping it does not cancel
+/// the publish.
+pub type StoreReceipt = BoxFuture<'static, Published>;
+
+/// The interface to a system that stores some topics in place of the log. `tidings-bridges` implements it.
+///
+/// ```text
+///   publish ──▶ store ──▶ a copy of the topic in the log, for each group ──▶ workers
+///   handler emits ──▶ the topic in the log ──▶ store
+/// ```
+///
+/// The store fills the [copies](tidings_types::name::TopicName::is_copy) with services of its own, and gives
+/// each service that reads one an [`EventSource`](crate::service::EventSource). The node delivers the
+/// events of a copy like all others.
+pub trait TopicStore: fmt::Debug + Send + Sync {
+    /// The address at which the topic is stored; `None` if the log stores it.
+    fn address_of(&self, topic: &TopicName) -> Option<&str>;
+
+    /// Begins to store events of a topic that has an [address](Self::address_of). The permit is held
+    /// until they have a result.
+    ///
+    /// # Errors
+    /// No event is stored.
+    fn publish(
+        &self,
+        topic: &TopicName,
+        events: &[NewEvent<'_>],
+        permit: Permit,
+    ) -> Result<StoreReceipt, PublishError>;
+
+    /// Runs before an operator gives up an event. If the store has the event, it gets the dead letter too, as it
+    /// would from a worker.
+    fn give_up<'a>(
+        &'a self,
+        forced: &'a DeadLetter,
+        publisher: &'a RawPublisher,
+    ) -> BoxFuture<'a, Result<(), CommandError>>;
+
+    /// Finishes the events that have started, and leaves all others to other processes.
+    fn hand_over(&self) -> BoxFuture<'_, ()>;
 }

@@ -21,7 +21,6 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use thiserror::Error;
-use tidings_actors::catalog::topic_store::TopicStore;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::delivery::running_file::RunningFile;
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
@@ -29,6 +28,7 @@ use tidings_actors::lifecycle::{ServicesError, check_services};
 use tidings_actors::messages::address::Address;
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::Profile;
+use tidings_actors::publish::TopicStore;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_actors::time::clock::SystemClock;
@@ -211,8 +211,8 @@ pub enum StartError {
     Cell(#[from] CellConflict),
     /// With a broker each process has its own log, so the state could not follow a partition.
     #[error(
-        "service {group} is stateful, so with [broker] it needs fixed partitions; set broker.cell, for \
-         example to \"1/2\" (docs/operations/cells.md)"
+        "service {group} is stateful, so it needs fixed partitions; write [cell] in place of \
+         [broker] (docs/operations/cells.md)"
     )]
     StatefulWithBroker { group: String },
     /// With a broker each process has its own log, and would get its own ticks.

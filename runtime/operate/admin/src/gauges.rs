@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_name;
-use tidings_api::{BridgeInfo, OverviewInfo};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, OverviewInfo};
 use tidings_node::handle::reports::NodeReport;
 use tidings_state_machine::StateMachine;
-use tidings_types::name::{GroupName, TopicSource};
+use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
@@ -74,22 +74,24 @@ impl Admin {
                 let counter = family.get_or_create(&label);
                 counter.inc_by(now.saturating_sub(counter.get()));
             }
-            metrics.bridges_up.get_or_create(&label).set((bridge.state != "failing").into());
+            metrics
+                .bridges_up
+                .get_or_create(&label)
+                .set((bridge.state != BridgeState::Failing).into());
             // The backlog of an outbound bridge is the lag of its group, so it needs no gauge here.
-            if bridge.direction == "in" {
+            if bridge.direction == BridgeDirection::In {
                 metrics.bridge_lag.get_or_create(&label).set(gauge(lag.unwrap_or_default()));
             }
         }
     }
 
     async fn refresh_topics(&self) {
-        let ends = |state: &StateMachine| {
-            let originals = state.topics().filter(|it| it.name.source() == TopicSource::Publishers);
-            originals.map(|topic| (topic.name.to_string(), topic.end.get())).collect()
-        };
-        if let Ok(ends) = self.node.read_state(ends).await {
-            self.metrics.of_topics.set(ends);
-        }
+        let query = |state: &StateMachine| state.topics().collect::<Vec<_>>();
+        let Ok(topics) = self.node.read_state(query).await else { return };
+        let ends = topics.into_iter().filter_map(|topic| {
+            Some((topic.name.to_string(), self.reader.shown_offset(topic.id, topic.end)?.get()))
+        });
+        self.metrics.of_topics.set(ends.collect());
     }
 
     async fn refresh_node(&self) {

@@ -4,12 +4,13 @@ use std::iter::successors;
 
 use serde_json::value::RawValue;
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{ScheduleInfo, TickInfo, time_text};
+use tidings_api::{ScheduleInfo, ScheduleState, TickInfo, time_text};
 use tidings_core::cron::Cron;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
 use tidings_types::filter::EventFilter;
+use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
@@ -86,7 +87,7 @@ impl Admin {
         name: &ScheduleName,
         definition: Definition,
     ) -> Result<ScheduleInfo, FindError> {
-        self.node.run(ScheduleRequest::Set { name: name.clone(), definition }.into()).await?;
+        self.node.run(ScheduleRequest::Set { name: name.clone(), definition }).await?;
         self.schedule(name).await
     }
 
@@ -95,7 +96,7 @@ impl Admin {
     /// # Errors
     /// If the schedule does not exist, or the command fails.
     pub async fn run_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        self.node.run(ScheduleRequest::Run { name: name.clone() }.into()).await?;
+        self.node.run(ScheduleRequest::Run { name: name.clone() }).await?;
         self.schedule(name).await
     }
 
@@ -117,7 +118,7 @@ impl Admin {
                 .into());
             }
         }
-        self.node.run(ScheduleChange::Remove { name }.into()).await?;
+        self.node.run(Command::ChangeCron(ScheduleChange::Remove { name })).await?;
         Ok(info)
     }
 
@@ -130,12 +131,12 @@ impl Admin {
             |ms| cron.as_ref().and_then(|it| it.local_text(ms)).unwrap_or_else(|| time_text(ms));
         let times =
             successors(Some(schedule.next_ms.max(wall_ms)), |&ms| cron.as_ref()?.next_after(ms));
-        let state_text = if is_pending && schedule.next_ms <= wall_ms {
-            "waiting"
+        let schedule_state = if is_pending && schedule.next_ms <= wall_ms {
+            ScheduleState::Waiting
         } else if is_late {
-            "late"
+            ScheduleState::Late
         } else {
-            "scheduled"
+            ScheduleState::Scheduled
         };
         ScheduleInfo {
             name: name.to_string(),
@@ -147,7 +148,7 @@ impl Admin {
             kind: event.kind,
             key: event.key,
             data: event.data.and_then(|json| RawValue::from_string(json).ok()),
-            state: state_text.to_owned(),
+            state: schedule_state,
             next_at: text(schedule.next_ms),
             later: times.skip(1).take(n_later).map(text).collect(),
             last_tick: schedule.last.map(|last| TickInfo {

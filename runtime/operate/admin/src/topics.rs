@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
+use tidings_api::{OverrunPolicy, RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
@@ -47,7 +47,10 @@ impl Admin {
         name: TopicName,
         credential: Option<&CredentialName>,
     ) -> Result<bool, CommandError> {
-        let reply = self.node.run(Command::CreateTopic { name }.on_behalf_of(credential)).await?;
+        let reply = self
+            .node
+            .run(Command::CreateTopic { name, creator: None }.on_behalf_of(credential))
+            .await?;
         Ok(matches!(reply, CommandReply::Topic { is_new: true, .. }))
     }
 
@@ -82,7 +85,7 @@ impl Admin {
         }
         let topic = TopicInfo {
             retention: retention_info(&retention, &cluster),
-            overrun: overrun_text(&retention),
+            overrun: overrun_policy(&retention),
             ..info
         };
         Ok(TopicChangeInfo {
@@ -133,7 +136,7 @@ impl Admin {
             readers.filter_map(|group| Some(state.group_topics(group)?.0.clone())).collect()
         };
         let mut readers: Vec<GroupName> = self.node.read_state(query).await?;
-        readers.retain(|group| !self.only_forwards(group, topic.name.as_str()));
+        readers.retain(|group| !self.reader.only_forwards(group, topic.name.as_str()));
         let view = self.view_of(Scope::topic(&topic.name)).await?;
         let info =
             self.topic_infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
@@ -150,7 +153,7 @@ impl Admin {
         for group in groups {
             for subscription in &group.subscriptions {
                 let topic = self.reader.topic_text(subscription.topic);
-                if !self.only_forwards(&group.name, &topic) {
+                if !self.reader.only_forwards(&group.name, &topic) {
                     readers.entry(topic).or_default().push(group.name.to_string());
                 }
             }
@@ -168,12 +171,12 @@ impl Admin {
             bytes: topic.n_bytes,
             uncompressed_bytes: topic.uncompressed_bytes,
             retention: retention_info(&topic.retention, &cluster),
-            overrun: overrun_text(&topic.retention),
+            overrun: overrun_policy(&topic.retention),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
         };
-        self.shown_topics(topics, published).into_iter().map(info).collect()
+        self.reader.shown_topics(topics, published).into_iter().map(info).collect()
     }
 }
 
@@ -188,8 +191,8 @@ fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
     }
 }
 
-fn overrun_text(retention: &TopicRetention) -> String {
-    if retention.drops { "drop" } else { "keep" }.to_owned()
+const fn overrun_policy(retention: &TopicRetention) -> OverrunPolicy {
+    if retention.drops { OverrunPolicy::Drop } else { OverrunPolicy::Keep }
 }
 
 /// The topic of a group that is [shown](TopicName::shown) with this name, also if the group does not read it any more.

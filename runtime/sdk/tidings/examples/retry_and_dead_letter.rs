@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 
 use tidings::prelude::*;
-use tidings::testkit::TestNode;
+use tidings::testkit::{DeadLetterReason, TestNode};
 
 #[derive(Event, Serialize, Deserialize)]
 #[event(topic = "payments", type = "payment.requested.v1", key = customer)]
@@ -23,7 +23,7 @@ impl Service for Payments {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);
-        plan.on(Self::payment_requested).retry(retry).on_max_attempts(DeadLetter)
+        plan.on(Self::payment_requested.retry(retry).on_max_attempts(DeadLetter))
     }
 }
 
@@ -50,6 +50,6 @@ pub(crate) async fn main() {
     node.wait_until_settled("payments").await; // the test node skips the delays
     assert_eq!(node.attempts(), 3 + 1);
     let reasons = node.dead_letters().await.into_iter().map(|dead| (dead.reason, dead.message));
-    let expected = ("fatal".to_owned(), "invalid digit found in string".to_owned());
+    let expected = (DeadLetterReason::Fatal, "invalid digit found in string".to_owned());
     assert_eq!(reasons.collect::<Vec<_>>(), [expected]);
 }

@@ -25,3 +25,4 @@ pub use node::{StoppedNode, TestCluster, TestCredential, TestInstance, TestNode,
 #[cfg(feature = "validate")]
 pub use schema::{check_consumer_schema, check_schema};
 pub use server::{TestServer, TestServerBuilder};
+pub use tidings_api::DeadLetterReason;

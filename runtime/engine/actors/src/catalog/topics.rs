@@ -11,7 +11,7 @@ use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
-use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::name::TopicName;
 
 /// Stands for the clients over HTTP whose names are not recorded.
 const UNNAMED_CLIENTS: &str = "http";
@@ -64,9 +64,8 @@ impl TopicTable {
     }
 
     /// Whether the topic has copies of events that a broker stores.
-    pub(crate) fn is_copy(&self, id: TopicId) -> bool {
-        let is_copy = |name: &TopicName| name.source() != TopicSource::Publishers;
-        self.read(|inner| inner.names.get(&id).is_some_and(is_copy))
+    pub fn is_copy(&self, id: TopicId) -> bool {
+        self.read(|inner| inner.names.get(&id).is_some_and(TopicName::is_copy))
     }
 
     pub fn name(&self, id: TopicId) -> Option<TopicName> {

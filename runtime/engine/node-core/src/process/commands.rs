@@ -1,11 +1,11 @@
-//! The commands that the leader takes, and the replies to all requests.
+//! The requests that the leader takes, and their replies.
 
 use tidings_core::{CommandFailure, CommandResult, Leader, Message, Output};
 use tidings_replica::{Input as ReplicaInput, MembershipChange};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Token};
-use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::seam::StepTime;
 
 use crate::input::StateEdit;
@@ -15,16 +15,16 @@ use crate::process::{NodeProcess, Work};
 use crate::task::scheduled::ScheduledId;
 
 impl<R> NodeProcess<R> {
-    /// Takes the command of a request, while this process leads.
-    pub(super) fn take_command(
+    /// Takes a request, while this process leads.
+    pub(super) fn take_request(
         &mut self,
         now: StepTime,
         token: Token,
-        command: Command,
+        request: LeaderRequest,
         out: &mut Vec<NodeOutput<R>>,
     ) {
-        let needed = command.since();
-        match command {
+        let needed = request.since();
+        match request {
             _ if self.replica.state().version() < needed => {
                 self.reply(
                     now,
@@ -33,19 +33,21 @@ impl<R> NodeProcess<R> {
                     out,
                 );
             }
-            Command::CancelScheduled { topic, id, key, credential } => {
+            LeaderRequest::CancelScheduled { topic, id, key, credential } => {
                 let id = ScheduledId::new(topic, id, key);
                 self.cancel_scheduled(now, token, id, credential, out)
             }
-            Command::RequestCron(request) => self.request_cron(now, token, *request, out),
-            Command::CountPublished { credential, n_events } => {
+            LeaderRequest::Cron(request) => self.request_cron(now, token, *request, out),
+            LeaderRequest::CountPublished { credential, n_events } => {
                 let result = match self.count_published(now, &credential, n_events, None, out) {
                     Ok(()) => Ok(CommandReply::Done),
                     Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
                 };
                 self.reply(now, token, result, out);
             }
-            command => self.propose(token, SectionKind::Command, command.encode().into()),
+            LeaderRequest::Propose(command) => {
+                self.propose(token, SectionKind::Command, command.encode().into())
+            }
         }
     }
 
@@ -104,7 +106,7 @@ impl<R> NodeProcess<R> {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
             Requester::Releaser => self.scheduled_removed(now, result, out),
             Requester::Ticker => self.schedules.ticker.replied(),
-            Requester::Command(to, id) => {
+            Requester::Request(to, id) => {
                 self.send(now, to, Message::CommandReply { id, result }, out);
             }
             // Batches are answered by an effect. Only a malformed section has no effect, and our

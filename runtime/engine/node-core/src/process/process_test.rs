@@ -129,8 +129,9 @@ impl Node {
             topics,
             start: GroupStart::Earliest,
             types: Default::default(),
+            credential: None,
         };
-        self.step(Input::Command { command, reply: 1 });
+        self.step(Input::Request { request: command.into(), reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
         self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
@@ -189,8 +190,8 @@ fn leader_does_not_connect_a_process_with_another_history() {
 #[test]
 fn unknown_version_halts_the_replica_without_a_loss() {
     let mut node = Node::lone();
-    node.step(Input::Command {
-        command: Command::RaiseVersion(ClusterVersion::new(999)),
+    node.step(Input::Request {
+        request: Command::RaiseVersion(ClusterVersion::new(999)).into(),
         reply: 7,
     });
     let has_halted =

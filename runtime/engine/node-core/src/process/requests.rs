@@ -13,8 +13,8 @@ pub(crate) enum Requester<R> {
     Releaser,
     /// This node, to append a tick or to change a cron schedule.
     Ticker,
-    /// A process, which gave the command this token. It can be the process of this node.
-    Command(NodeId, Token),
+    /// A process, which gave the request this token. It can be the process of this node.
+    Request(NodeId, Token),
     /// A process, which gave the batch this token.
     Batch(NodeId, Token),
 }
@@ -56,7 +56,7 @@ impl<R> Requests<R> {
     /// Drops the requests of a process that is no longer connected.
     pub(crate) fn forget_peer(&mut self, peer: NodeId) {
         self.in_flight.retain(|_, requester| match requester {
-            Requester::Command(of, _) | Requester::Batch(of, _) => *of != peer,
+            Requester::Request(of, _) | Requester::Batch(of, _) => *of != peer,
             Requester::Caller(_) | Requester::Releaser | Requester::Ticker => true,
         });
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidings_actors::catalog::Catalog;
 use tidings_actors::messages::pubsub_client::PubSubClient;
+use tidings_actors::publish::TopicStore;
 use tidings_types::retention::Retention;
 
 use crate::bridges::Bridges;
@@ -27,6 +28,7 @@ use crate::test_mode::TestMode;
 pub(crate) struct ServerParts {
     pub(crate) pubsub: PubSubClient,
     pub(crate) catalog: Arc<Catalog>,
+    pub(crate) topic_store: Option<Arc<dyn TopicStore>>,
     pub(crate) replica: Arc<ReplicaClient>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) peers: Arc<Peers>,
@@ -52,6 +54,7 @@ impl ServerParts {
             storage: Arc::clone(&self.storage),
             replica: Arc::clone(&self.replica),
             catalog: Arc::clone(&self.catalog),
+            topic_store: self.topic_store.clone(),
         }
     }
 }

@@ -142,6 +142,7 @@ fn server_parts(
     ServerParts {
         pubsub: builder.pubsub.clone(),
         catalog: Arc::clone(&builder.catalog),
+        topic_store: builder.topic_store(),
         replica: Arc::new(replica),
         storage: Arc::new(storage),
         peers: Arc::new(Peers::new(Address::of(actor), carrier, builder.clock())),

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_actors::catalog::topic_store::TopicStore;
+use tidings_actors::publish::TopicStore;
 use tidings_api::{BridgeInfo, EraseRequest};
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
@@ -22,7 +22,6 @@ use crate::error::{EraseError, FindError};
 pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
-    broker: Option<&dyn TopicStore>,
     bridges: &BTreeMap<GroupName, BridgeInfo>,
 ) -> Result<ErasureScope, EraseError> {
     if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
@@ -44,7 +43,7 @@ pub(super) fn scope_of(
     let mut topics = topics_of(request, state)?;
     // A dead letter reaches the broker as an event in another topic.
     let dead_letter_topic =
-        |&copy: &TopicId| state.topic_id(&broker?.dead_letter_topic(state.topic_name(copy)?)?);
+        |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);
     topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
     topics.append(&mut refusal_topics(&topics, state, bridges));
     Ok(ErasureScope { keys, topics: Some(topics) })

@@ -1,7 +1,7 @@
 //! The problems of a cell whose list of shared topics lacks a topic.
 
 use tidings_actors::status::bridge::bridge_group;
-use tidings_api::{BridgeInfo, ProblemInfo};
+use tidings_api::{BridgeInfo, ProblemInfo, ProblemKind};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellSettings, READER_PREFIX};
 
@@ -18,13 +18,13 @@ pub(crate) fn unlisted_topics(
     };
     let describe = |topic| ProblemInfo {
         detail: format!(
-            "The leader {leader} does not have it in broker.topics, so its events wait here and at the broker. List it \
+            "The leader {leader} does not have it in cell.topics, so its events wait here and at the broker. List it \
              again on every node. If it is not needed, remove the topic from all cells."
         ),
         command: format!("tidings topic show {topic}"),
         ..problem(
             3,
-            "not_running",
+            ProblemKind::NotRunning,
             format!("The shared topic {topic} is cut off from the other cells"),
         )
     };
@@ -40,12 +40,12 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
         let topic = unshared.iter().find(|it| !group.is_own_topic(it))?;
         unshared.iter().any(|it| group.is_timer_topic(it)).then(|| ProblemInfo {
             detail: format!(
-                "It also reads {topic}, which is not in broker.topics. An event of that topic changes the state in the \
+                "It also reads {topic}, which is not in cell.topics. An event of that topic changes the state in the \
                  cell where it is published, whichever cell owns its key."
             ),
             group: Some(group.to_string()),
             command: format!("tidings group show {group}"),
-            ..problem(2, "divided_state", format!("A key of {group} can get a state in several cells"))
+            ..problem(2, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };
     state.group_ids().filter(|&id| state.reads_shared_topic(id)).filter_map(describe).collect()

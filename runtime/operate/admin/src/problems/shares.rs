@@ -1,6 +1,6 @@
 //! The problem of a credential that has asked for more than its share.
 
-use tidings_api::ProblemInfo;
+use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_types::name::CredentialName;
 use tidings_types::share::{Share, ShareExceeded};
 
@@ -25,13 +25,13 @@ pub(crate) fn share_exceeded(name: &CredentialName, exceeded: &ShareExceeded) ->
         Share::CheckSeconds => {
             ("Its program must send less data at a time, or needs simpler schemas.", "schema")
         }
-        Share::AuditBytes => ("`tidings audit` shows its changes.", "credential"),
+        Share::AuditBytes => ("`tidings credential audit` shows its changes.", "credential"),
         Share::PublishRate => ("`tidings credential limit` changes its rate.", "credential"),
     };
     let title = format!("Credential {name} has reached its share of {limit} {share}");
     ProblemInfo {
         detail: format!("It was refused or slowed down within the last five minutes. {remedy}"),
         command: format!("tidings {listed} ls"),
-        ..problem(2, "share_exceeded", title)
+        ..problem(2, ProblemKind::ShareExceeded, title)
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidings_actors::catalog::topic_store::{Published, StoreReceipt};
 use tidings_actors::cluster::BoxFuture;
+use tidings_actors::publish::{Published, StoreReceipt};
 use tidings_actors::service::{ServiceEnv, TaskSpec};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;

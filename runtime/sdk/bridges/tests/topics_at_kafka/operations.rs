@@ -5,6 +5,7 @@ use std::env;
 use std::process::{self, Command, Stdio};
 
 use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
+use tidings_api::DeliveryState;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
@@ -98,7 +99,11 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
     if let (Ok(brokers), Ok(dir)) = (env::var("TEST_BROKERS"), env::var("TEST_DATA_DIR")) {
         let mut config = config(dir, &brokers);
         // The group waits so long for the process that crashed.
-        config.broker.options.insert("session.timeout.ms".to_owned(), Secret::new("3000"));
+        config
+            .broker
+            .connection
+            .options
+            .insert("session.timeout.ms".to_owned(), Secret::new("3000"));
         let (running, _calls) = start_payments::<false>(config).await;
         wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
         return running.stop().await;
@@ -148,7 +153,7 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     assert_eq!(position(&brokers).await, Offset::Offset(1));
 
     let history = node.delivery_history(&id, false).await.unwrap();
-    assert_eq!((&*history.topic, &*history.groups[0].state), ("orders", "dead"));
+    assert_eq!((&*history.topic, &history.groups[0].state), ("orders", &DeliveryState::Dead));
     assert_eq!(history.event.position(), EventPosition::new(0, 0));
 
     node.restart_service(&group()).await.unwrap();
@@ -262,7 +267,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let cluster = cluster(1);
     let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
-    config.broker.options.clear();
+    config.broker.connection.options.clear();
     let (running, mut calls) = start_payments::<false>(config).await;
     let node = running.admin();
     let publisher = running.publisher();

@@ -1,13 +1,17 @@
-//! `tidings bridge`: list, show, pause and resume bridges to other brokers, outboxes and webhooks.
+//! `tidings bridge`: list, show, pause, resume and set up bridges to other brokers, outboxes and webhooks.
 
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
-use tidings::api::{BridgeInfo, Empty};
+use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, Empty};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
+
+#[cfg(feature = "postgres")]
+use crate::command::outbox;
+use crate::command::webhook;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -19,6 +23,11 @@ pub(crate) enum Command {
     Pause(Name),
     /// Resume copying at the first event that is not copied yet
     Resume(Name),
+    /// Print the SQL that creates the outbox and the inbox in PostgreSQL, for psql or your migration tool
+    #[cfg(feature = "postgres")]
+    OutboxSql(outbox::Roles),
+    /// Print a new secret for the signatures of a webhook
+    WebhookSecret,
 }
 
 #[derive(Debug, Args)]
@@ -30,11 +39,10 @@ pub(crate) struct Name {
 const HEADER: [&str; 8] = ["BRIDGE", "STATE", "FROM", "TO", "RATE", "LAG", "REPEATED", "REFUSED"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let client = context.client()?;
     let output = &context.output;
     match command {
         Command::Ls => {
-            let bridges = client.call(ListBridges::request()).await?;
+            let bridges = context.client()?.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
                 output.hint("no bridges: docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md say how to configure them");
@@ -42,15 +50,20 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 output.next(&["tidings bridge show NAME"]);
             }
         }
-        Command::Show(Name { bridge }) => print(&client, output, &bridge).await?,
+        Command::Show(Name { bridge }) => print(&context.client()?, output, &bridge).await?,
         Command::Pause(Name { bridge }) => {
+            let client = context.client()?;
             client.call(PauseGroup::request(&bridge_group(&bridge), &Empty {})).await?;
             print(&client, output, &bridge).await?;
         }
         Command::Resume(Name { bridge }) => {
+            let client = context.client()?;
             client.call(ResumeGroup::request(&bridge_group(&bridge), &Empty {})).await?;
             print(&client, output, &bridge).await?;
         }
+        #[cfg(feature = "postgres")]
+        Command::OutboxSql(roles) => outbox::print_sql(context, &roles)?,
+        Command::WebhookSecret => webhook::print_secret(context)?,
     }
     Ok(())
 }
@@ -62,14 +75,14 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
         return Err(CliError::Usage { what, help: "`tidings bridge ls` lists all bridges" });
     };
     output.one(bridge, show)?;
-    let refused = match bridge.direction.as_str() {
-        "in" => format!("tidings tail bridge.{name}.refused --from start"),
+    let refused = match bridge.direction {
+        BridgeDirection::In => format!("tidings tail bridge.{name}.refused --from start"),
         _ => format!("tidings dead ls bridge.{name}"),
     };
-    match bridge.state.as_str() {
-        "paused" => output.next(&[&format!("tidings bridge resume {name}")]),
+    match bridge.state {
+        BridgeState::Paused => output.next(&[&format!("tidings bridge resume {name}")]),
         _ if bridge.refused > 0 => output.next(&[&refused]),
-        "running" | "idle" => output.next(&["tidings bridge ls"]),
+        BridgeState::Running | BridgeState::Idle => output.next(&["tidings bridge ls"]),
         _ => output.next(&["tidings status"]),
     }
     Ok(())
@@ -84,7 +97,7 @@ fn ends(bridge: &BridgeInfo) -> [String; 2] {
         several if several.contains([',', '*']) => format!("topics {several}"),
         one => format!("topic {one}"),
     };
-    if direction == "in" { [there, here] } else { [here, there] }
+    if *direction == BridgeDirection::In { [there, here] } else { [here, there] }
 }
 
 fn cells(bridge: &BridgeInfo) -> Vec<String> {
@@ -92,7 +105,7 @@ fn cells(bridge: &BridgeInfo) -> Vec<String> {
     let known = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), count);
     vec![
         bridge.name.clone(),
-        bridge.state.clone(),
+        bridge.state.to_string(),
         from,
         to,
         format!("{:.0}/s", bridge.copied_per_second),
@@ -142,7 +155,7 @@ mod tests {
     fn a_bridge_is_shown_in_its_direction() {
         let mut bridge = BridgeInfo {
             name: "orders".to_owned(),
-            direction: "in".to_owned(),
+            direction: BridgeDirection::In,
             url: "kafka://b1".to_owned(),
             remote: "ORDERS".to_owned(),
             topic: "orders".to_owned(),
@@ -152,7 +165,7 @@ mod tests {
         let shown = cells(&bridge);
         assert_eq!(shown[2..4], ["kafka://b1 ORDERS", "topic orders"]);
         assert_eq!(shown[5..], ["12,000", "-", "0"]);
-        bridge.direction = "out".to_owned();
+        bridge.direction = BridgeDirection::Out;
         assert_eq!(cells(&bridge)[2..4], ["topic orders", "kafka://b1 ORDERS"]);
         let url = "https://crm".to_owned();
         let topic = "users, orders.*".to_owned();

@@ -1,10 +1,11 @@
-//! `tidings event`: the delivery history of one event, and the chain of an event or a key.
+//! `tidings event`: the commands for single events, above all the delivery history and the chain of an event.
 
+use clap::Subcommand;
 use serde::Serialize;
 use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
-    AttemptInfo, ChainInfo, ChainQuery, DeliveryHistoryInfo, DuplicateInfo, EventRef,
-    GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
+    AttemptInfo, AttemptOutcome, ChainInfo, ChainQuery, DeliveryHistoryInfo, DeliveryState,
+    DuplicateInfo, EventRef, GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
 };
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
@@ -14,7 +15,17 @@ use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
 
 use crate::command::event_text::{self, status_line};
-use crate::command::event_tree;
+use crate::command::{event_tree, reply, scheduled};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show how each group handled an event, and the chain of an event or a key
+    Show(Args),
+    /// Wait for the reply to a request that is stored already
+    Reply(reply::Args),
+    #[command(flatten)]
+    Scheduled(scheduled::Command),
+}
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -36,7 +47,15 @@ struct Found {
     chain: ChainInfo,
 }
 
-pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Show(args) => look_up(context, args).await,
+        Command::Reply(args) => reply::run(context, args).await,
+        Command::Scheduled(command) => scheduled::run(context, command).await,
+    }
+}
+
+async fn look_up(context: &Context, args: Args) -> Result<(), CliError> {
     let server = context.client()?;
     let output = &context.output;
     if let Some(key) = args.key {
@@ -56,7 +75,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     output.one(&found, show)?;
     let Found { history, chain } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
-    match history.groups.iter().find(|group| group.state == "dead") {
+    match history.groups.iter().find(|group| group.state == DeliveryState::Dead) {
         Some(GroupDeliveryInfo { group, .. }) => {
             output.next(&[&format!("tidings dead show {group} {place}")])
         }
@@ -68,9 +87,11 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 /// Suggests the first event of the chain that a group has not settled, or else its last event.
 fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
     let mut others = chain.events.iter().filter(|event| Some(event.id.as_str()) != shown_id);
-    let open = others.clone().find(|event| event.groups.iter().any(|it| it.state != "settled"));
+    let open = others
+        .clone()
+        .find(|event| event.groups.iter().any(|it| it.state != DeliveryState::Settled));
     match open.or_else(|| others.next_back()) {
-        Some(event) => output.next(&[&format!("tidings event {}", shell_quote(&event.id))]),
+        Some(event) => output.next(&[&format!("tidings event show {}", shell_quote(&event.id))]),
         None => output.next(&["tidings group ls"]),
     }
 }
@@ -143,8 +164,8 @@ pub(crate) fn tell(attempt: &AttemptInfo) -> String {
     let AttemptInfo { at, attempt: number, node, worker, duration_us, outcome, message } = attempt;
     let message =
         message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
-    let duration = match outcome.as_str() {
-        "ignored" => String::new(),
+    let duration = match outcome {
+        AttemptOutcome::Ignored => String::new(),
         _ => format!(" in {} µs", count(*duration_us)),
     };
     format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{duration}{message}")

@@ -7,7 +7,9 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::json;
 use tidings::api::routes::{ContinueWithout, DrainNode, ListNodes, RemoveNodes, ShowStatus};
-use tidings::api::{Empty, LostNodes, NodeInfo, NodeRemoval};
+use tidings::api::{
+    DrainState, Empty, LostNodes, Membership, NodeInfo, NodeRemoval, NodeState, RetryAdvice,
+};
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -18,7 +20,7 @@ use tidings_launcher::node_lock::is_suspended;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::ClusterFlags;
-use crate::command::{node_check, recover};
+use crate::command::{certs, node_check, recover};
 
 /// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -73,6 +75,9 @@ pub(crate) enum Command {
         #[arg(value_name = "NODE")]
         node: NodeId,
     },
+    /// Certificates of nodes: create, show
+    #[command(subcommand)]
+    Certs(certs::Command),
 }
 
 #[derive(Serialize)]
@@ -94,10 +99,11 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
         Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
         Command::Check(args) => node_check::run(context, args),
+        Command::Certs(command) => certs::run(context, command),
         Command::Recover(args) => recover::run(context, args),
         Command::Drain { node } => {
             let server = context.client()?;
-            if find(&server, node).await?.state != "up" {
+            if find(&server, node).await?.state != NodeState::Up {
                 return Err(CliError::Usage {
                     what: format!("{node} does not run, so there is nothing to drain"),
                     help: "`tidings node ls` shows which nodes run",
@@ -106,7 +112,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             drain(context, node).await?;
             output.hint("it stays a replica until it is stopped, and works again after a restart");
             let nodes = server.call(ListNodes::request()).await?;
-            if nodes.iter().all(|node| node.state != "up" || node.drain.is_some()) {
+            if nodes.iter().all(|node| node.state != NodeState::Up || node.drain.is_some()) {
                 output.hint("no node handles events now: restart a drained one");
             }
             Ok(())
@@ -117,7 +123,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let text = format!("{node} {verdict}: {}", info.safe_to_stop_reason);
             output.one(&info, |_| text.clone())?;
             if info.safe_to_stop {
-                if info.state == "up" {
+                if info.state == NodeState::Up {
                     output.next(&[&format!("tidings node drain {node}")]);
                 }
                 return Ok(());
@@ -159,7 +165,7 @@ async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
         "it joins when it starts: it receives the log, and votes together with a second new node \
          or when it replaces another one",
     );
-    let revive = cluster.command(&format!("tidings revive {id}"));
+    let revive = cluster.command(&format!("tidings chaos revive {id}"));
     context.output.next_here(&[&revive, &format!("tidings node replace NODE --with {id}")]);
     Ok(())
 }
@@ -174,7 +180,7 @@ async fn remove(
     let removed = request_removal(context, &server, nodes, successor, true).await?;
     for node in nodes {
         // Without a drain, other nodes would repeat the events that this node is handling.
-        if find(&server, *node).await?.state == "up" {
+        if find(&server, *node).await?.state == NodeState::Up {
             drain(context, *node).await?;
         }
     }
@@ -191,7 +197,7 @@ async fn remove(
         cluster.forget(nodes)?;
     }
     let remaining = server.call(ListNodes::request()).await.unwrap_or_default();
-    if remaining.iter().filter(|node| node.member == "voter").count() == 1 {
+    if remaining.iter().filter(|node| node.member == Membership::Voter).count() == 1 {
         context.output.hint("one node is left, with the only copy of the events");
     }
     context.output.next(&["tidings node ls"]);
@@ -214,7 +220,7 @@ async fn request_removal(
     loop {
         match server.call(RemoveNodes::request(&body)).await {
             Err(ClientError::Refused(problem))
-                if problem.retry == "same" && Instant::now() < deadline =>
+                if problem.retry == RetryAdvice::Same && Instant::now() < deadline =>
             {
                 if !std::mem::replace(&mut has_told, true) {
                     let minutes = CATCH_UP_TIMEOUT.as_secs() / 60;
@@ -252,7 +258,7 @@ async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let info = loop {
         let info = find(&server, node).await?;
-        if info.drain.as_deref() == Some("drained") {
+        if info.drain == Some(DrainState::Drained) {
             break info;
         }
         if Instant::now() > deadline {
@@ -304,17 +310,21 @@ pub(crate) fn nodes_table(nodes: &[NodeInfo]) -> String {
             )
         };
         let state = match (&node.drain, &node.link_error) {
-            (Some(drain), _) if node.state == "up" => drain.clone(),
-            (_, Some(error)) if node.state != "up" => format!("{}: {error}", node.state),
-            _ => node.state.clone(),
+            (Some(drain), _) if node.state == NodeState::Up => drain.to_string(),
+            (_, Some(error)) if node.state != NodeState::Up => format!("{}: {error}", node.state),
+            _ => node.state.to_string(),
         };
-        let role = if node.member == "voter" { &node.role } else { &node.member };
+        let role = if node.member == Membership::Voter {
+            node.role.as_str()
+        } else {
+            node.member.as_str()
+        };
         let safe = if node.safe_to_stop { "yes" } else { "no" };
         let rounded = |bytes: u64| show_size(bytes.next_multiple_of(1 << 20));
         vec![
             node.name.clone(),
             state,
-            role.clone(),
+            role.to_owned(),
             node.term.to_string(),
             node.entries_behind.to_string(),
             micros(node.round_trip_us),

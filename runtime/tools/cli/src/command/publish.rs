@@ -92,12 +92,12 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
         (Some(offset), _) => {
             let position = EventPosition::new(*partition, *offset);
             let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
-            let next = format!("tidings event {}", shell_quote(id));
+            let next = format!("tidings event show {}", shell_quote(id));
             (format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms"), next)
         }
         (None, Some(time)) => {
             let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
-            let next = "tidings scheduled ls".to_owned();
+            let next = "tidings event scheduled".to_owned();
             (format!("{stored}, to be published to {topic} at {time}  id {id}"), next)
         }
         (None, None) => {
@@ -303,7 +303,7 @@ mod tests {
             detail: format!("{at}missing field `data` at line 1 column 12"),
             code: "T0203".to_owned(),
             status: 422,
-            retry: retry.to_owned(),
+            retry: retry.into(),
             help: Some("look; nothing was stored".to_owned()),
             line,
             ..Problem::default()

@@ -1,15 +1,17 @@
-//! `tidings service`: shows the supervision trees of a node, and restarts services.
+//! `tidings service`: shows the supervision trees of a node, lists instances, and restarts services.
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use tidings::api::routes::{ListServices, RestartService, ShowService};
-use tidings::api::{ChildInfo, Empty, RestartInfo, ServiceInfo};
+use tidings::api::{ChildInfo, Empty, RestartInfo, RestartPolicy, ServiceInfo};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 use tidings_types::offset::EventPosition;
+
+use crate::command::instance;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -18,6 +20,8 @@ pub(crate) enum Command {
         /// Only the service of this group; from another node or an instance if this node does not run it
         group: Option<String>,
     },
+    /// List the instances, which run services and store no events, with their versions, groups and last errors
+    Instances,
     /// Restart a service on all nodes and instances. Its events in flight are redelivered
     ///
     /// For a group of consumers over HTTP, this ends all leases.
@@ -32,6 +36,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let output = &context.output;
     let group = match command {
         Command::Tree { group } => group,
+        Command::Instances => return instance::list(context).await,
         Command::Restart { group } => return restart(context, &group).await,
     };
     let services: Vec<ServiceInfo> = match group {
@@ -43,7 +48,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Some(_) => output.next(&["tidings status"]),
         None if services.is_empty() => {
             output.hint("no services run on this node");
-            output.next(&["tidings instance ls"]);
+            output.next(&["tidings service instances"]);
         }
         None => output.next(&["tidings group ls"]),
     }
@@ -65,6 +70,7 @@ fn tree(services: &[ServiceInfo]) -> String {
 fn of_service(service: &ServiceInfo) -> String {
     let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
     // An instance reports neither its strategy nor its children.
+    let strategy = strategy.as_str();
     let strategy =
         if strategy.is_empty() { "an instance".to_owned() } else { strategy.replace('_', " ") };
     let restarts = count_noun(*restarts, "restart");
@@ -88,8 +94,8 @@ fn of_service(service: &ServiceInfo) -> String {
 fn of_child(child: &ChildInfo) -> String {
     let ChildInfo { name, state, since_ms, .. } = child;
     let mut parts = vec![format!("{name}   {state} {}", shown(*since_ms))];
-    if child.restart != "permanent" {
-        parts.push(child.restart.clone());
+    if child.restart != RestartPolicy::Permanent {
+        parts.push(child.restart.to_string());
     }
     if let Some(running) = &child.running {
         let others = child.in_flight.saturating_sub(1);
@@ -124,15 +130,15 @@ fn shown(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tidings::api::RunningInfo;
+    use tidings::api::{ChildState, RestartStrategy, RunningInfo, ServiceState};
 
     use super::*;
 
     fn child(name: &str) -> ChildInfo {
         ChildInfo {
             name: name.to_owned(),
-            restart: "permanent".to_owned(),
-            state: "running".to_owned(),
+            restart: RestartPolicy::Permanent,
+            state: ChildState::Running,
             since_ms: 61_250,
             restarts: 0,
             last_reason: None,
@@ -162,13 +168,13 @@ mod tests {
             last_reason: Some("no such host".to_owned()),
             ..child("worker 0")
         };
-        let poller = ChildInfo { restart: "transient".to_owned(), ..child("task poll") };
+        let poller = ChildInfo { restart: RestartPolicy::Transient, ..child("task poll") };
         let service = ServiceInfo {
             group: "mail".to_owned(),
             node: "n2".to_owned(),
-            state: "running".to_owned(),
+            state: ServiceState::Running,
             reason: None,
-            strategy: "rest_for_one".to_owned(),
+            strategy: RestartStrategy::RestForOne,
             restarts: 1,
             children: vec![poller, busy, child("worker 1")],
             ..ServiceInfo::default()
