@@ -4,7 +4,6 @@ mod authoring;
 mod cluster;
 mod examples;
 mod faults;
-#[cfg(feature = "http")]
 mod node;
 mod reexports;
 mod replies;
