@@ -6,8 +6,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 use serde_json::Value;
 use tidings::api::routes::{ListSchemas, ReadEvents, ShowTopic};
@@ -188,10 +186,7 @@ impl Subject<'_> {
         let Some(events) = events else { return };
         let mut failures = events.iter().filter(|it| !it.is_tombstone()).filter_map(|event| {
             // A typed handler also decodes JSON that has another content type.
-            let payload = match &event.data_base64 {
-                Some(encoded) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
-                None => event.data.as_ref().map_or("null", |data| data.get()).into(),
-            };
+            let payload = event.payload();
             Some((event.offset, reader.errors(&payload).into_iter().next()?))
         });
         let answer = failures.next().map_or(Compatibility::Compatible, |(offset, error)| {

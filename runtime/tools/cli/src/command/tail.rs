@@ -3,8 +3,6 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ReadEvents, ShowTopic};
@@ -182,10 +180,7 @@ fn tailed<'a>(topic: &'a str, event: &'a EventInfo) -> Tailed<'a> {
 }
 
 fn cloud_event(topic: &str, event: &EventInfo) -> Box<RawValue> {
-    let payload = match &event.data_base64 {
-        Some(encoded) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
-        None => event.data.as_deref().map_or("null", RawValue::get).into(),
-    };
+    let payload = event.payload();
     let mut encoded = Vec::new();
     event.headers.iter().for_each(|(name, value)| headers::put(&mut encoded, name, value));
     let event = NewEvent {
