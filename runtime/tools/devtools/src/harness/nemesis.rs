@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use thiserror::Error;
 use tidings::api::NodeRole;
 use tidings::api::routes::ShowStatus;
-use tidings_admin::handler_journal::now_us;
+use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
 use tidings_checker::program::ProgramFailure;
 use tidings_client::{Connection, NodeClient};

@@ -1,0 +1,91 @@
+//! The services of a test, before its node starts.
+
+use std::fmt;
+use std::future::ready;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use tidings_actors::service::ServiceSpec;
+
+use crate::context::{Probes, ServiceContext};
+use crate::failure::{Failure, Handled};
+use crate::plan::{Restart, task_spec};
+use crate::service::{Service, node_task, spec};
+
+/// Collects the services and tasks of a test. `N` is the kind of node that it starts: a `TestNode` or a
+/// [`TestServer`](super::TestServer).
+pub struct TestBuilder<N> {
+    pub(super) services: Vec<ServiceSpec>,
+    pub(super) n_attempts: Arc<AtomicU64>,
+    node: PhantomData<fn() -> N>,
+}
+
+impl<N> TestBuilder<N> {
+    /// Adds a service, as [`Node::service`](crate::node::Node::service) does.
+    ///
+    /// # Panics
+    /// If the plan is invalid.
+    #[must_use]
+    pub fn service<S: Service>(self, new_service: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        self.service_with(move |_| ready(Ok(new_service())))
+    }
+
+    /// Adds a service, as [`Node::service_with`](crate::node::Node::service_with) does.
+    ///
+    /// # Panics
+    /// If the plan is invalid.
+    #[must_use]
+    pub fn service_with<S, F>(
+        mut self,
+        new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Service,
+        F: Future<Output = Result<S, Failure>> + Send + 'static,
+    {
+        let n_attempts = Some(Arc::clone(&self.n_attempts));
+        let probes = Probes { n_attempts, journal: None };
+        let spec = spec(new_service, probes);
+        self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        self
+    }
+
+    /// Adds a task, as [`Node::task`](crate::node::Node::task) does.
+    ///
+    /// # Panics
+    /// If the name is invalid.
+    #[must_use]
+    pub fn task<F>(
+        mut self,
+        name: &'static str,
+        restart: Restart,
+        run: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Handled> + Send + 'static,
+    {
+        let spec = node_task(task_spec(name, restart, run));
+        self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        self
+    }
+}
+
+impl<N> Default for TestBuilder<N> {
+    fn default() -> Self {
+        Self { services: Vec::new(), n_attempts: Arc::default(), node: PhantomData }
+    }
+}
+
+impl<N> Clone for TestBuilder<N> {
+    fn clone(&self) -> Self {
+        let n_attempts = Arc::clone(&self.n_attempts);
+        Self { services: self.services.clone(), n_attempts, node: PhantomData }
+    }
+}
+
+impl<N> fmt::Debug for TestBuilder<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestBuilder").field("services", &self.services).finish_non_exhaustive()
+    }
+}
