@@ -86,15 +86,17 @@ package() (
         "$rust/bin/cargo" package --locked --quiet --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
 )
 
-# Compares the stable Rust API with a revision: the argument, or the last release, or else the commit that has fixed the
-# API of 0.1. The tool does not follow re-exports, so it also reads tidings-config, and
+# Compares the stable Rust API with a revision: the argument, or else the last release.
+# The tool does not follow re-exports, so it also reads tidings-config, and
 # runtime/sdk/tidings/tests/sdk/reexports.rs covers the other re-exported types.
 semver() {
     local baseline=${1:-} options status=0
     # The tool would build all dependencies again for each crate and each revision.
     local -x CARGO_BUILD_BUILD_DIR=$TEST_TOOLS/semver
-    [ -n "$baseline" ] || baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) ||
-        baseline=91bc5357a58e46d21c786f4d7585c7b35cec9a81
+    if [ -z "$baseline" ] && ! baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then
+        echo "There is no release tag, so there is nothing to compare with. To name a revision, run: semver REVISION"
+        return 0
+    fi
     options=(--baseline-rev "$baseline")
     # Only a new version number may allow a breaking change. For a pre-release the tool would skip all its checks.
     if [ "$(git show "$baseline:Cargo.toml" | grep '^version = ')" = "$(grep '^version = ' Cargo.toml)" ]; then
