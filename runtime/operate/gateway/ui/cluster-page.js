@@ -177,7 +177,7 @@ function nodeView(node, hasOthers) {
           `: ${node.safe_to_stop_reason}.`,
         )
       : node.can_revive
-        ? h('code.command', `tidings logs ${node.name}\ntidings revive ${node.name}`)
+        ? h('code.command', `tidings logs ${node.name}\ntidings chaos revive ${node.name}`)
         : h('p', 'Read its log on its machine, then start it again.'),
     hasOthers && !node.drain
       ? h(
