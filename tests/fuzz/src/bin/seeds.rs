@@ -99,7 +99,7 @@ fn messages() {
             nodes[from].tick();
             for (to, bytes) in std::mem::take(&mut nodes[from].sent) {
                 let to = to.get() as usize - 1;
-let from = from as u32 + 1;
+                let from = from as u32 + 1;
                 let kind = usize::from(bytes[1]);
                 n_kinds[kind] += 1;
                 if n_kinds[kind] <= 3 {
