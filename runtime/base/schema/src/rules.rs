@@ -24,7 +24,12 @@ const TYPO_DISTANCE_MAX: usize = 2;
 const ERRORS_SHOWN: usize = 3;
 const KEY_POINTER: &str = "#/key";
 
-type SchemaWithOwner<'a> = (&'a SchemaOwner, &'a Schema);
+/// A compiled schema, and its owner.
+#[derive(Clone, Copy)]
+struct SchemaWithOwner<'a> {
+    owner: &'a SchemaOwner,
+    schema: &'a Schema,
+}
 
 /// The schemas and the groups of a topic, at one moment of the replicated state.
 #[derive(Debug)]
@@ -115,7 +120,7 @@ impl TopicRules {
             checked.unhandled.extend(self.unhandled(kind));
         }
         let schemas = self.usable(kind).filter(|_| !meter::is_exhausted())?;
-        let Some(&(owner, _)) = schemas.first() else {
+        let Some(&SchemaWithOwner { owner, .. }) = schemas.first() else {
             checked.n_checked += run.len();
             return (!meter::is_slice_over()).then_some(());
         };
@@ -154,7 +159,7 @@ impl TopicRules {
         let mut usable = Vec::new();
         for LazySchema { registered, parsed } in init_slowly(enforced, select)? {
             match init_slowly(parsed, || self.compiled.compile(registered))? {
-                Ok(schema) => usable.push((&registered.owner, &**schema)),
+                Ok(schema) => usable.push(SchemaWithOwner { owner: &registered.owner, schema }),
                 // An invalid schema might have accepted any event.
                 Err(_) => return Some(Vec::new()),
             }
@@ -219,7 +224,9 @@ fn check_event(
     let mut wrong_key = None;
     if let Ok(document) = JsonText::parse(event.payload) {
         let payload = document.root();
-        for &(owner, schema) in schemas.iter().filter(|(_, schema)| schema.accepts(payload)) {
+        for &SchemaWithOwner { owner, schema } in
+            schemas.iter().filter(|it| it.schema.accepts(payload))
+        {
             let key = match event.key {
                 [] => missing_key(schemas, payload, event),
                 key => given_key(schema, payload, key),
@@ -234,7 +241,7 @@ fn check_event(
         (Some((owner, detail)), _) => {
             Err(refusal(owner, vec![FieldError { pointer: KEY_POINTER.to_owned(), detail }]))
         }
-        (None, Some((owner, newest))) => Err(refusal(owner, newest.errors(event.payload))),
+        (None, Some(newest)) => Err(refusal(newest.owner, newest.schema.errors(event.payload))),
         (None, None) => Ok(None),
     }
 }
@@ -245,7 +252,7 @@ fn key_of_refused(schemas: &[SchemaWithOwner<'_>], event: &NewEvent<'_>) -> Opti
     let payload = document.root();
     match event.key {
         [] => missing_key(schemas, payload, event).ok()?,
-        key => schemas.iter().find_map(|(_, schema)| given_key(schema, payload, key).ok()?),
+        key => schemas.iter().find_map(|it| given_key(it.schema, payload, key).ok()?),
     }
 }
 
@@ -275,7 +282,9 @@ fn missing_key(
     let mut owners = BTreeSet::new();
     let mut keys = schemas
         .iter()
-        .filter_map(|&(owner, schema)| Some((owner, schema, schema.key_in(payload)?)))
+        .filter_map(|&SchemaWithOwner { owner, schema }| {
+            Some((owner, schema, schema.key_in(payload)?))
+        })
         .filter(|(owner, ..)| owners.insert(*owner));
     let Some((owner, mut schema, mut key)) = keys.next() else { return Ok(None) };
     for (other, other_schema, other_key) in keys {

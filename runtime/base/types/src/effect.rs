@@ -16,6 +16,7 @@ use crate::erasure::Erasure;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
+use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
@@ -69,7 +70,7 @@ pub enum Effect {
         /// The current members.
         members: Vec<ProcessId>,
         /// For each node the incarnation that was removed last, and how often.
-        removals: Vec<(NodeId, Incarnation, u32)>,
+        removals: Vec<RemovalCount>,
     },
     /// A group settled events: they were acked or, with `dead`, became dead letters.
     Settled { group: GroupId, topic: TopicId, range: AckRange, dead: bool },
@@ -132,6 +133,13 @@ pub enum Effect {
     Erased(Arc<Erasure>),
 }
 
+/// How often a process was removed from a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemovalCount {
+    pub process: ProcessId,
+    pub n_removals: u32,
+}
+
 /// The result of a producer's batch.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BatchReply {
@@ -187,12 +195,12 @@ pub struct GroupSnapshot {
     pub epoch: GroupEpoch,
     pub members: Vec<ProcessId>,
     /// For each node the incarnation that was removed last, and how often.
-    pub removals: Vec<(NodeId, Incarnation, u32)>,
+    pub removals: Vec<RemovalCount>,
     /// Redriven events that are not settled yet, oldest first.
     pub redriven: Vec<RedrivenEvent>,
     /// Possible poison events: events that were running when a process crashed, each with its
     /// number of crashes.
-    pub poison_events: Vec<(TopicId, Offset, u32)>,
+    pub poison_events: Vec<PoisonEvent>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// The topic to which its timers fire. Only a stateful group has one.

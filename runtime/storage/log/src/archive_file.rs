@@ -29,7 +29,7 @@ use zstd::bulk::{Compressor, decompress};
 
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
-use crate::chunk_cache::ChunkCache;
+use crate::chunk_cache::{ChunkCache, ChunkId};
 use crate::disk::File;
 use crate::identity::FORMAT;
 use crate::key_list::KeyList;
@@ -340,7 +340,7 @@ pub(crate) fn read(
     let mut found = Vec::new();
     let mut n_bytes = 0;
     for chunk in head.chunks.iter().skip(n_skipped) {
-        let id = (*name, chunk.first);
+        let id = ChunkId { file: *name, first: chunk.first };
         let mut blocks = cache.take(id).unwrap_or_default();
         if blocks.is_empty() {
             let bytes = read_at(head.n_bytes() as u64 + chunk.at, chunk.n_bytes)?;

@@ -11,8 +11,13 @@ use crate::block::Block;
 const BYTES_MAX: usize = 8 << 20;
 const CHUNKS_MAX: usize = 256;
 
-/// A file, and the first offset of one of its chunks.
-pub(crate) type ChunkId = (ArchiveName, Offset);
+/// Identifies a chunk of an archive file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ChunkId {
+    pub(crate) file: ArchiveName,
+    /// The first offset of the chunk.
+    pub(crate) first: Offset,
+}
 
 /// The chunks that were read in part, the most recently used one first.
 #[derive(Default)]

@@ -9,7 +9,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused};
+use tidings_types::effect::{
+    Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
+};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
@@ -458,7 +460,12 @@ impl Group {
             poison_events: self
                 .poison_events
                 .iter()
-                .map(|(event, &n_crashes)| (event.topic, event.offset, n_crashes))
+                .map(|(&TopicOffset { topic, offset }, &n_crashes)| PoisonEvent {
+                    group,
+                    topic,
+                    offset,
+                    n_crashes,
+                })
                 .collect(),
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
@@ -473,10 +480,13 @@ impl Group {
         Effect::MembersChanged { group, epoch, members, removals: self.removal_counts() }
     }
 
-    fn removal_counts(&self) -> Vec<(NodeId, Incarnation, u32)> {
+    fn removal_counts(&self) -> Vec<RemovalCount> {
         self.removals
             .iter()
-            .map(|(&node, &(start, n_removals))| (node, start, n_removals))
+            .map(|(&node, &(incarnation, n_removals))| RemovalCount {
+                process: ProcessId { node, incarnation },
+                n_removals,
+            })
             .collect()
     }
 

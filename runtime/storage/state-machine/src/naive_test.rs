@@ -8,7 +8,7 @@ use tidings_types::attachment::Attachment;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
-    OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot,
+    OffsetRange, OutcomeRefused, RedrivenEvent, Refused, RemovalCount, SubscriptionSnapshot,
 };
 use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::event::NewEvent;
@@ -1247,7 +1247,12 @@ impl Model {
             removals: group.removal_counts(),
             redriven: group.redriven.clone(),
             poison_events: (group.poison_events.iter())
-                .map(|(event_ref, &n_crashes)| (event_ref.0, Offset::new(event_ref.1), n_crashes))
+                .map(|(&(topic, offset), &n_crashes)| PoisonEvent {
+                    group: id,
+                    topic,
+                    offset: Offset::new(offset),
+                    n_crashes,
+                })
                 .collect(),
             is_paused: group.is_paused,
             timer_topic: None,
@@ -1367,11 +1372,12 @@ impl Group {
     }
 
     /// For each node the incarnation that was removed last, and how often.
-    fn removal_counts(&self) -> Vec<(NodeId, Incarnation, u32)> {
+    fn removal_counts(&self) -> Vec<RemovalCount> {
         let nodes: BTreeSet<NodeId> = self.removals.iter().map(|it| it.node).collect();
         let count = |node: NodeId| {
             let last = self.removals.iter().rfind(|it| it.node == node).unwrap();
-            (node, last.incarnation, self.removals.iter().filter(|it| *it == last).count() as u32)
+            let n_removals = self.removals.iter().filter(|it| *it == last).count() as u32;
+            RemovalCount { process: *last, n_removals }
         };
         nodes.into_iter().map(count).collect()
     }

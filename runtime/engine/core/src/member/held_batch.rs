@@ -27,7 +27,12 @@ pub(super) struct HeldBatch {
     pub(super) is_void: bool,
 }
 
-type HeldResult = (DeliveryResult, Option<Box<StateChange>>);
+/// The outcome of an event, until the leader confirms it.
+#[derive(Clone, Debug)]
+struct HeldResult {
+    result: DeliveryResult,
+    change: Option<Box<StateChange>>,
+}
 
 /// The fields that a leader needs to find an event.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +71,10 @@ impl HeldBatch {
         for outcome in &report.outcomes {
             let must_keep = !self.is_void && outcome.result != DeliveryResult::NotStarted;
             self.n_unconfirmed += usize::from(must_keep);
-            self.results.push(must_keep.then(|| (outcome.result.clone(), outcome.change.clone())));
+            self.results.push(must_keep.then(|| HeldResult {
+                result: outcome.result.clone(),
+                change: outcome.change.clone(),
+            }));
         }
         self.events.truncate(self.events.len() - report.n_returned as usize);
         assert!(self.results.len() <= self.events.len(), "a report names what was delivered");
@@ -139,8 +147,8 @@ impl HeldBatch {
                 epoch: event.epoch,
                 attempt: event.attempt,
                 redrive: redrive(count(position)),
-                result: result.map(|(result, _)| result.clone()),
-                change: result.and_then(|(_, change)| change.clone()),
+                result: result.map(|held| held.result.clone()),
+                change: result.and_then(|held| held.change.clone()),
             };
         ResumeBatch {
             group,

@@ -322,8 +322,10 @@ impl World {
         let removals =
             snapshots.into_iter().filter(|of| of.group == group).flat_map(|of| of.removals);
         let incarnation = Incarnation::new(incarnation);
-        let n_removals =
-            removals.filter(|it| (it.0, it.1) == (node, incarnation)).map(|it| it.2).sum();
+        let n_removals = removals
+            .filter(|it| it.process.node == node && it.process.incarnation == incarnation)
+            .map(|it| it.n_removals)
+            .sum();
         self.command(Command::JoinGroup { group, node, incarnation, n_removals });
     }
 

@@ -6,6 +6,7 @@ use std::mem;
 use tidings_core::declaration::Declaration;
 use tidings_core::session::{MemberService, ToMember};
 use tidings_core::worker_batches::BatchId;
+use tidings_types::effect::RemovalCount;
 use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::seam::millis;
@@ -31,7 +32,7 @@ pub(super) struct GroupMembers {
     /// list stays short.
     members: Vec<GroupMember>,
     /// How often each process was removed.
-    removals: Vec<(NodeId, Incarnation, u32)>,
+    removals: Vec<RemovalCount>,
     /// Members that have not resumed in this term.
     not_resumed: BTreeMap<NodeId, Incarnation>,
     /// The member that got the last batch. If several members are equally busy, the first of them after this member
@@ -103,7 +104,7 @@ impl GroupMembers {
     pub(super) fn update(
         &mut self,
         members: &[ProcessId],
-        removals: &[(NodeId, Incarnation, u32)],
+        removals: &[RemovalCount],
         now_ms: u64,
     ) -> Vec<(MemberIdx, MemberChange)> {
         removals.clone_into(&mut self.removals);
@@ -113,8 +114,8 @@ impl GroupMembers {
             self.find_or_add(member.node);
         }
         // A node that has left under an earlier leader is still absent.
-        for &(node, ..) in removals {
-            self.find_or_add(node);
+        for removal in removals {
+            self.find_or_add(removal.process.node);
         }
         let mut changes = Vec::new();
         for (member_idx, member) in (0..).zip(&mut self.members) {
@@ -374,8 +375,8 @@ impl GroupMembers {
     }
 
     fn n_removals(&self, node: NodeId, incarnation: Incarnation) -> u32 {
-        let mut removals = self.removals.iter();
-        removals.find(|it| (it.0, it.1) == (node, incarnation)).map_or(0, |it| it.2)
+        let process = ProcessId { node, incarnation };
+        self.removals.iter().find(|it| it.process == process).map_or(0, |it| it.n_removals)
     }
 
     fn iter(&self) -> impl Iterator<Item = (MemberIdx, &GroupMember)> {

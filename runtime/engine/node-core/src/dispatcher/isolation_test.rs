@@ -47,7 +47,7 @@ impl Case {
     fn n_crashes(&self) -> u32 {
         let snapshots = self.world.state.group_snapshots();
         let snapshot = snapshots.iter().find(|it| it.group == self.group).unwrap();
-        snapshot.poison_events.first().map_or(0, |&(_, _, n_crashes)| n_crashes)
+        snapshot.poison_events.first().map_or(0, |event| event.n_crashes)
     }
 
     fn holder(&self, group: GroupId, offset: u64) -> Option<NodeId> {

@@ -243,8 +243,14 @@ struct SubscriptionReader {
     histories: BTreeMap<Offset, Box<EventHistory>>,
 }
 
-/// The place of a records section in the log: its entry, and its start in the entry's data.
-type LogOrder = (LogIndex, u32);
+/// The place of a records section in the log. Places compare in the order of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LogOrder {
+    /// The entry that contains the section.
+    index: LogIndex,
+    /// The start of the section in the entry's data.
+    at: u32,
+}
 
 #[derive(Debug)]
 struct FetchedSection {
@@ -282,7 +288,8 @@ impl SubscriptionReader {
         let OffsetRange { first, n_events, .. } = accepted.offset_range;
         self.end = self.end.max(first.plus(n_events.into()));
         if has_capacity && self.fetched == first && !self.is_reading() {
-            self.add_fetched(first, (accepted.index, accepted.at), &accepted.records);
+            let log_order = LogOrder { index: accepted.index, at: accepted.at };
+            self.add_fetched(first, log_order, &accepted.records);
         }
     }
 
@@ -373,7 +380,8 @@ impl SubscriptionReader {
             if self.fetched < end && block.is_gap() {
                 self.skip_gap(end.min(self.end), gaps);
             } else if self.fetched < end {
-                self.add_fetched(start, (block.index, block.at), &block.records);
+                let log_order = LogOrder { index: block.index, at: block.at };
+                self.add_fetched(start, log_order, &block.records);
             }
         }
         Ok(())

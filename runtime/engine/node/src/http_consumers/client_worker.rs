@@ -146,11 +146,11 @@ impl ClientWorker {
                     });
                     Step::Leased
                 }
-                Err((DeliveryResult::NotStarted, _)) => Step::Released,
+                Err(ending) if ending.result == DeliveryResult::NotStarted => Step::Released,
                 Err(ending) => Step::Decided(ending),
             };
             is_blocked = match &step {
-                Step::Decided((result, new_row)) => !result.is_success() || new_row.is_some(),
+                Step::Decided(ending) => !ending.result.is_success() || ending.row.is_some(),
                 step => matches!(step, Step::Released),
             };
             position += 1;
@@ -191,10 +191,10 @@ impl ClientWorker {
         let (Some(run), parts) = (&mut self.run, &self.parts) else { return true };
         let rules = Rules { consumer: &self.consumer, parts };
         let end = |position, delivery: &Delivery, outcome| {
-            let (result, row) = rules.end(delivery, outcome);
-            parts.decode_failures.record(&delivery.event, &result, &*parts.clock);
-            self.spans.remove(&position).iter_mut().for_each(|span| span.end(&result));
-            (result, row)
+            let ending = rules.end(delivery, outcome);
+            parts.decode_failures.record(&delivery.event, &ending.result, &*parts.clock);
+            self.spans.remove(&position).iter_mut().for_each(|span| span.end(&ending.result));
+            ending
         };
         let Some(mut report) = run.advance(end) else { return false };
         // The leader sizes the next batches by this duration.

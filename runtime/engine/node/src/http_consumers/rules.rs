@@ -45,18 +45,20 @@ impl Rules<'_> {
             return if reacts {
                 Ok(topic)
             } else {
-                Err((DeliveryResult::Reacted(Vec::new()), None))
+                Err(Ending::new(DeliveryResult::Reacted(Vec::new())))
             };
         }
         if self.consumer.group.is_timer_topic(&topic) {
             // An earlier handler may cancel the timer, so it waits for the next batch.
-            let mut row = row.cloned().ok_or((DeliveryResult::NotStarted, None))?;
-            take_fired(&mut row, delivery).map_err(|skipped| (skipped, None))?;
+            let Some(mut row) = row.cloned() else {
+                return Err(Ending::new(DeliveryResult::NotStarted));
+            };
+            take_fired(&mut row, delivery).map_err(Ending::new)?;
             if event.is_kind(EXPIRY_TYPE) {
-                return Err((DeliveryResult::Done, Some(Bytes::new())));
+                return Err(Ending { result: DeliveryResult::Done, row: Some(Bytes::new()) });
             }
         }
-        handler.and_then(|_| self.check_state(delivery, row)).map_err(|result| (result, None))?;
+        handler.and_then(|_| self.check_state(delivery, row)).map_err(Ending::new)?;
         Ok(topic)
     }
 
@@ -78,19 +80,23 @@ impl Rules<'_> {
     pub(super) fn end(self, delivery: &Delivery, outcome: Outcome) -> Ending {
         if delivery.given_up.is_some() && !matches!(outcome, Outcome::Unavailable(_)) {
             let emitted = if let Outcome::Ack(ack) = outcome { ack.emitted } else { Vec::new() };
-            return (DeliveryResult::Reacted(emitted), None);
+            return Ending::new(DeliveryResult::Reacted(emitted));
         }
         let policy = || self.policy_of(delivery);
         let result = match outcome {
             Outcome::Ack(ack) => match self.new_row(delivery, ack) {
-                Ok((emitted, row)) if emitted.is_empty() => return (DeliveryResult::Done, row),
-                Ok((emitted, row)) => return (DeliveryResult::DoneEmitting(emitted), row),
+                Ok((emitted, row)) if emitted.is_empty() => {
+                    return Ending { result: DeliveryResult::Done, row };
+                }
+                Ok((emitted, row)) => {
+                    return Ending { result: DeliveryResult::DoneEmitting(emitted), row };
+                }
                 Err(error) => policy().unstorable(delivery, error),
             },
             Outcome::Skip(reason) => {
                 // A timer ends with its event.
                 let row = self.new_row(delivery, Ack::default()).ok().and_then(|(_, row)| row);
-                return (DeliveryResult::Skipped { reason }, row);
+                return Ending { result: DeliveryResult::Skipped { reason }, row };
             }
             Outcome::Retry(error) => policy().failed(delivery, FailureClass::Error, error),
             Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
@@ -103,7 +109,7 @@ impl Rules<'_> {
             Outcome::UnreadableState(error) => unreadable_state(delivery, &error),
             Outcome::Release | Outcome::Overdue => DeliveryResult::NotStarted,
         };
-        (result, None)
+        Ending::new(result)
     }
 
     /// The emitted events of a success, and its row if that has changed. The error says why they cannot be stored.

@@ -34,7 +34,19 @@ pub(super) enum Step<O> {
 }
 
 /// The result of an event, and the new row of its key.
-pub(super) type Ending = (DeliveryResult, Option<Bytes>);
+#[derive(Debug)]
+pub(super) struct Ending {
+    pub(super) result: DeliveryResult,
+    /// `None` if the row stays as it is.
+    pub(super) row: Option<Bytes>,
+}
+
+impl Ending {
+    /// An ending that changes no row.
+    pub(super) const fn new(result: DeliveryResult) -> Self {
+        Self { result, row: None }
+    }
+}
 
 impl<O> Run<O> {
     /// Takes a batch of which no event has started. `first_step` is called for each event, in their order.
@@ -74,13 +86,13 @@ impl<O> Run<O> {
                 .is_some_and(|next| TopicOffset::new(next.topic, next.offset) == *event)
             {
                 let delivery = self.batches.next(self.clock, true).expect("it can start");
-                let (result, row) = match step {
+                let Ending { result, row } = match step {
                     Step::Reported(outcome, duration) => {
                         self.clock += duration;
                         end(position, &delivery, outcome)
                     }
                     Step::Decided(ending) => ending,
-                    Step::Leased | Step::Released => (DeliveryResult::NotStarted, None),
+                    Step::Leased | Step::Released => Ending::new(DeliveryResult::NotStarted),
                 };
                 row.into_iter().for_each(|row| self.batches.change_row(row));
                 self.batches.finish(result, self.clock);

@@ -32,7 +32,10 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 type Batch = Vec<Message>;
 
 /// Messages, and when they were read.
-type Polled = (Result<Batch, BrokerError>, Instant);
+struct Polled {
+    batch: Result<Batch, BrokerError>,
+    read_at: Instant,
+}
 
 pub(crate) struct KafkaReader {
     batches: async_mpsc::Receiver<Polled>,
@@ -95,7 +98,7 @@ impl Reader for KafkaReader {
             (if self.is_cell { message } else { with_timestamp(message) }, at)
         };
         match self.batches.recv().await {
-            Some((batch, since)) if since.elapsed() < self.read_ahead_max => {
+            Some(Polled { batch, read_at }) if read_at.elapsed() < self.read_ahead_max => {
                 Ok(batch?.into_iter().map(with_receipt).collect())
             }
             Some(_) => {
@@ -149,7 +152,8 @@ fn poll_all(
         let batch = poll_batch(member).transpose();
         if let Some(batch) = batch {
             let has_failed = batch.is_err();
-            if batches.blocking_send((batch, Instant::now())).is_err() || has_failed {
+            let polled = Polled { batch, read_at: Instant::now() };
+            if batches.blocking_send(polled).is_err() || has_failed {
                 // The client commits them when it ends.
                 stored.try_iter().for_each(|positions| store_positions(member, &positions));
                 return;

@@ -60,11 +60,11 @@ impl Copies {
         let Some(snapshot) = snapshots.into_iter().find(|it| it.group == group) else {
             return Ok(());
         };
-        for (topic, offset, n_crashes) in snapshot.poison_events {
+        for poison_event in snapshot.poison_events {
+            let PoisonEvent { topic, offset, .. } = poison_event;
             // If the copy cannot be read, counting starts again.
             let event = node.reader().event_at(topic, offset).await.ok().flatten();
             if let Some(Origin { position, .. }) = event.and_then(|event| event.origin()) {
-                let poison_event = PoisonEvent { group, topic, offset, n_crashes };
                 self.poison_events.lock().await.insert((topic, position), poison_event);
             }
         }

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
-use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
+use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused, RemovalCount};
+use tidings_types::id::{ProcessId, TopicId};
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::dispatcher::event_history::EventHistory;
@@ -38,7 +39,7 @@ impl GroupDispatcher {
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
         self.filters.clone_from(&snapshot.filters);
-        for &(topic, offset, n_crashes) in &snapshot.poison_events {
+        for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
             self.change_history(TopicOffset { topic, offset }, |history| {
                 history.n_crashes = n_crashes
             });
@@ -170,7 +171,7 @@ impl GroupDispatcher {
         &mut self,
         epoch: GroupEpoch,
         members: &[ProcessId],
-        removals: &[(NodeId, Incarnation, u32)],
+        removals: &[RemovalCount],
         step: &mut StepContext<'_>,
     ) {
         for (member_idx, change) in self.members.update(members, removals, step.now_ms) {
