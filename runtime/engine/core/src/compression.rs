@@ -1,4 +1,4 @@
-//! The compression of a batch, which the driver of a process runs on another thread.
+//! The compression of a batch, which the driver of a process runs outside of a step.
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;

@@ -17,7 +17,7 @@ use crate::worker_batches::{BatchId, Delivery, Recall};
 /// An action that the process requests. Actions must be carried out in order.
 #[derive(Debug)]
 pub enum Output<R> {
-    /// Run this job on another thread. Its result returns as [`Input::Compressed`](crate::Input::Compressed).
+    /// Run this job, on any thread. Its result returns as [`Input::Compressed`](crate::Input::Compressed).
     Compress(CompressionJob),
     /// Give the callers of a batch their result.
     Published(PublishedBatch),

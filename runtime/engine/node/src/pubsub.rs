@@ -48,6 +48,7 @@ const HALT_NOTICE_DELAY: Duration = Duration::from_millis(500);
 
 /// A message to the PubSub actor of a node.
 pub(crate) enum ToNode {
+    /// A message that the actor of an instance takes too.
     Common(ToPubSub),
     Replica(ToReplica),
     Peers(ToPeers),

@@ -3,11 +3,11 @@
 //! - Owns: its [`Role`], which has the core and a [`Driver`].
 //! - Receives from: publishers, supervisors, workers, its timer, and the PubSub actors of other processes. It is the
 //!   only actor that they can reach. In a node, also from the log thread and the blocking pool.
-//! - Supervised by: nothing. A panic aborts the process, and the state is recovered from disk.
+//! - Supervised by: nothing. A panic aborts the process, and a node recovers its state from disk.
 //! - Loses when it crashes: nothing that was acknowledged.
 //!
-//! The actor never waits: the log has its own thread, and other disk work runs on the blocking
-//! pool.
+//! The actor never waits: in a node, the log has its own thread, and other disk work runs on the
+//! blocking pool.
 
 pub mod clocks;
 pub mod driver;

@@ -84,7 +84,7 @@ impl<R> NodeProcess<R> {
         match verdict {
             Ok(Verdict::Allow(message)) => match self.count_message(now, from, &message, out) {
                 Some(refusal) => out.push(Output::Send { to: from, message: refusal }.into()),
-                None => self.client_message(now, from, message, out),
+                None => self.message_for_leader(now, from, message, out),
             },
             Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }.into()),
             Err(reason) => out.push(Output::CloseLink { peer: from, reason }.into()),

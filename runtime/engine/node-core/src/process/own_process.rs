@@ -73,7 +73,7 @@ impl<R> NodeProcess<R> {
             Message::ToLeader { session, message } => {
                 self.pass_to_dispatcher(now, self.node(), session, message, out);
             }
-            message => self.client_message(now, self.node(), message, out),
+            message => self.message_for_leader(now, self.node(), message, out),
         }
     }
 

@@ -34,7 +34,7 @@ impl<R> NodeProcess<R> {
             | Message::JoinCluster => {
                 // Otherwise it is a late message of a connection that has ended.
                 if self.connected_peers.is_connected(from) {
-                    self.client_message(now, from, message, out);
+                    self.message_for_leader(now, from, message, out);
                 }
             }
             message => self.pass_to_process(now, Input::Message { from, message }, out),
@@ -78,8 +78,9 @@ impl<R> NodeProcess<R> {
         }
     }
 
-    /// Handles a message of a process that uses this node as its leader.
-    pub(super) fn client_message(
+    /// Handles a message of a process that uses this node as its leader: a follower, an authorized instance, or the
+    /// process of this node.
+    pub(super) fn message_for_leader(
         &mut self,
         now: StepTime,
         from: NodeId,

@@ -1,6 +1,8 @@
 //! The port on which a node admits instances.
 //!
-//! Sockets, TLS and decoding run on the core runtime, so a flood from an instance delays no heartbeat of Raft.
+//! Sockets, TLS, decoding and screening run on the core runtime, so a flood from an instance delays no heartbeat of
+//! Raft. The messages then go to the [gate](super::gate).
+//!
 //! Each link, and each credential, can have only a few megabytes in the mailbox of the PubSub actor.
 
 use std::collections::VecDeque;

@@ -92,6 +92,7 @@ impl Driver {
     /// Carries out an output of the core, on the thread of the actor.
     pub fn execute(&mut self, output: Output<CommandPort>) {
         match output {
+            // Only an instance gets here. A node runs the job on another thread.
             Output::Compress(job) => self.process.pubsub().tell(Input::Compressed(job.run())),
             Output::Published(batch) => self.published(batch),
             Output::Reply { reply, result } => send_reply(reply, result.map_err(command_error)),
