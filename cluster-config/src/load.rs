@@ -414,6 +414,8 @@ mod tests {
         for (name, value, expected) in [
             ("BROKER__URL", "nats://a", "broker.url: [broker] and [cell] exclude each other"),
             ("BROKER__TOPICS", "users", "broker.topics: [broker] and [cell] exclude each other"),
+            ("BROKER__PARTITIONS", "24", "has no effect beside [cell]: set cell.partitions"),
+            ("BROKER__PASSWORD", "sesame", "has no effect beside [cell]: set cell.password"),
             ("BROKER__CELL", "2/4", "TIDINGS_CELL__NUMBER=2 and TIDINGS_CELL__COUNT=4"),
             ("CELL__NUMBER", "2/4", "cell.number: \"2/4\" is not a whole number"),
             ("CELL__NUMBER", "5", "cell.number: 5 is not within 1 to 4"),

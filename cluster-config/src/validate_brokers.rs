@@ -6,6 +6,8 @@ use tidings_types::cell::CELLS_MAX;
 use tidings_types::name::TopicName;
 
 use crate::config::{BrokerConfig, CellConfig, Config, ConnectionConfig};
+use crate::file::entries_of;
+use crate::key::default_of;
 use crate::validate_bridges::{Check, check_replicas};
 
 const PARTITIONS_MAX: u16 = 256;
@@ -29,8 +31,23 @@ pub(crate) fn validate_brokers(config: &Config, is_client: bool) -> Vec<(String,
         check(key, false, reason.to_owned());
     } else if broker.is_set() {
         validate_broker(broker, check);
+        wrong.extend(ignored_settings(config, "cell", "broker"));
     } else if cell.is_set() {
         validate_cell(cell, is_client, check);
+        wrong.extend(ignored_settings(config, "broker", "cell"));
+    }
+    wrong
+}
+
+/// The settings in the table that is not in use, each with the reason. Nothing would read them.
+fn ignored_settings(config: &Config, unused: &str, used: &str) -> Vec<(String, String)> {
+    let mut wrong = Vec::new();
+    for (key, value) in entries_of(config) {
+        let Some((table, name)) = key.split_once('.') else { continue };
+        if table == unused && default_of(&key) != Some(value.as_str()) {
+            let reason = format!("has no effect beside [{used}]: set {used}.{name} instead");
+            wrong.push((key, reason));
+        }
     }
     wrong
 }
