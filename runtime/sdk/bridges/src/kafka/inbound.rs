@@ -78,7 +78,10 @@ impl Reader for KafkaReader {
             let Ok((starts, n_partitions)) = starts.blocking_recv() else { return };
             match consumer.assign(starts) {
                 Ok(()) => poll_all(&consumer.member, Some(n_partitions), &to_reader, &positions),
-                Err(error) => _ = to_reader.blocking_send((Err(error), Instant::now())),
+                Err(error) => {
+                    _ = to_reader
+                        .blocking_send(Polled { batch: Err(error), read_at: Instant::now() })
+                }
             }
         })?;
         let survey = survey.await.map_err(|_| ended())??;
