@@ -1,7 +1,10 @@
 //! `TestServer`, with which a thin service in Rust is tested.
 
+use std::time::Duration;
+
 use tidings::prelude::*;
 use tidings::testkit::TestServer;
+use tokio::time::{sleep, timeout};
 
 use crate::harness::binary;
 
@@ -64,4 +67,39 @@ async fn services_follow_the_clock_of_the_node_also_after_a_deploy() {
     node.publish(due("")).await;
     node.wait_until_settled("library").await;
     assert_eq!(node.dead_letters().await[0].message, "no such book");
+}
+
+/// Takes a while for each event.
+struct Archive;
+
+impl Service for Archive {
+    const GROUP: &'static str = "archive";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::file)
+    }
+}
+
+impl Archive {
+    async fn file(&mut self, _: Due, _: &mut Cx) -> Handled {
+        sleep(Duration::from_millis(300)).await;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_deploy_waits_for_running_handlers() {
+    let services = || TestServer::builder().service(|| Archive);
+    let node = services().start_with_binary(binary()).await;
+    node.publish(due("dune")).await;
+    let started = async {
+        while node.attempts() == 0 {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(Duration::from_secs(25), started).await.unwrap();
+
+    let node = services().start_on(node).await;
+    node.wait_until_settled("archive").await;
+    assert_eq!(node.attempts(), 0, "the new version has got the event again");
 }

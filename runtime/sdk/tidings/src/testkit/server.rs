@@ -36,9 +36,9 @@ use crate::testkit::child_node::ChildNode;
 
 /// How long a test waits for handlers, or for the start of its services, in real time.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
-/// The time between two looks at services that start.
+/// How often a test checks whether its services are ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The time that is skipped between two looks at a group that has not settled.
+/// The time that is skipped between two checks of a group that has not settled.
 const SETTLE_STEP: Duration = Duration::from_secs(1);
 
 /// A real node in a child process, and an instance with the services of a test.
@@ -98,12 +98,13 @@ impl TestBuilder<TestServer> {
     }
 
     /// Stops the services of a test after their handlers have finished, and starts these services on the same node.
-    /// That is the deploy of a new version.
+    /// This tests the deployment of a new version.
     ///
     /// # Panics
     /// As [`start`](Self::start).
     pub async fn start_on(self, earlier: TestServer) -> TestServer {
         let TestServer { instance, secret, node, .. } = earlier;
+        instance.finish_handlers().await;
         instance.stop().await;
         self.start_instance(node, secret).await
     }
