@@ -155,6 +155,23 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_credential_holds_a_quarter_of_the_connections_until_they_close() {
+        let shares = Shares::default();
+        let [noise, quiet] = ["noise", "quiet"].map(|name| CredentialName::new(name).unwrap());
+        let connect = |credential: &CredentialName| {
+            let mut reservation = shares.reservation(credential, Share::Connections, 12);
+            reservation.grow(1).map(|()| reservation)
+        };
+        let open: Vec<_> = (0..14).filter_map(|_| connect(&noise).ok()).collect();
+        assert_eq!(open.len(), 3);
+        let exceeded = ShareExceeded { share: Share::Connections, limit: 3 };
+        assert_eq!(connect(&noise).unwrap_err(), exceeded);
+        connect(&quiet).unwrap();
+        drop(open);
+        connect(&noise).unwrap();
+    }
+
     #[tokio::test(start_paused = true)]
     async fn the_allowance_of_audit_records_returns_slowly_and_cannot_be_saved_up() {
         let shares = Shares::default();
