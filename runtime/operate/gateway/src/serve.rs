@@ -17,7 +17,7 @@ use crate::request_handler::RequestHandler;
 /// gateway keeps serving until all leases have ended.
 ///
 /// # Errors
-/// If the address needs a token, or cannot be listened on.
+/// If the token is missing or invalid, if an address cannot be listened on, or if the certificate cannot be used.
 pub fn serve(
     options: &ServerOptions,
     token: Option<&str>,

@@ -22,7 +22,7 @@ use crate::server::{self, BindError, RunningServer, ServerOptions};
 /// who reaches the port.
 ///
 /// # Errors
-/// If the address cannot be listened on.
+/// If an address cannot be listened on, or the certificate cannot be used.
 pub fn serve(
     options: &ServerOptions,
     instance: &InstanceHandle,

@@ -49,7 +49,7 @@ pub const GUEST_GRACE: Duration = Duration::from_millis(50);
 pub const IDLE_GRACE: Duration = Duration::from_secs(1);
 /// How long a connection may be idle after its credential was revoked.
 pub const REVOKED_GRACE: Duration = Duration::from_millis(500);
-/// How often the node looks for room while it has no room for another connection.
+/// How often the server looks for room while it has no room for another connection.
 pub const ROOM_WAIT: Duration = Duration::from_millis(20);
 /// Length of the kernel's accept queue.
 pub const BACKLOG: u32 = 1_024;

@@ -84,7 +84,7 @@ pub fn check_permit(path: &str, client: Client<'_>) -> Result<(), ErrorResponse>
     if client.has_permit || is_monitoring() {
         return Ok(());
     }
-    let detail = "the node has no free connection or file descriptor for another client";
+    let detail = "the process has no free connection or file descriptor for another client";
     Err(ErrorResponse::new(error_codes::TOO_MANY_REQUESTS, detail))
 }
 

@@ -254,7 +254,7 @@ async fn accept(
                     connection,
                 ));
             }
-            // The node reports the shortage.
+            // The process reports the shortage.
             Err(error) if is_exhausted(&error) => connections.evict_guest().await,
             // The client disconnected before its connection was accepted.
             Err(error) if is_of_one_client(&error) => {}

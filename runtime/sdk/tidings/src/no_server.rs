@@ -1,4 +1,4 @@
-//! Stands for `server.rs` in a program without the feature `server`.
+//! Replaces `server.rs` in a program without the feature `server`.
 
 use tidings_actors::service::ServiceSpec;
 use tidings_config::config::Config;
