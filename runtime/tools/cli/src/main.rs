@@ -7,6 +7,8 @@ mod help;
 
 mod command;
 
+mod tips;
+
 #[cfg(all(feature = "devtools", feature = "postgres"))]
 #[cfg(test)]
 mod command_lines_test;
@@ -25,7 +27,11 @@ use crate::command::{Tidings, definition};
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    let parsed = Tidings::from_arg_matches(&definition().get_matches());
+    let matches = definition().try_get_matches().unwrap_or_else(|error| {
+        let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+        tips::with_tips(error, &definition(), &words.collect::<Vec<_>>()).exit()
+    });
+    let parsed = Tidings::from_arg_matches(&matches);
     let Tidings { global, command } = parsed.unwrap_or_else(|error| error.exit());
     let done = Context::new(global).and_then(|context| command.run(&context));
     let Err(failure) = done else { return ExitCode::SUCCESS };
