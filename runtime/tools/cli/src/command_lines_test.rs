@@ -24,7 +24,7 @@ fn command_lines_name_commands_and_flags_that_exist() {
     let mut n_lines = 0;
     let mut wrong = Vec::new();
     for file in SEARCHED.split(' ').flat_map(|top| files_at(root.join(top))) {
-        let text = fs::read_to_string(&file).unwrap();
+        let text = indent_shell_blocks(&fs::read_to_string(&file).unwrap());
         for line in text.lines().flat_map(command_lines) {
             n_lines += 1;
             let is_command =
@@ -43,6 +43,7 @@ fn wrong_commands_and_flags_are_found() {
     let tidings = built();
     for (text, unknown) in [
         ("Type `tidings kill n1` now.", Some("kill")),
+        (r"'Type this:\ntidings revive n1'", Some("revive")),
         ("    tidings group frobnicate mail   # a comment", Some("frobnicate")),
         ("\"tidings verify cluster --for 1m --deploy a=b\"", Some("--deploy")),
         ("`tidings consume mail --topic {topic} -o json -- sh --norc`", None),
@@ -51,6 +52,28 @@ fn wrong_commands_and_flags_are_found() {
         let [line] = command_lines(text)[..] else { panic!("{text} has not one command line") };
         assert_eq!(unknown_word(&tidings, line), unknown, "{text}");
     }
+}
+
+#[test]
+fn shell_blocks_are_examples_and_prose_is_not() {
+    let text = indent_shell_blocks("```sh\ntidings kill n1\n```\ntidings stores events.");
+    assert_eq!(text.lines().flat_map(command_lines).collect::<Vec<_>>(), ["kill n1"]);
+}
+
+/// Indents the lines of fenced shell blocks, so that they count as examples.
+fn indent_shell_blocks(text: &str) -> String {
+    let mut indented = String::new();
+    let mut is_in_block = false;
+    for line in text.lines() {
+        if let Some(language) = line.strip_prefix("```") {
+            is_in_block = language == "sh";
+        } else if is_in_block {
+            indented.push_str("  ");
+        }
+        indented.push_str(line);
+        indented.push('\n');
+    }
+    indented
 }
 
 /// The definition in which each command also has the global flags.
@@ -76,11 +99,13 @@ fn files_at(path: PathBuf) -> Vec<PathBuf> {
     if is_text { vec![path] } else { Vec::new() }
 }
 
-/// What follows each `tidings` in a line of text that begins a quotation or is indented as an example.
+/// What follows each `tidings` in a line of text that begins a quotation, follows a literal `\n`, or is
+/// indented as an example.
 fn command_lines(text: &str) -> Vec<&str> {
     let starts = text.match_indices("tidings ").filter_map(|(at, name)| {
         let before = &text[..at];
-        let is_command = before.ends_with(['`', '"', '\'']) || before.ends_with("  ");
+        let is_command =
+            before.ends_with(['`', '"', '\'']) || before.ends_with("  ") || before.ends_with("\\n");
         is_command.then(|| &text[at + name.len()..])
     });
     starts.filter_map(|rest| rest.split(['`', '"', '\'', '|', '#', '\\', ';']).next()).collect()
