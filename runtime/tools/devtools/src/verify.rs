@@ -180,10 +180,10 @@ fn announce(output: &Output, scenario: &Scenario, plan: &RunPlan) {
         rate => format!("{rate} events/s"),
     };
     output.hint(&format!(
-        "{processes}, fdatasync before each ack   seed {}\n{load} for {}, {} faults planned",
+        "{processes}, fdatasync before each ack   seed {}\n{load} for {}, {} planned",
         plan.workload.seed,
         show_duration(scenario.wall),
-        plan.planned.len()
+        count_noun(plan.planned.len() as u64, "fault")
     ));
     for ServiceSetup { service, processes, .. } in &plan.system.services {
         let name = &service.name;

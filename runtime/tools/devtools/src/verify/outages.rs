@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tidings_checker::history::{HistoryEvent, Installed, Line};
+use tidings_command::output::count_noun;
 
 use crate::harness::schedule::{ROLLBACK, UPGRADE};
 use crate::verify::good_events::is_database_fault;
@@ -70,10 +71,10 @@ impl Outages {
     pub(super) fn text(&self) -> String {
         let Self { publish_p50_ms, publish_max_ms, delivery_p50_ms, delivery_max_ms, .. } = self;
         format!(
-            "after {} stops: publishing interrupted for {publish_p50_ms:.0} ms (median), \
+            "after {}: publishing interrupted for {publish_p50_ms:.0} ms (median), \
              {publish_max_ms:.0} ms (max); delivery for {delivery_p50_ms:.0} ms, \
              {delivery_max_ms:.0} ms",
-            self.kills
+            count_noun(self.kills, "stop")
         )
     }
 }
