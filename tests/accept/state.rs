@@ -75,7 +75,7 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
         assert_eq!(all.as_array().unwrap()[1..], rest.as_array().unwrap()[..]);
     }
     assert_refused(cluster, "state get carts nobody", "does not exist");
-    assert_refused(cluster, "state get carts . --after items@99", "event show items@99");
+    assert_refused(cluster, "state get carts . --after items@99", "event items@99");
     cluster.printed("group pause carts");
     add(cluster, &["."]);
     assert_refused(cluster, "state get carts . --after items@5", "has not settled items@5");

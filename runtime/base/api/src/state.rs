@@ -172,7 +172,7 @@ pub struct KeyPageQuery {
     /// The `cursor` of the previous page.
     #[serde(default)]
     pub cursor: String,
-    /// The most keys or timers on the page, 100 by default.
+    /// The most keys or timers on the page. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
 }

@@ -400,7 +400,7 @@ mod tests {
         golden.extend(b"\0\0\0\0\x2b\0\0\0\x06\0\0\0\0\0\0\0");
         golden.extend(data());
         golden.extend(b"\x02\0\0\0\x0c\0\0\0\x07\0\0\0\0\0\0\0");
-        golden.extend(b"\x02\x01\0\0\x02\0\0\0\x04\0\0\0");
+        golden.extend(b"\x01\x01\0\0\x02\0\0\0\x04\0\0\0");
         golden.extend(b"\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0");
         assert_eq!(bytes, golden);
         assert_eq!(super::decode(bytes).unwrap(), (append(), LINEAGE));

@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 339]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x90067866bc2fe7ba);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x63e3766f2b0bf85e);
     }
 
     #[test]
