@@ -131,7 +131,7 @@ impl Drop for Cluster {
     }
 }
 
-fn find<'a>(problems: &'a [ProblemInfo], kind: ProblemKind) -> Option<&'a ProblemInfo> {
+fn find(problems: &[ProblemInfo], kind: ProblemKind) -> Option<&ProblemInfo> {
     problems.iter().find(|problem| problem.kind == kind)
 }
 

@@ -20,7 +20,6 @@ impl NodeHandle {
     ///
     /// All but the smallest checks run in [turns](crate::credentials::turns) of `credential`, and can be cancelled between them.
     ///
-
     /// # Errors
     /// If the node has stopped, or needs the leader and does not reach it.
     pub async fn check_events(

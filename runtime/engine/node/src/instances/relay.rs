@@ -156,7 +156,7 @@ impl Relay {
             self.unlink(hosted, windows);
             if let Some(leader) = *leader {
                 hosted.peer = Some(leader);
-                hosted.link.number = hosted.link.number + 1;
+                hosted.link.number += 1;
                 (hosted.tell_instance)(LinkEvent::Up(leader));
                 self.send_to_leader(hosted, RelayedEvent::Open, windows);
             }

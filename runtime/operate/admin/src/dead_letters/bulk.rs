@@ -121,7 +121,7 @@ impl Admin {
         let mut cursor = None;
         loop {
             let step = self.bulk_step(action, group, selection.clone(), cursor, u32::MAX).await?;
-            n_done = n_done + step.n_done;
+            n_done += step.n_done;
             cursor = step.next;
             if cursor.is_none() {
                 return Ok(n_done);

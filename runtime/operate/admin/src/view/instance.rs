@@ -208,7 +208,7 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
         since: name(&found.since),
     };
     ServiceSummary {
-        state: state.to_owned(),
+        state,
         reason: service.reason.as_deref().map(message),
         since_ms: service.since_ms,
         workers: service.workers.min(COUNT_MAX),

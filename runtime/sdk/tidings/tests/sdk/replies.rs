@@ -204,7 +204,10 @@ impl Service for Impatient {
 
 impl Impatient {
     async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled {
-        draw(self.0.get().unwrap(), Script::Reply, "inner").await.map(drop).map_err(Failure::fatal)
+        draw(self.0.get().expect("the test has set it"), Script::Reply, "inner")
+            .await
+            .map(drop)
+            .map_err(Failure::fatal)
     }
 }
 

@@ -418,8 +418,8 @@ fn go_back(lines: &mut Vec<Line>, pick: usize) -> bool {
     let Some(at) = at else { return false };
     let mut line = lines[at].clone();
     let HistoryEvent::Status { commit, applied, .. } = &mut line.seen else { return false };
-    *commit = *commit - 1;
-    *applied = *applied - 1;
+    *commit -= 1;
+    *applied -= 1;
     lines.insert(at + 1, line);
     true
 }

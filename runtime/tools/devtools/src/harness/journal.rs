@@ -293,7 +293,7 @@ impl Journal {
         let incarnation = self.lock(|inner| {
             inner.recorder.record(HistoryEvent::Up { node });
             let of_node = inner.node(node);
-            of_node.incarnation = of_node.incarnation + 1;
+            of_node.incarnation += 1;
             of_node.is_running = true;
             of_node.n_started = 0;
             of_node.incarnation

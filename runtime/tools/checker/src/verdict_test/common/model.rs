@@ -373,7 +373,7 @@ impl Model {
         for ((group, _), (node, epoch)) in &mut self.owner {
             if *group == of_group && *node == from {
                 *node = target.expect("two nodes are up");
-                *epoch = *epoch + 1;
+                *epoch += 1;
             }
         }
     }
