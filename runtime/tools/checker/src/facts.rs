@@ -372,6 +372,18 @@ impl Facts<'_> {
         run.has_broker || (as_member.count() as u64) < last - first
     }
 
+    /// Whether the client of a handling went on in a later epoch, as it does after the crash of the node that hosted it.
+    /// Its earlier membership may have ended with outcomes that were not committed, which its own stop cannot commit.
+    pub(crate) fn may_have_rejoined(&self, handling: &Handling) -> bool {
+        let Some(epoch) = handling.epoch.filter(|_| self.is_client(handling.node)) else {
+            return false;
+        };
+        let group = self.about(handling).group;
+        let node = handling.node;
+        let next = self.member_epochs.range((group, node, epoch + 1)..).next();
+        next.is_some_and(|&(next_group, next_node, _)| next_group == group && next_node == node)
+    }
+
     /// Whether the lease of a handling may have expired before a later handling started. An expiry takes time, and
     /// needs a fault.
     fn may_have_expired(&self, handling: &Handling, later: &Handling) -> bool {

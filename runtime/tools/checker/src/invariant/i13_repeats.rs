@@ -95,6 +95,11 @@ fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Ca
         (Some((_, HandlerOutcome::Again | HandlerOutcome::Dead | HandlerOutcome::Lost)), _) => {
             Ok(Cause::Failed)
         }
+        (Some((_, HandlerOutcome::Done)), Some(Interruption::Gone))
+            if facts.may_have_rejoined(before) =>
+        {
+            Ok(Cause::Removed)
+        }
         (_, Some(Interruption::Gone)) => Ok(Cause::Crashed),
         (_, Some(Interruption::Removed)) => Ok(Cause::Removed),
         (Some((_, HandlerOutcome::Done)), None) if facts.may_be_removed(before, handling) => {

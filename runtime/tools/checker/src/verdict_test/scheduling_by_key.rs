@@ -296,6 +296,26 @@ fn a_client_repeats_a_success_in_the_same_epoch_only_if_its_lease_can_have_expir
     repeated(false, 3_000).breaks(&[I10, I13]);
 }
 
+/// A graceful stop commits the outcomes of the present membership, but not those that were lost with an earlier host.
+#[test]
+fn a_success_is_repeated_after_the_stop_of_a_client_only_if_it_has_rejoined() {
+    let repeated = |epoch_before_the_stop: u64| {
+        let mut story = begin(|run| run.clients = [1].into());
+        let other_key = KEY + 1;
+        store(&mut story, FIRST, KEY);
+        store(&mut story, SECOND, other_key);
+        attempt(&mut story, FIRST, KEY, 1, Done);
+        start(&mut story, 1, SECOND, other_key, 1, epoch_before_the_stop);
+        end(&mut story, 1, SECOND, other_key, Done);
+        story.seen.push(HistoryEvent::Down { node: 1, in_flight: 0 });
+        start(&mut story, 2, FIRST, KEY, 1, 3);
+        end(&mut story, 2, FIRST, KEY, Done);
+        story
+    };
+    repeated(2).breaks(&[]);
+    repeated(1).breaks(&[I13]);
+}
+
 #[test]
 fn only_an_ignorable_event_that_nobody_has_started_may_be_overtaken() {
     let overtaken = |events, is_started: bool| {
