@@ -470,6 +470,8 @@ const _: () = assert!(
 pub const INSTANCES_MAX: usize = 1_000;
 /// Open instances of one credential, so that one crash loop cannot use up [`INSTANCES_MAX`].
 pub const CREDENTIAL_INSTANCES_MAX: usize = 250;
+/// Shortest token of the HTTP API.
+pub const TOKEN_BYTES_MIN: usize = 16;
 /// Credentials of a cluster.
 pub const CREDENTIALS_MAX: usize = 1_000;
 /// Groups and topic patterns in the permissions of one credential.

@@ -15,10 +15,10 @@ use subtle::ConstantTimeEq;
 use tidings_actors::instance::Secret;
 use tidings_api::Permission;
 use tidings_api::error_codes;
-use tidings_http::limits::TOKEN_BYTES_MIN;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_types::credential::Role;
+use tidings_types::limits::TOKEN_BYTES_MIN;
 
 use crate::caller::{Action, Caller, invalid_secret};
 use crate::identity::Identity;

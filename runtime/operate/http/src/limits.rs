@@ -57,8 +57,6 @@ pub const BACKLOG: u32 = 1_024;
 pub const ACCEPT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Longest such pause.
 pub const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Shortest token that is accepted.
-pub const TOKEN_BYTES_MIN: usize = 16;
 
 const _: () = assert!(
     HEAD_BYTES_MAX < READ_AHEAD_BYTES_MAX,

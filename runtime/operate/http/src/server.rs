@@ -27,6 +27,7 @@ use tidings_actors::cluster::BoxFuture;
 use tidings_link::bind_socket;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
+use tidings_types::limits::TOKEN_BYTES_MIN;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -38,7 +39,7 @@ use crate::client_timeouts::ClientStream;
 use crate::connections::{Connection, Connections};
 use crate::limits::{
     ACCEPT_PAUSE_MAX, ACCEPT_PAUSE_MIN, BACKLOG, HEAD_BYTES_MAX, HEAD_TIMEOUT, IDLE_TIMEOUT,
-    READ_AHEAD_BYTES_MAX, TOKEN_BYTES_MIN,
+    READ_AHEAD_BYTES_MAX,
 };
 use crate::responder::{Audience, Client, Responder};
 use crate::tls::Tls;

@@ -30,8 +30,7 @@ const SECTION_OVERHEAD_BYTES: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
     pub topic: TopicId,
-    /// Whether the event enters the topic only at its [time](NewEvent::time_ms).
-    pub is_scheduled: bool,
+    pub timing: EventTiming,
 }
 
 /// Consecutive events of a source, for any number of topics. It holds about 1 MiB.
@@ -167,10 +166,10 @@ impl NodeHandle {
     ) -> Result<u64, CommandError> {
         let SourceBatch { after, through, bookmarks, sections: builders, .. } = batch;
         let mut sections = Vec::with_capacity(builders.len());
-        for (Destination { topic, is_scheduled }, mut records) in builders {
+        for (Destination { topic, timing }, mut records) in builders {
             // The state machine would refuse them too, but only after they have taken space in the log.
-            self.publisher().check_room(topic, EventTiming::of(is_scheduled))?;
-            if is_scheduled {
+            self.publisher().check_room(topic, timing)?;
+            if timing == EventTiming::Scheduled {
                 records.mark_scheduled();
             }
             sections.push(records.finish_compressed(topic).into());
@@ -189,7 +188,8 @@ mod tests {
     use super::*;
 
     fn push(batch: &mut SourceBatch, topic: u32, key: &str, payload: &[u8]) -> bool {
-        let destination = Destination { topic: TopicId::new(topic), is_scheduled: false };
+        let destination =
+            Destination { topic: TopicId::new(topic), timing: EventTiming::Immediate };
         let event =
             NewEvent { id: "1", kind: "a", key: key.as_bytes(), time_ms: 0, headers: b"", payload };
         batch.push(batch.through() + 1, destination, &event, DuplicateCheck::Off)

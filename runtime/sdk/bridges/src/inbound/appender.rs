@@ -11,7 +11,7 @@ use tidings_cloudevents::{Binding, Fields};
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, ErasedKeys, SourceBatch};
 use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tokio::time::sleep;
 use tracing::warn;
@@ -248,7 +248,7 @@ impl<'a> Appender<'a> {
         event: &NewEvent<'_>,
         check: DuplicateCheck,
     ) -> Result<(), Failure> {
-        let destination = Destination { topic, is_scheduled: false };
+        let destination = Destination { topic, timing: EventTiming::Immediate };
         while !self.uncommitted.batch.push(self.n_commits + 1, destination, event, check) {
             Box::pin(self.commit()).await?;
         }

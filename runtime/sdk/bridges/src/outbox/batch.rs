@@ -43,12 +43,12 @@ pub(super) async fn fill(
             let event =
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             report_topic.is_none_or(|topic| {
-                let destination = Destination { topic, is_scheduled: false };
+                let destination = Destination { topic, timing: EventTiming::Immediate };
                 batch.push(row.position, destination, &event, DuplicateCheck::Off)
             })
         } else {
             let topic = *topics.get(&row.topic).expect("a row without a topic is refused");
-            let destination = Destination { topic, is_scheduled: row.is_scheduled };
+            let destination = Destination { topic, timing: EventTiming::of(row.is_scheduled) };
             batch.push(row.position, destination, &row.event(), DUPLICATE_CHECK)
         };
         if !fits {
