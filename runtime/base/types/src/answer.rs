@@ -16,6 +16,8 @@ pub enum Answer {
     DeadLetter(Arc<str>),
     /// The cluster has no request of this caller for the event. It was forgotten or erased, or somebody else has published it.
     Unavailable,
+    /// The handler has taken a ticket, and nobody has answered it before its deadline.
+    Expired,
 }
 
 /// The hash of the id of a request. A position alone does not identify a request, because a restored cluster, a

@@ -51,8 +51,12 @@ data_kinds! {
     DeadLetters = "dead_letters",
     /// The requests of callers, with their replies.
     Requests = "requests",
+    /// The asks of keys, with their contexts, and with copies of their requests and answers.
+    Asks = "asks",
     /// Keyed state.
     States = "states",
+    /// The entries in the maps of keys.
+    Entries = "entries",
     /// The timers of keys.
     Timers = "timers",
     /// The last errors of services, instances, bridges and webhooks. They are only in memory.
@@ -79,6 +83,8 @@ impl DataKind {
     pub const fn of_table(table: Table) -> Self {
         match table {
             Table::State(_) => Self::States,
+            Table::Entries(_) => Self::Entries,
+            Table::Asks(_) => Self::Asks,
             Table::Timers(_) => Self::Timers,
             Table::DeadLetters(_) => Self::DeadLetters,
             Table::Scheduled(_) | Table::ScheduledIds(_) => Self::ScheduledEvents,

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
 use crate::event::{EXPIRY_TYPE, TIMER_TYPE, kind_without_version};
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
@@ -37,7 +38,8 @@ impl EventFilter {
 
     /// A type in all topics where it belongs.
     pub fn of_type(event_type: &str) -> Self {
-        let is_fired = [TIMER_TYPE, EXPIRY_TYPE].contains(&event_type);
+        let is_fired =
+            [TIMER_TYPE, EXPIRY_TYPE].contains(&event_type) || is_answers_type(event_type);
         Self::new(if is_fired { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
     }
 

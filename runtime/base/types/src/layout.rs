@@ -23,11 +23,15 @@ pub mod records;
 
 pub mod reply;
 
+pub mod ask;
+
 pub mod dead_letter;
 
 pub mod acks;
 
 pub mod transaction;
+
+pub mod entries;
 
 pub mod row;
 

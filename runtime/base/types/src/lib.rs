@@ -50,6 +50,12 @@ pub mod store;
 
 pub mod data_kind;
 
+pub mod ticket;
+
+pub mod answer;
+
+pub mod ask;
+
 pub mod layout;
 
 pub mod leader_request;
@@ -61,8 +67,6 @@ pub mod timer;
 pub mod derived_id;
 
 pub mod rounds;
-
-pub mod answer;
 
 pub mod effect;
 

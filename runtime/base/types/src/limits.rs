@@ -317,14 +317,35 @@ const _: () = assert!(
 pub const TRANSACTION_BYTES_MAX: usize = MIB;
 /// Largest reply of a handler, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
 pub const REPLY_BYTES_MAX: usize = 64 * KIB;
+/// The further groups that one ticket names.
+pub const TICKET_GROUPS_MAX: usize = 8;
+/// The longest time for which a ticket keeps its request open, and for which an ask waits.
+pub const REQUEST_OPEN_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
+/// Largest context of an ask, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
+pub const ASK_CONTEXT_BYTES_MAX: usize = 64 * KIB;
+/// The emitted bytes of one call up to which the requests of its asks are appended with its commit. Further requests are
+/// [queued](crate::layout::ask::QueuedRequests).
+pub const ASK_DIRECT_BYTES_MAX: usize = 128 * KIB;
+/// Asks of one handler call.
+pub const CALL_ASKS_MAX: usize = 1_000;
 /// Bytes of all requests and answers that the cluster remembers. With more, the largest caller loses its oldest ones.
 pub const ALL_REQUESTS_BYTES_MAX: usize = 48 * MIB;
 /// How long an answer is kept. It outlasts the id of its request, so that the last repeat still finds it.
 pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
 /// Calls of instances that wait at the leader for a handler. Further calls are repeated.
 pub const INSTANCE_WAITS_MAX: usize = 16_384;
-/// Largest state of one key, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
+/// Largest state of one key, and largest entry, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
 pub const STATE_BYTES_MAX: usize = 256 * KIB;
+/// Maps of one key that have entries.
+pub const KEY_MAPS_MAX: usize = 16;
+/// Longest name of a map.
+pub const MAP_NAME_BYTES_MAX: usize = 64;
+/// Longest name of an entry.
+pub const ENTRY_NAME_BYTES_MAX: usize = KIB;
+/// Entries, keys or answers in one page that is read from the store.
+pub const STORE_PAGE_ITEMS_MAX: usize = 1_000;
+/// A page ends with the item that takes it beyond this size.
+pub const STORE_PAGE_BYTES_MAX: usize = 256 * KIB;
 /// Timers of one key, including its expiry.
 pub const KEY_TIMERS_MAX: usize = 16;
 /// Longest name of a timer.

@@ -21,6 +21,10 @@ pub enum Table {
     Scheduled(TopicId),
     /// The scheduled events of a topic, by their id.
     ScheduledIds(TopicId),
+    /// The [entries](crate::layout::entries) of each key of a stateful group.
+    Entries(GroupId),
+    /// The requests and the answers of the [asks](crate::ask) of a stateful group.
+    Asks(GroupId),
 }
 
 impl Table {
@@ -32,6 +36,8 @@ impl Table {
             Self::DeadLetters(group) => (3, group.get()),
             Self::Scheduled(topic) => (4, topic.get()),
             Self::ScheduledIds(topic) => (5, topic.get()),
+            Self::Entries(group) => (6, group.get()),
+            Self::Asks(group) => (7, group.get()),
         };
         let [a, b, c, d] = owner.to_be_bytes();
         [kind, a, b, c, d]
@@ -49,6 +55,14 @@ pub struct KeyRange {
 impl KeyRange {
     /// The whole table.
     pub const ALL: Self = Self { start: Bytes::new(), end: None };
+
+    /// The keys that start with these bytes.
+    pub fn with_prefix(prefix: Bytes) -> Self {
+        let mut end = prefix.to_vec();
+        while end.pop_if(|last| *last == u8::MAX).is_some() {}
+        end.last_mut().into_iter().for_each(|last| *last += 1);
+        Self { start: prefix, end: (!end.is_empty()).then(|| end.into()) }
+    }
 
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start <= key && self.end.as_ref().is_none_or(|end| key < &end[..])

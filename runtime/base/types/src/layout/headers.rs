@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
-//!   0xfffe u16 · group length u8 · caller length u8 · group · caller    (only in a request)
+//!   0xfffe u16 · asked_ms u64 · ask u16 · idx u32                       (only in a request)
+//!              · group length u8 · caller length u8 · group · caller
 //!   0xfffd u16 · length u8 · publisher                                  (from a named client over HTTP, or scheduled by an instance)
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
@@ -75,9 +76,26 @@ impl Origin {
 pub struct ReplyAddress<'a> {
     /// The group that is asked.
     pub group: &'a str,
-    /// The credential that gets the answer. `None` stands for operators and for the programs that are nodes.
+    /// The credential that gets the answer. `None` stands for operators and for the programs that are nodes, and is
+    /// the only value in the request of an ask.
     pub caller: Option<&'a str>,
+    /// The wall time at which it was sent, in milliseconds since 1970. Unlike the time of the event, no author chooses it.
+    pub asked_ms: u64,
+    /// Present if a handler has asked.
+    pub ask: Option<AskPlace>,
 }
+
+/// The place of a request in an [ask](super::ask).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AskPlace {
+    /// The number of the ask in its handler call, from 1.
+    pub number: u16,
+    /// The place of the request in the ask, from 0.
+    pub idx: u32,
+}
+
+/// The size of a reply address between its mark and its names.
+const ADDRESS_FIXED_BYTES: usize = 16;
 
 impl<'a> ReplyAddress<'a> {
     /// Returns these encoded headers with the address in front.
@@ -85,22 +103,31 @@ impl<'a> ReplyAddress<'a> {
     /// # Panics
     /// If the group or the caller is too long to be a name.
     pub fn before(&self, headers: &[u8]) -> Vec<u8> {
-        let group = self.group;
-        let caller = self.caller.unwrap_or_default();
-        let lengths =
-            [group, caller].map(|name| u8::try_from(name.len()).expect("a name is short"));
-        [&REPLY_ADDRESS_MARK, &lengths, group.as_bytes(), caller.as_bytes(), headers].concat()
+        let names = [self.group, self.caller.unwrap_or_default()];
+        let n_bytes = ADDRESS_FIXED_BYTES + names.map(str::len).iter().sum::<usize>();
+        let mut encoded = Vec::with_capacity(REPLY_ADDRESS_MARK.len() + n_bytes + headers.len());
+        encoded.put_slice(&REPLY_ADDRESS_MARK);
+        encoded.put_u64_le(self.asked_ms);
+        encoded.put_u16_le(self.ask.map_or(0, |place| place.number));
+        encoded.put_u32_le(self.ask.map_or(0, |place| place.idx));
+        encoded.extend(names.map(|name| u8::try_from(name.len()).expect("a name is short")));
+        names.iter().for_each(|name| encoded.put_slice(name.as_bytes()));
+        encoded.put_slice(headers);
+        encoded
     }
 
     /// The address at the start of encoded headers, and the bytes after it.
     fn split(headers: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let (&[n_group, n_caller], rest) =
-            headers.strip_prefix(&REPLY_ADDRESS_MARK)?.split_first_chunk()?;
-        let (group, rest) = rest.split_at_checked(n_group.into())?;
-        let (caller, rest) = rest.split_at_checked(n_caller.into())?;
+        let (mut fixed, rest) =
+            headers.strip_prefix(&REPLY_ADDRESS_MARK)?.split_at_checked(ADDRESS_FIXED_BYTES)?;
+        let asked_ms = fixed.get_u64_le();
+        let place = AskPlace { number: fixed.get_u16_le(), idx: fixed.get_u32_le() };
+        let (group, rest) = rest.split_at_checked(fixed.get_u8().into())?;
+        let (caller, rest) = rest.split_at_checked(fixed.get_u8().into())?;
         let group = str::from_utf8(group).ok()?;
-        let caller = str::from_utf8(caller).ok()?;
-        Some((Self { group, caller: (!caller.is_empty()).then_some(caller) }, rest))
+        let caller = Some(str::from_utf8(caller).ok()?).filter(|caller| !caller.is_empty());
+        let ask = (place.number > 0).then_some(place);
+        Some((Self { group, caller, asked_ms, ask }, rest))
     }
 }
 
@@ -335,9 +362,13 @@ mod tests {
 
     #[test]
     fn a_reply_address_has_its_golden_bytes_and_outlasts_new_headers() {
-        let address = ReplyAddress { group: "shop", caller: Some("web") };
+        let ask = Some(AskPlace { number: 6, idx: 7 });
+        let address = ReplyAddress { group: "shop", caller: Some("web"), asked_ms: 5, ask };
         let bytes = replace(&address.before(&[]), &[("a".to_owned(), "bc".to_owned())]);
-        assert_eq!(bytes, b"\xfe\xff\x04\x03shopweb\x01\0\x02\0abc");
+        assert_eq!(
+            bytes,
+            b"\xfe\xff\x05\0\0\0\0\0\0\0\x06\0\x07\0\0\0\x04\x03shopweb\x01\0\x02\0abc"
+        );
         assert_eq!(ReplyAddress::split(&bytes).unwrap().0, address);
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
         assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(REPLY_ADDRESS_MARK)));
@@ -345,9 +376,13 @@ mod tests {
 
     #[test]
     fn a_publisher_has_its_golden_bytes_and_is_no_header() {
-        let request = ReplyAddress { group: "shop", caller: None }.before(&[]);
+        let request =
+            ReplyAddress { group: "shop", caller: None, asked_ms: 0, ask: None }.before(&[]);
         let bytes = replace(&with_publisher(&request, "web"), &[("a".to_owned(), "bc".to_owned())]);
-        assert_eq!(bytes, b"\xfe\xff\x04\0shop\xfd\xff\x03web\x01\0\x02\0abc");
+        assert_eq!(
+            bytes,
+            b"\xfe\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04\0shop\xfd\xff\x03web\x01\0\x02\0abc"
+        );
         assert_eq!(split_publisher(&bytes).unwrap().0, "web");
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
         assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(PUBLISHER_MARK)));

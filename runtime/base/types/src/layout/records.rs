@@ -48,8 +48,10 @@ pub const FLAG_SCHEDULED: u8 = 2;
 pub const FLAG_REQUESTS: u8 = 4;
 /// Flag: the section is a [reply](super::reply), and nothing is appended to its topic.
 pub const FLAG_REPLY: u8 = 8;
+/// Flag: the section is an [ask](super::ask), and has no topic.
+pub const FLAG_ASK: u8 = 16;
 /// Sections with these flags are never compressed: every replica copies their events into its store or its state.
-const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY;
+const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY | FLAG_ASK;
 
 /// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
 pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
@@ -124,6 +126,10 @@ impl RecordsBuilder {
 
     pub(super) fn mark_reply(&mut self) {
         self.flags |= FLAG_REPLY;
+    }
+
+    pub(super) fn mark_ask(&mut self) {
+        self.flags |= FLAG_ASK;
     }
 
     /// Marks the section as scheduled: its events are appended to their topic later, each at its time.
@@ -315,6 +321,11 @@ impl Records {
     /// Whether it is the [reply](super::reply) to an event of its topic.
     pub const fn is_reply(&self) -> bool {
         self.flags & FLAG_REPLY != 0
+    }
+
+    /// Whether it is an [ask](super::ask).
+    pub const fn is_ask(&self) -> bool {
+        self.flags & FLAG_ASK != 0
     }
 
     /// Whether any of its events can be a duplicate.

@@ -1,8 +1,15 @@
-//! The reply of a handler: one more records section among the events that it has emitted.
+//! What a handler says about a request: one more records section among the events that it has emitted.
 //!
 //! So a reply takes the way of these events, and is committed with the ack or not at all. The section has
 //! [`FLAG_REPLY`](super::records::FLAG_REPLY), the topic of the request, and the offset of the request as its
-//! sequence. Its only event has the key of the request, and the reply as its payload.
+//! sequence. Its only event has the key of the handled event.
+//!
+//! ```text
+//!   type      id           payload
+//!   now       -            the reply, as JSON
+//!   later     the ticket   the further groups that may answer, with commas between them
+//!   ticket    the ticket   the reply, as JSON
+//! ```
 
 use std::sync::Arc;
 
@@ -12,14 +19,34 @@ use thiserror::Error;
 use super::records::{Event, RECORDS_HEADER_BYTES, Records, RecordsBuilder};
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence};
-use crate::limits::REPLY_BYTES_MAX;
+use crate::limits::{REPLY_BYTES_MAX, TICKET_GROUPS_MAX};
+use crate::name::GroupName;
 use crate::offset::{Offset, TopicOffset};
+use crate::ticket::{Ticket, request_identity};
 
-/// A reply cannot be stored.
+const NOW: &str = "now";
+const LATER: &str = "later";
+const TICKET: &str = "ticket";
+
+/// What a handler says about a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// The reply to the handled event.
+    Now { position: TopicOffset, json: Arc<str> },
+    /// The handled event stays an open request until the deadline of its ticket, which has one. The group of the
+    /// handler may answer it, and so may these services.
+    Later { ticket: Ticket, groups: Vec<GroupName> },
+    /// The reply to the request of a ticket.
+    ToTicket { ticket: Ticket, json: Arc<str> },
+}
+
+/// Why a [`Reply`] cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("reply of {n_bytes} bytes exceeds {REPLY_BYTES_MAX} bytes")]
-pub struct ReplyTooLarge {
-    pub n_bytes: usize,
+pub enum BadReply {
+    #[error("reply of {n_bytes} bytes exceeds {REPLY_BYTES_MAX} bytes")]
+    TooLarge { n_bytes: usize },
+    #[error("a ticket names {n_groups} groups; the limit is {TICKET_GROUPS_MAX}")]
+    TooManyGroups { n_groups: usize },
 }
 
 /// Whether the publisher of an event has asked this group for a reply. Other replies need not be encoded.
@@ -27,31 +54,109 @@ pub fn is_wanted(event: &Event, group: &str) -> bool {
     event.reply_address().is_some_and(|address| address.group == group)
 }
 
-/// Encodes the reply to the request at this position.
-///
-/// # Errors
-/// If `json` exceeds [`REPLY_BYTES_MAX`].
-pub fn section(
-    request: &Event,
-    TopicOffset { topic, offset }: TopicOffset,
-    json: &[u8],
-) -> Result<Bytes, ReplyTooLarge> {
-    if json.len() > REPLY_BYTES_MAX {
-        return Err(ReplyTooLarge { n_bytes: json.len() });
-    }
-    let reply = NewEvent { headers: &[], payload: json, ..request.as_new() };
-    let mut records = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + reply.encoded_bytes());
-    records.push(&reply);
-    records.mark_reply();
-    Ok(records.finish(topic, ProducerId::NONE, Sequence::new(offset.get())))
+/// The ticket of the event at this position, without a deadline, and the wall time from which a deadline counts.
+/// `None` unless its publisher has asked this group. Each attempt gets the same.
+pub fn ticket_of(
+    event: &Event,
+    position: TopicOffset,
+    group: &str,
+    cell: u16,
+) -> Option<(Ticket, u64)> {
+    let asked_ms = event.reply_address().filter(|address| address.group == group)?.asked_ms;
+    let identity = request_identity(event.id(), asked_ms);
+    Some((Ticket { position, identity, cell, deadline_ms: None }, asked_ms))
 }
 
-/// The offset of the request, and the text of the reply. `None` unless the section is a valid reply.
-pub fn parse(records: &Records) -> Option<(Offset, Arc<str>)> {
-    if !records.is_reply() || records.n_events != 1 || records.check().is_err() {
-        return None;
+impl Reply {
+    /// The position of its request.
+    pub const fn position(&self) -> TopicOffset {
+        match self {
+            Self::Now { position, .. } => *position,
+            Self::Later { ticket, .. } | Self::ToTicket { ticket, .. } => ticket.position,
+        }
     }
-    let event = records.events().next()?.ok()?;
-    let json = str::from_utf8(event.payload()).ok().filter(|it| it.len() <= REPLY_BYTES_MAX)?;
-    Some((Offset::new(records.sequence.get()), json.into()))
+
+    /// Encodes it for the handler of an event with this key.
+    ///
+    /// # Errors
+    /// If it breaks a limit.
+    pub fn section(&self, key: &[u8]) -> Result<Bytes, BadReply> {
+        self.check()?;
+        let position = self.position();
+        let encode = |kind, id: &str, payload: &str| {
+            let payload = payload.as_bytes();
+            let event = NewEvent { id, kind, key, time_ms: 0, headers: &[], payload };
+            let n_bytes = RECORDS_HEADER_BYTES + event.encoded_bytes();
+            let mut records = RecordsBuilder::with_capacity(n_bytes);
+            records.push(&event);
+            records.mark_reply();
+            records.finish(position.topic, ProducerId::NONE, Sequence::new(position.offset.get()))
+        };
+        Ok(match self {
+            Self::Now { json, .. } => encode(NOW, "-", json),
+            Self::Later { ticket, groups } => {
+                let groups: Vec<_> = groups.iter().map(GroupName::as_str).collect();
+                encode(LATER, &ticket.to_string(), &groups.join(","))
+            }
+            Self::ToTicket { ticket, json } => encode(TICKET, &ticket.to_string(), json),
+        })
+    }
+
+    /// The reply in a section. `None` unless the section is a valid reply.
+    pub fn parse(records: &Records) -> Option<Self> {
+        if !records.is_reply() || records.n_events != 1 || records.check().is_err() {
+            return None;
+        }
+        let position = TopicOffset::new(records.topic, Offset::new(records.sequence.get()));
+        let event = records.events().next()?.ok()?;
+        let payload = str::from_utf8(event.payload()).ok()?;
+        let ticket = || event.id().parse().ok().filter(|it: &Ticket| it.position == position);
+        let reply = match event.kind() {
+            NOW => Self::Now { position, json: payload.into() },
+            LATER => {
+                let groups = payload.split_terminator(',').map(|name| GroupName::new(name).ok());
+                let ticket = ticket().filter(|it| it.deadline_ms.is_some())?;
+                Self::Later { ticket, groups: groups.collect::<Option<_>>()? }
+            }
+            TICKET => Self::ToTicket { ticket: ticket()?, json: payload.into() },
+            _ => return None,
+        };
+        reply.check().is_ok().then_some(reply)
+    }
+
+    fn check(&self) -> Result<(), BadReply> {
+        match self {
+            Self::Now { json, .. } | Self::ToTicket { json, .. }
+                if json.len() > REPLY_BYTES_MAX =>
+            {
+                Err(BadReply::TooLarge { n_bytes: json.len() })
+            }
+            Self::Later { groups, .. } if groups.len() > TICKET_GROUPS_MAX => {
+                Err(BadReply::TooManyGroups { n_groups: groups.len() })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::TopicId;
+
+    #[test]
+    fn each_kind_of_reply_survives_its_section() {
+        let position = TopicOffset::new(TopicId::new(1), Offset::new(2));
+        let ticket = Ticket { position, identity: 3, cell: 0, deadline_ms: Some(4) };
+        let groups = ["a", "b"].map(|name| GroupName::new(name).unwrap()).to_vec();
+        for reply in [
+            Reply::Now { position, json: "null".into() },
+            Reply::Later { ticket, groups },
+            Reply::Later { ticket, groups: Vec::new() },
+            Reply::ToTicket { ticket, json: "[1]".into() },
+        ] {
+            let records = Records::parse(reply.section(b"k").unwrap()).unwrap();
+            assert_eq!(Reply::parse(&records), Some(reply));
+        }
+    }
 }
