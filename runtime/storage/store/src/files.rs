@@ -11,6 +11,7 @@ use tidings_log::{Reader, small_file};
 use tidings_types::offset::LogIndex;
 
 use crate::backend::Backend;
+use crate::direction::Direction;
 use crate::error::StoreError;
 use crate::row_file::{Coverage, RowFile};
 use crate::write_batch::WriteBatch;
@@ -39,7 +40,8 @@ pub(crate) struct FreshCopy {
 impl FreshCopy {
     /// Repeats a commit of the store's file. `None` if that fails, and the copy must start again.
     pub(crate) fn follow(self, batch: &WriteBatch, coverage: Coverage) -> Option<Self> {
-        let (copied, _) = batch.excerpt(&(Bytes::new()..self.end.clone()), usize::MAX);
+        let keys = Bytes::new()..self.end.clone();
+        let (copied, _) = batch.excerpt(&keys, Direction::Forward, usize::MAX, usize::MAX);
         Some(Self { file: self.file.write(&copied, coverage).ok()?, end: self.end })
     }
 }

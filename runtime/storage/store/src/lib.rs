@@ -19,6 +19,8 @@ mod error;
 
 mod key;
 
+mod direction;
+
 mod range_set;
 
 mod write_batch;
@@ -46,9 +48,10 @@ mod rewrite;
 #[cfg(test)]
 mod store_test;
 
+pub use direction::Direction;
 pub use error::StoreError;
 pub use exported_page::ExportedPage;
-pub use reads::Read;
+pub use reads::{Read, WithRow};
 pub use store::Store;
 pub use view::Page;
 pub use write_batch::WriteBatch;

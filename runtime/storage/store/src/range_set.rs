@@ -1,10 +1,13 @@
 //! A set of keys that is stored as ranges.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 
 use bytes::Bytes;
+
+use crate::direction::Direction;
 
 /// Ranges that neither overlap nor touch each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,18 +50,32 @@ impl RangeSet {
     pub(crate) fn overlapping(
         &self,
         keys: &Range<Bytes>,
-    ) -> impl Iterator<Item = Range<Bytes>> + use<'_> {
+    ) -> impl DoubleEndedIterator<Item = Range<Bytes>> + use<'_> {
         let first = self.last_from(&keys.start).filter(|it| keys.start < it.end);
         let later = (Excluded(keys.start.clone()), Excluded(keys.end.clone()));
         let later = self.ends_by_start.range(later).map(|(start, end)| start.clone()..end.clone());
         first.into_iter().chain(later)
     }
 
-    /// The parts of a range that are not in the set, in order.
-    pub(crate) fn gaps(&self, keys: Range<Bytes>) -> impl Iterator<Item = Range<Bytes>> {
-        let ranges = self.overlapping(&keys).chain([keys.end.clone()..keys.end]);
-        let gaps = ranges.scan(keys.start, |start, range| {
-            Some(std::mem::replace(start, range.end)..range.start)
+    /// The parts of a range that are not in the set, in the order of a scan.
+    pub(crate) fn gaps(
+        &self,
+        keys: Range<Bytes>,
+        direction: Direction,
+    ) -> impl Iterator<Item = Range<Bytes>> {
+        let mut ranges = direction.order(self.overlapping(&keys));
+        let mut rest = Some(keys);
+        let gaps = iter::from_fn(move || {
+            let keys = rest.take()?;
+            let Some(range) = ranges.next() else { return Some(keys) };
+            let below = keys.start..range.start;
+            let above = range.end..keys.end;
+            let (gap, later) = match direction {
+                Direction::Forward => (below, above),
+                Direction::Backward => (above, below),
+            };
+            rest = Some(later);
+            Some(gap)
         });
         gaps.filter(|gap| !gap.is_empty())
     }

@@ -2,12 +2,15 @@
 //!
 //! Under the lock, a read copies from the write buffer only the part that it needs.
 
+use std::iter;
 use std::ops::Range;
 
 use bytes::Bytes;
+use tidings_types::id::GroupId;
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, Table};
 
+use crate::direction::Direction;
 use crate::error::StoreError;
 use crate::key::{self, MapKey};
 use crate::layers::Base;
@@ -27,6 +30,14 @@ pub struct Read<T> {
     pub value: T,
 }
 
+/// Entries of a key, and the row that the key had at the same moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WithRow<T> {
+    /// The encoded row; no bytes if the key has none.
+    pub row: Bytes,
+    pub entries: T,
+}
+
 /// These calls may block on the disk.
 impl Store {
     /// The value of each key, in the order of `keys`.
@@ -39,6 +50,28 @@ impl Store {
         keys: &[Bytes],
     ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
         let keys: Vec<_> = keys.iter().map(|key| MapKey::new(key::full(table, key))).collect();
+        self.get_keys(&keys)
+    }
+
+    /// The row of a key, and the value of each of these [store keys](tidings_types::layout::entries::store_key).
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn get_with_row(
+        &self,
+        group: GroupId,
+        key: &Bytes,
+        store_keys: &[Bytes],
+    ) -> Result<Read<WithRow<Vec<Option<Bytes>>>>, StoreError> {
+        let of_entries = store_keys.iter().map(|key| key::full(Table::Entries(group), key));
+        let of_row = iter::once(key::full(Table::State(group), key));
+        let keys: Vec<_> = of_entries.chain(of_row).map(MapKey::new).collect();
+        let Read { applied, value: mut entries } = self.get_keys(&keys)?;
+        let row = entries.pop().flatten().unwrap_or_default();
+        Ok(Read { applied, value: WithRow { row, entries } })
+    }
+
+    fn get_keys(&self, keys: &[MapKey]) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
         let _pinned = self.pin_pages();
         let (base, buffered) =
             self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;
@@ -67,8 +100,36 @@ impl Store {
         Ok(Read { applied: base.applied, value: page })
     }
 
-    /// Scans a copy of the first part of the write buffer, and starts again with a longer part if the page
-    /// reaches its end.
+    /// The row of a key, and the entries at which a scan of a range of their store keys begins. The page has store keys,
+    /// and ends like that of [`Store::scan`].
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn scan_with_row(
+        &self,
+        group: GroupId,
+        key: &Bytes,
+        range: &KeyRange,
+        direction: Direction,
+        n_rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Read<WithRow<Page>>, StoreError> {
+        let row_key = MapKey::new(key::full(Table::State(group), key));
+        let keys = key::range(Table::Entries(group), range);
+        if keys.is_empty() {
+            let Read { applied, value } = self.get_with_row(group, key, &[])?;
+            return Ok(Read {
+                applied,
+                value: WithRow { row: value.row, entries: Page::default() },
+            });
+        }
+        let limits = PageLimits { n_rows_max, bytes_max };
+        let (base, mut value) = self.scan_layers(&keys, direction, limits, Some(&row_key))?;
+        value.entries.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
+        Ok(Read { applied: base.applied, value })
+    }
+
+    /// The first rows of a range of keys that have the prefixes of their tables.
     pub(crate) fn scan_keys(
         &self,
         keys: Range<Bytes>,
@@ -77,12 +138,29 @@ impl Store {
         if keys.is_empty() {
             return Ok((self.layers().base()?, Page::default()));
         }
+        let (base, found) = self.scan_layers(&keys, Direction::Forward, limits, None)?;
+        Ok((base, found.entries))
+    }
+
+    /// Scans a range that is not empty, and reads the value of `row_key` at the same moment. It scans a copy of the
+    /// first part of the write buffer, and starts again with a longer part if the page reaches its end.
+    fn scan_layers(
+        &self,
+        keys: &Range<Bytes>,
+        direction: Direction,
+        limits: PageLimits,
+        row_key: Option<&MapKey>,
+    ) -> Result<(Base, WithRow<Page>), StoreError> {
         let _pinned = self.pin_pages();
         let mut n_copied = limits.n_rows_max.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
+        // One further row shows that the range has more.
+        let n_values_max = limits.n_rows_max.saturating_add(1);
         loop {
-            let (base, (excerpt, end)) =
-                self.base_with(|buffer| buffer.excerpt(&keys, n_copied))?;
-            let scan = |view: View<'_>| view.scan(keys.start.clone()..end.clone(), limits);
+            let (base, ((excerpt, complete), buffered_row)) = self.base_with(|buffer| {
+                let excerpt = buffer.excerpt(keys, direction, n_copied, n_values_max);
+                (excerpt, row_key.and_then(|key| buffer.get(key)))
+            })?;
+            let scan = |view: View<'_>| view.scan(complete.clone(), direction, limits);
             let (page, tombstone_runs) = self.read(&base, Some(&excerpt), scan)?;
             // A queue is deleted at its front. Without this, each scan would pass all these tombstones again.
             for run in tombstone_runs {
@@ -91,8 +169,14 @@ impl Store {
                     layers.buffer.batch.join_tombstones(run);
                 }
             }
-            if page.has_more || end == keys.end {
-                return Ok((base, page));
+            if page.has_more || complete == *keys {
+                let row = match row_key {
+                    Some(key) if buffered_row.is_none() => {
+                        self.read(&base, None, |view| view.get(key))?
+                    }
+                    _ => buffered_row.flatten(),
+                };
+                return Ok((base, WithRow { row: row.unwrap_or_default(), entries: page }));
             }
             n_copied *= 4;
         }

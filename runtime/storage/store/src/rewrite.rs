@@ -14,6 +14,7 @@ use tidings_log::page_file::{STORE_DIR, STORE_PATH};
 use tidings_log::small_file;
 use tidings_types::store::successor;
 
+use crate::direction::Direction;
 use crate::error::StoreError;
 use crate::files::{Files, FreshCopy, INCOMING_PATH, NEW_PATH};
 use crate::key;
@@ -77,7 +78,11 @@ impl Store {
         copy: Option<FreshCopy>,
     ) -> Result<FreshCopy, StoreError> {
         let start = copy.as_ref().map_or_else(Bytes::new, |copy| copy.end.clone());
-        let read = View { batches: &[], file: Some(file) }.scan(start..key::END, STEP_LIMITS);
+        let read = View { batches: &[], file: Some(file) }.scan(
+            start..key::END,
+            Direction::Forward,
+            STEP_LIMITS,
+        );
         let (page, _) = read.inspect_err(|_| self.reopen(files, file))?;
         let last = page.rows.last().filter(|_| page.has_more);
         let end = last.map_or(key::END, |(key, _)| successor(key));

@@ -125,7 +125,7 @@ impl RowFile {
     pub(crate) fn range(
         &self,
         keys: &Range<Bytes>,
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+    ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
         let (rows, error) = match self.rows.range(&keys.start[..]..&keys.end[..]) {
             Ok(rows) => (Some(rows), None),
             Err(error) => (None, Some(Err(error))),

@@ -12,10 +12,12 @@ use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use crate::{ExportedPage, Page, Store, StoreError};
+use crate::{Direction, ExportedPage, Page, Store, StoreError, WithRow};
 
-const TABLE: Table = Table::State(GroupId::new(255));
-const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), Table::Timers(GroupId::new(1))];
+const GROUP: GroupId = GroupId::new(255);
+const TABLE: Table = Table::State(GROUP);
+const ENTRIES: Table = Table::Entries(GROUP);
+const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), ENTRIES];
 
 fn reader(disk: Arc<dyn Disk>, cluster: u8) -> Reader {
     let cluster = ClusterId::new([cluster; 16]);
@@ -136,11 +138,18 @@ impl Subject {
         Ok(())
     }
 
-    fn check_scan(&self, table: Table, keys: &KeyRange, n_rows_max: usize, bytes_max: usize) {
+    fn page(
+        &self,
+        table: Table,
+        keys: &KeyRange,
+        direction: Direction,
+        n_rows_max: usize,
+        bytes_max: usize,
+    ) -> Page {
         let mut expected = Page::default();
         let mut n_bytes = 0;
         let rows = self.rows.iter().filter(|((of, key), _)| *of == table && keys.contains(key));
-        for ((_, key), value) in rows {
+        for ((_, key), value) in direction.order(rows) {
             expected.has_more = expected.rows.len() == n_rows_max || n_bytes > bytes_max;
             if expected.has_more {
                 break;
@@ -148,6 +157,27 @@ impl Subject {
             n_bytes += key.len() + value.len();
             expected.rows.push((key.clone(), value.clone()));
         }
+        expected
+    }
+
+    /// Checks a scan of entries, and the row with this number that comes with it.
+    fn check_entries(
+        &self,
+        number: u64,
+        keys: &KeyRange,
+        direction: Direction,
+        n_rows_max: usize,
+        bytes_max: usize,
+    ) {
+        let entries = self.page(ENTRIES, keys, direction, n_rows_max, bytes_max);
+        let row = self.rows.get(&(TABLE, key(number))).cloned().unwrap_or_default();
+        let read =
+            self.store.scan_with_row(GROUP, &key(number), keys, direction, n_rows_max, bytes_max);
+        assert_eq!(read.unwrap().value, WithRow { row, entries });
+    }
+
+    fn check_scan(&self, table: Table, keys: &KeyRange, n_rows_max: usize, bytes_max: usize) {
+        let expected = self.page(table, keys, Direction::Forward, n_rows_max, bytes_max);
         let read = self.store.scan(table, keys, n_rows_max, bytes_max).unwrap();
         assert_eq!((read.applied.get(), read.value), (self.log.len() as u64, expected));
     }
@@ -184,6 +214,16 @@ fn reads_equal_a_map_across_flushes_and_crashes() {
             let keys: Vec<_> = (0..20).map(|_| key(rng.below(N_KEYS))).collect();
             let rows = keys.iter().map(|key| subject.rows.get(&(table, key.clone())).cloned());
             assert_eq!(subject.store.get(table, &keys).unwrap().value, rows.collect::<Vec<_>>());
+            let number = rng.below(N_KEYS);
+            for direction in [Direction::Backward, Direction::Forward] {
+                for range in [random_range(&mut rng, N_KEYS), KeyRange::ALL] {
+                    subject.check_entries(number, &range, direction, n_rows_max, bytes_max);
+                }
+            }
+            let row = subject.rows.get(&(TABLE, key(number))).cloned().unwrap_or_default();
+            let entries = subject.store.get(ENTRIES, &keys).unwrap().value;
+            let read = subject.store.get_with_row(GROUP, &key(number), &keys).unwrap();
+            assert_eq!(read.value, WithRow { row, entries });
         }
         subject.check_all();
     }
@@ -221,6 +261,40 @@ fn scan_joins_the_tombstones_at_the_front_of_a_queue() {
     subject.apply(vec![put(5, "again")]);
     subject.flush().unwrap();
     subject.check_all();
+}
+
+/// A scan that begins at the deleted end of a map joins the tombstones too, however few each change adds.
+#[test]
+fn map_that_is_emptied_from_either_end_keeps_few_tombstones() {
+    for direction in [Direction::Forward, Direction::Backward] {
+        let mut subject = Subject::new();
+        let entry =
+            |number| StoreWrite::Put { table: ENTRIES, key: key(number), value: "open".into() };
+        subject.apply((0..300).map(entry).chain([put(7, "row")]).collect());
+        subject.flush().unwrap();
+        for number in direction.order(0..300) {
+            subject.apply(vec![StoreWrite::Delete { table: ENTRIES, key: key(number) }]);
+            subject.check_entries(7, &KeyRange::ALL, direction, 2, usize::MAX);
+            assert!(subject.store.buffer_bytes() < 6_000, "{direction:?}, {number}");
+        }
+    }
+}
+
+/// The buffer has more deleted ranges than a scan first copies.
+#[test]
+fn scan_passes_many_deleted_ranges_in_both_directions() {
+    let mut subject = Subject::new();
+    let entry = |number| StoreWrite::Put { table: ENTRIES, key: key(number), value: "open".into() };
+    subject.apply((0..400).map(|it| entry(2 * it)).collect());
+    subject.flush().unwrap();
+    let deletion = |number: u64| {
+        let keys = KeyRange { start: key(2 * number), end: Some(key(2 * number + 1)) };
+        StoreWrite::DeleteRange { table: ENTRIES, keys }
+    };
+    subject.apply((1..399).map(deletion).collect());
+    for direction in [Direction::Forward, Direction::Backward] {
+        subject.check_entries(7, &KeyRange::ALL, direction, 2, usize::MAX);
+    }
 }
 
 #[test]

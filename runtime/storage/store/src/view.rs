@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tidings_types::store::successor;
 
+use crate::direction::Direction;
 use crate::error::StoreError;
 use crate::key::{self, MapKey};
 use crate::row_file::RowFile;
@@ -18,7 +19,7 @@ const TOMBSTONE_RUN_MIN: usize = 32;
 /// Consecutive rows of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Keys and values, in the order of the keys.
+    /// Keys and values, in the order of the scan.
     pub rows: Vec<(Bytes, Bytes)>,
     /// Whether the range has further rows.
     pub has_more: bool,
@@ -55,22 +56,31 @@ impl<'a> View<'a> {
     pub(crate) fn scan(
         self,
         keys: Range<Bytes>,
+        direction: Direction,
         limits: PageLimits,
     ) -> Result<(Page, Vec<Range<Bytes>>), StoreError> {
         let mut page = Page::default();
         let mut runs = Vec::new();
         let mut n_bytes = 0;
         let mut n_tombstones = 0;
-        let run_until = |end: &Bytes, page: &Page, n_tombstones| {
-            let start = || page.rows.last().map_or(keys.start.clone(), |(key, _)| successor(key));
-            (n_tombstones >= TOMBSTONE_RUN_MIN).then(|| start()..end.clone())
+        let run_until = |next: Option<&Bytes>, page: &Page, n_tombstones: usize| {
+            if n_tombstones < TOMBSTONE_RUN_MIN {
+                return None;
+            }
+            let last = page.rows.last().map(|(key, _)| key);
+            let (below, above) = match direction {
+                Direction::Forward => (last, next),
+                Direction::Backward => (next, last),
+            };
+            let start = below.map_or_else(|| keys.start.clone(), |key| successor(key));
+            Some(start..above.unwrap_or(&keys.end).clone())
         };
-        for row in self.rows(keys.clone()) {
+        for row in self.rows(keys.clone(), direction) {
             let (key, Some(value)) = row? else {
                 n_tombstones += 1;
                 continue;
             };
-            runs.extend(run_until(&key, &page, std::mem::take(&mut n_tombstones)));
+            runs.extend(run_until(Some(&key), &page, std::mem::take(&mut n_tombstones)));
             if page.rows.len() >= limits.n_rows_max || n_bytes > limits.bytes_max {
                 page.has_more = true;
                 break;
@@ -78,22 +88,27 @@ impl<'a> View<'a> {
             n_bytes += key::without_prefix(&key).len() + value.len();
             page.rows.push((key, value));
         }
-        runs.extend(run_until(&keys.end, &page, n_tombstones));
+        runs.extend(run_until(None, &page, n_tombstones));
         Ok((page, runs))
     }
 
-    /// Rows and tombstones in the order of their keys. Deleted ranges are skipped without a read.
-    fn rows(self, keys: Range<Bytes>) -> Box<dyn Iterator<Item = Row> + 'a> {
+    /// Rows and tombstones in the order of the scan. Deleted ranges are skipped without a read.
+    fn rows(self, keys: Range<Bytes>, direction: Direction) -> Box<dyn Iterator<Item = Row> + 'a> {
         let Some((newest, batches)) = self.batches.split_first() else {
-            let rows = self.file.map(|file| file.range(&keys)).into_iter().flatten();
+            let rows =
+                self.file.map(|file| direction.order(file.range(&keys))).into_iter().flatten();
             return Box::new(rows.map(|row| row.map(|(key, value)| (key, Some(value)))));
         };
-        let mut newer = newest.rows_in(keys.clone()).peekable();
+        let mut newer = direction.order(newest.rows_in(keys.clone())).peekable();
         let below = Self { batches, ..self };
-        let mut older = newest.deleted().gaps(keys).flat_map(move |gap| below.rows(gap)).peekable();
+        let gaps = newest.deleted().gaps(keys, direction);
+        let mut older = gaps.flat_map(move |gap| below.rows(gap, direction)).peekable();
         Box::new(iter::from_fn(move || {
             let order = match (newer.peek(), older.peek()) {
-                (Some((new, _)), Some(Ok((old, _)))) => (*new).cmp(old),
+                (Some((new, _)), Some(Ok((old, _)))) => match direction {
+                    Direction::Forward => (*new).cmp(old),
+                    Direction::Backward => (*new).cmp(old).reverse(),
+                },
                 (Some(_), None) => Ordering::Less,
                 (None, _) | (_, Some(Err(_))) => Ordering::Greater,
             };

@@ -5,13 +5,15 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::store::StoreWrite;
+use tidings_types::store::{StoreWrite, successor};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::direction::Direction;
 use crate::key::{self, MapKey};
 use crate::range_set::RangeSet;
 
@@ -174,23 +176,41 @@ impl WriteBatch {
     pub(crate) fn rows_in(
         &self,
         keys: Range<Bytes>,
-    ) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
+    ) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<Bytes>)> {
         let rows = self.rows.range(MapKey::new(keys.start)..MapKey::new(keys.end));
         rows.map(|(key, value)| (&key.bytes, value))
     }
 
-    /// Copies the first rows and deleted ranges within a range that is not empty, at most `n_max` of each.
-    /// Returns the copy, and the key before which it is complete.
-    pub(crate) fn excerpt(&self, keys: &Range<Bytes>, n_max: usize) -> (Self, Bytes) {
-        let mut rows =
-            self.rows_in(keys.clone()).map(|(key, row)| (MapKey::new(key.clone()), row.clone()));
-        let mut copy = Self { rows: rows.by_ref().take(n_max).collect(), ..Self::default() };
-        let end = rows.next().map_or_else(|| keys.end.clone(), |(key, _)| key.bytes);
-        let mut ranges = self.deleted.overlapping(&(keys.start.clone()..end.clone()));
+    /// Copies the rows and deleted ranges at which a scan of a range begins: at most `n_max` of each, and at most
+    /// `n_values_max` rows that are no tombstones. The range must not be empty, and the limits must not be 0.
+    /// Returns the copy, and the part of the range in which it is complete.
+    pub(crate) fn excerpt(
+        &self,
+        keys: &Range<Bytes>,
+        direction: Direction,
+        n_max: usize,
+        n_values_max: usize,
+    ) -> (Self, Range<Bytes>) {
+        let mut rows = direction.order(self.rows_in(keys.clone())).peekable();
+        let mut n_values = 0;
+        let copied = iter::from_fn(|| {
+            let (key, value) = rows.next_if(|_| n_values < n_values_max)?;
+            n_values += usize::from(value.is_some());
+            Some((MapKey::new(key.clone()), value.clone()))
+        });
+        let mut copy = Self { rows: copied.take(n_max).collect(), ..Self::default() };
+        let stop_at = |left_out: Range<Bytes>| match direction {
+            Direction::Forward => keys.start.clone()..left_out.start,
+            Direction::Backward => left_out.end..keys.end.clone(),
+        };
+        let complete = rows
+            .next()
+            .map_or_else(|| keys.clone(), |(key, _)| stop_at(key.clone()..successor(key)));
+        let mut ranges = direction.order(self.deleted.overlapping(&complete));
         for range in ranges.by_ref().take(n_max) {
             copy.deleted.insert(range, drop);
         }
-        (copy, ranges.next().map_or(end, |range| range.start))
+        (copy, ranges.next().map_or(complete, stop_at))
     }
 }
 
