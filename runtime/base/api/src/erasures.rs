@@ -97,6 +97,7 @@ open_enum! {
         DeadLetters = "dead_letters",
         Requests = "requests",
         States = "states",
+        Entries = "entries",
         Timers = "timers",
     }
 }

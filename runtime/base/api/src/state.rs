@@ -189,7 +189,7 @@ pub struct ResetRequest {
 
 impl KeyStateInfo {
     /// Describes the row of a key.
-    pub fn new(key: &[u8], Row { version, mut timers, state }: Row) -> Self {
+    pub fn new(key: &[u8], Row { version, mut timers, state, .. }: Row) -> Self {
         timers.sort_by_key(|timer| timer.due_ms);
         let json: Option<Box<RawValue>> = serde_json::from_slice(&state).ok();
         Self {
@@ -227,7 +227,7 @@ mod tests {
             (r#"{"b": 1.0,"a":1}"#, r#""version":2,"state":{"b": 1.0,"a":1},"bytes":16"#),
             ("1,2", r#""version":2,"state":null,"state_base64":"MSwy","bytes":3"#),
         ] {
-            let row = Row { version: 2, timers: Vec::new(), state: state.into() };
+            let row = Row { version: 2, state: state.into(), ..Row::default() };
             let shown = serde_json::to_string(&KeyStateInfo::new(b"k", row)).unwrap();
             assert_eq!(shown, format!(r#"{{"key":"k",{expected},"timers":[]}}"#));
         }

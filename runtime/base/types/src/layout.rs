@@ -35,6 +35,8 @@ pub mod entries;
 
 pub mod row;
 
+pub mod entry_change;
+
 pub mod key_transactions;
 
 pub mod scheduled;

@@ -336,6 +336,10 @@ pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::
 pub const INSTANCE_WAITS_MAX: usize = 16_384;
 /// Largest state of one key, and largest entry, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
 pub const STATE_BYTES_MAX: usize = 256 * KIB;
+/// The size from which a state is reported, while its service can still move its growing part into a map.
+pub const LARGE_STATE_BYTES: usize = STATE_BYTES_MAX / 2;
+/// Large states of one group whose keys the cluster remembers.
+pub const GROUP_LARGE_STATES_MAX: usize = 8;
 /// Maps of one key that have entries.
 pub const KEY_MAPS_MAX: usize = 16;
 /// Longest name of a map.
@@ -360,6 +364,8 @@ pub const GROUP_ROWS_BYTES_MAX: usize = 32 * MIB;
 pub const INSTANCE_READS_MAX: usize = 512;
 /// Keys whose rows are read at a time.
 pub const ROW_READ_KEYS_MAX: usize = 2_048;
+/// Entries whose sizes the leader reads at a time for one group.
+pub const ROW_READ_ENTRIES_MAX: usize = 4_096;
 /// The approximate number of bytes after which a read of rows ends.
 pub const ROW_READ_BYTES: usize = 4 * MIB;
 /// Attempts before an event becomes a dead letter, unless the service configures another number.

@@ -243,7 +243,7 @@ impl Admin {
         group: &GroupView,
         view: &ClusterView,
     ) -> Option<KeyedStateInfo> {
-        let StateTotals { n_keys: keys, n_bytes: bytes, n_timers: timers } = group.state?;
+        let StateTotals { n_keys: keys, n_bytes: bytes, n_timers: timers, .. } = group.state?;
         // The leader sees no attempt of an event that an operator gives up.
         let has_failed =
             group.n_redriven > 0 || group.subscriptions.iter().any(|it| it.n_failed > 0);

@@ -24,7 +24,7 @@ const PAGE_BYTES: usize = 16 << 20;
 #[derive(Debug)]
 pub struct Retracted {
     pub n_erasures: u64,
-    /// The data that these erasures have removed. A key's timers count with its state.
+    /// The data that these erasures have removed. A key's timers and entries count with its state.
     pub erased: BTreeMap<DataKind, u64>,
     pub credentials: Revocations,
     pub known_until: KnownUntil,

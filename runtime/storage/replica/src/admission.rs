@@ -20,6 +20,8 @@ use crate::options::LAST_LOG_BYTES;
 
 /// The fraction of the buffer's size that each writer may add while the buffer is high.
 const ALLOWANCE_FRACTION: usize = 32;
+/// The approximate memory that an entry takes in a buffer besides its key, its name and its value.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 /// The disk space that a proposal needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -143,9 +145,27 @@ impl BufferShares {
         }
         let n_bytes = self.written.entry(writer).or_default();
         let is_admitted = level == BufferLevel::High && *n_bytes < self.allowance_bytes;
-        *n_bytes += if is_admitted && has_rows { proposal.body.len() } else { 0 };
+        *n_bytes += if is_admitted && has_rows { buffered_bytes(proposal) } else { 0 };
         is_admitted
     }
+}
+
+/// The approximate bytes that a proposal adds to a buffer. Small entries take many times their size in the log, because
+/// each of them repeats its key there.
+fn buffered_bytes(proposal: &Proposal) -> usize {
+    let of_entries = |transaction: &KeyTransaction| {
+        let changes = transaction.write.iter().flat_map(|write| &write.entries);
+        let maps = changes.flat_map(|change| change.writes.maps.values());
+        let n_writes: usize = maps.map(|of_map| of_map.entries.len()).sum();
+        n_writes * (ENTRY_OVERHEAD_BYTES + transaction.key.len())
+    };
+    let mut n_bytes = proposal.body.len();
+    if proposal.kind == SectionKind::KeyTransactions
+        && let Ok(section) = KeyTransactions::parse(proposal.body.clone())
+    {
+        n_bytes += section.transactions.iter().map(of_entries).sum::<usize>();
+    }
+    n_bytes
 }
 
 /// The writer of a proposal, and whether it writes rows. Deleting a whole table takes no room in the buffer.
@@ -183,6 +203,8 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
 mod tests {
     use tidings_types::id::{Incarnation, NodeId, Token};
     use tidings_types::layout::command::CredentialChange;
+    use tidings_types::layout::entries::EntryWrites;
+    use tidings_types::layout::entry_change::{EntryChange, EntryTotals};
     use tidings_types::layout::key_transactions::RowWrite;
     use tidings_types::name::CredentialName;
     use tidings_types::offset::{GroupEpoch, LogIndex};
@@ -194,8 +216,16 @@ mod tests {
     }
 
     fn row(group: u32, n_bytes: usize) -> Proposal {
-        let write =
-            Some(RowWrite { old_bytes: 9, old_timers: vec![], row: vec![0; n_bytes].into() });
+        row_with(group, n_bytes, None)
+    }
+
+    fn row_with(group: u32, n_bytes: usize, entries: Option<Box<EntryChange>>) -> Proposal {
+        let write = Some(RowWrite {
+            old_bytes: 9,
+            old_timers: vec![],
+            row: vec![0; n_bytes].into(),
+            entries,
+        });
         let transactions =
             vec![KeyTransaction { key: "k".into(), events: vec![], write, emitted: vec![] }];
         let section =
@@ -226,6 +256,19 @@ mod tests {
         ] {
             assert_eq!(admitted(proposal(SectionKind::Command, command.encode())), [true, true]);
         }
+    }
+
+    #[test]
+    fn small_entries_count_with_their_size_in_the_buffer() {
+        let mut writes = EntryWrites::default();
+        (0..10).for_each(|name| writes.set("m", name.to_string(), None));
+        let totals = EntryTotals::default();
+        let change = EntryChange { before: totals, after: totals, writes };
+        let proposal = row_with(1, 9, Some(Box::new(change)));
+        assert!(proposal.body.len() < 200);
+        let mut shares = BufferShares::new(ALLOWANCE_FRACTION * 1_000);
+        assert!(shares.admit(&proposal, BufferLevel::High));
+        assert!(!shares.admit(&proposal, BufferLevel::High));
     }
 
     #[test]

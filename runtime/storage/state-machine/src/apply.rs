@@ -11,6 +11,8 @@ mod cron;
 
 mod dead_letters;
 
+mod entries;
+
 mod erase;
 
 mod instances;

@@ -23,6 +23,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use crate::balances::Balances;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
+use crate::large_states::LargeStates;
 use crate::quota::Quota;
 use crate::subscription::{MissingEvents, Subscription};
 use crate::topics::Topics;
@@ -68,6 +69,7 @@ pub(crate) struct Group {
     pub(crate) idle_since_ms: u64,
     /// The size of its keyed state. `None` unless the group is stateful.
     pub(crate) state: Option<StateTotals>,
+    pub(crate) large_states: LargeStates,
     /// The limit that an operator has set for the state. The leader enforces it.
     pub(crate) state_bytes_max: Option<u64>,
     /// What it has emitted to full topics.
@@ -98,6 +100,7 @@ impl Group {
             poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
             state: None,
+            large_states: LargeStates::default(),
             state_bytes_max: None,
             balances: Balances::default(),
             left_topics: BTreeMap::new(),

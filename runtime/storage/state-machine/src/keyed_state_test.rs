@@ -7,10 +7,14 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::entries::{
+    Entry, EntryWrites, Revision, keys_of_key, keys_of_map, store_key,
+};
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::limits::{GROUP_LARGE_STATES_MAX, LARGE_STATE_BYTES};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
@@ -61,8 +65,13 @@ fn timer(name: &str) -> RowTimer {
 }
 
 fn row(timers: &[&str]) -> Bytes {
-    Row { version: 1, timers: timers.iter().copied().map(timer).collect(), state: "7".into() }
-        .encode()
+    Row {
+        version: 1,
+        timers: timers.iter().copied().map(timer).collect(),
+        state: "7".into(),
+        ..Row::default()
+    }
+    .encode()
 }
 
 fn transaction(key: &'static str, offsets: &[u64], old: Bytes, new: Bytes) -> KeyTransaction {
@@ -116,7 +125,73 @@ fn refused_transaction_changes_nothing_and_harms_no_other() {
     assert_eq!((accepted.offset_range.first.get(), &body[start..]), (5, &section[..]));
     let put = StoreWrite::Put { table: Table::State(GROUP), key: "c".into(), value: row(&[]) };
     assert_eq!(writes(effects), [put]);
-    assert_eq!(totals(&state), Some(StateTotals { n_keys: 2, n_bytes: 14, n_timers: 0 }));
+    assert_eq!(
+        totals(&state),
+        Some(StateTotals { n_keys: 2, n_bytes: 14, ..StateTotals::default() })
+    );
+}
+
+/// Applies a write without events, as the edit of an operator has it.
+fn edit(state: &mut StateMachine, key: &str, write: RowWrite) -> Vec<StoreWrite> {
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let edit = KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
+    writes(apply(state, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, vec![edit])))
+}
+
+#[test]
+fn entries_count_in_the_totals_and_leave_with_their_row() {
+    let mut state = stateful();
+    let entry = Entry { version: 1, json: "7".into() };
+    let mut changes = EntryWrites::default();
+    changes.clear("m");
+    changes.set("m", "x".to_owned(), Some(entry.clone()));
+    changes.set("m", "y".to_owned(), None);
+    let reported =
+        Row { revision: Some(Revision::after(None, &changes)), ..Row::default() }.encode();
+    let write = RowWrite::with_entries(b"a", &Bytes::new(), reported, &changes, &[]).unwrap();
+    let row = write.row.clone();
+    let table = Table::Entries(GROUP);
+    let expected = [
+        StoreWrite::DeleteRange { table, keys: keys_of_map(b"a", "m") },
+        StoreWrite::Put { table, key: store_key(b"a", "m", b"x"), value: entry.encode() },
+        StoreWrite::Delete { table, key: store_key(b"a", "m", b"y") },
+        StoreWrite::Put { table: Table::State(GROUP), key: "a".into(), value: row.clone() },
+    ];
+    assert_eq!(edit(&mut state, "a", write), expected);
+    let n_bytes = 1 + row.len() as u64 + 11;
+    assert_eq!(
+        totals(&state),
+        Some(StateTotals { n_keys: 1, n_entries: 1, n_bytes, ..StateTotals::default() })
+    );
+
+    let deleted = edit(&mut state, "a", RowWrite::new(&row, Bytes::new()).unwrap());
+    assert_eq!(deleted[0], StoreWrite::DeleteRange { table, keys: keys_of_key(b"a") });
+    assert_eq!(totals(&state), Some(StateTotals::default()));
+}
+
+#[test]
+fn largest_states_are_known_until_they_shrink_or_are_deleted() {
+    let set = |state: &mut StateMachine, key: &str, n_bytes: usize| {
+        let row = Row { state: vec![b'1'; n_bytes].into(), ..Row::default() }.encode_compressed();
+        edit(state, key, RowWrite::new(&Bytes::new(), row).unwrap());
+    };
+    let large = |state: &StateMachine| state.groups().next().unwrap().large_states;
+    let mut state = stateful();
+    set(&mut state, "small", LARGE_STATE_BYTES - 1);
+    assert!(large(&state).is_empty());
+    for number in 0..=GROUP_LARGE_STATES_MAX {
+        set(&mut state, &number.to_string(), LARGE_STATE_BYTES + number);
+    }
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    assert_eq!(large(&state).len(), GROUP_LARGE_STATES_MAX);
+    assert_eq!(large(&state)[0].key, "8");
+
+    set(&mut state, "8", 1);
+    set(&mut state, "7", 0);
+    assert_eq!(large(&state)[0].key, "6");
+    assert_eq!(large(&state)[0].n_bytes, LARGE_STATE_BYTES as u64 + 6);
+    command(&mut state, Command::ResetState { group: GROUP }).unwrap();
+    assert!(large(&state).is_empty());
 }
 
 /// A timer that stays in its row may have fired, so it must not return to the index.
@@ -148,7 +223,7 @@ fn removed_group_leaves_no_rows_and_no_timer_topic() {
     let mut state = stateful();
     let remove = Command::RemoveGroup { group: GROUP }.encode();
     let writes = writes(apply(&mut state, SectionKind::Command, &remove));
-    for table in [Table::State(GROUP), Table::Timers(GROUP)] {
+    for table in [Table::State(GROUP), Table::Entries(GROUP), Table::Timers(GROUP)] {
         assert!(writes.contains(&StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     }
     assert_eq!(state.topic_name(TopicId::new(2)), None);

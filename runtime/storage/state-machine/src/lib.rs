@@ -61,6 +61,8 @@ mod cron;
 
 mod totals;
 
+mod large_states;
+
 mod losses;
 
 mod balances;
@@ -169,6 +171,7 @@ pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;
 pub use instances::{Credentials, Instance};
+pub use large_states::LargeState;
 pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;

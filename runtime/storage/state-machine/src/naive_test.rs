@@ -1339,6 +1339,7 @@ impl Model {
             dead_letter_bytes: group.dead_letter_bytes(),
             dead_letter_bytes_max: group.dead_letter_bytes_max,
             state_bytes_max: None,
+            large_states: Vec::new(),
             is_paused: group.is_paused,
             idle_since_ms: group.members.is_empty().then_some(group.idle_since_ms),
             state: None,

@@ -1,15 +1,18 @@
 //! The totals of a stateful group. Its rows are in the store, which the state machine cannot read.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::layout::entry_change::EntryChange;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::row_bytes;
 
 /// The size of the keyed state of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateTotals {
-    /// Keys with a state or a timer.
+    /// Keys with a state, a timer or an entry.
     pub n_keys: u64,
-    /// Bytes of these keys and their uncompressed rows.
+    /// Entries in the maps of these keys.
+    pub n_entries: u64,
+    /// Bytes of these keys, their uncompressed rows and their entries.
     pub n_bytes: u64,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub n_timers: u64,
@@ -27,6 +30,12 @@ impl StateTotals {
         let totals = [&mut self.n_keys, &mut self.n_bytes, &mut self.n_timers];
         for (total, (added, removed)) in totals.into_iter().zip(changes) {
             *total = (*total + added as u64).saturating_sub(removed as u64);
+        }
+        if let Some(EntryChange { before, after, .. }) = write.entries.as_deref() {
+            self.n_entries =
+                self.n_entries.saturating_add(after.n_entries).saturating_sub(before.n_entries);
+            self.n_bytes =
+                self.n_bytes.saturating_add(after.n_bytes).saturating_sub(before.n_bytes);
         }
     }
 }

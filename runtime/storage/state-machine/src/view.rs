@@ -20,6 +20,7 @@ use tidings_types::schema::{TopicReader, TopicTypes};
 use crate::cron::CronSchedule;
 use crate::group::Group;
 use crate::instances::{Credentials, Instance};
+use crate::large_states::LargeState;
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::topics::Topic;
@@ -68,6 +69,8 @@ pub struct GroupView {
     pub state: Option<StateTotals>,
     /// The limit that an operator has set for that size.
     pub state_bytes_max: Option<u64>,
+    /// A few keys whose states have reached half of their limit, the largest state first.
+    pub large_states: Vec<LargeState>,
 }
 
 /// A group's position on one topic.
@@ -443,6 +446,7 @@ impl StateMachine {
             idle_since_ms: self.idle_since_ms(id),
             state: group.state,
             state_bytes_max: group.state_bytes_max,
+            large_states: group.large_states.to_vec(),
         }
     }
 

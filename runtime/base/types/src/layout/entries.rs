@@ -91,6 +91,11 @@ impl Entry {
         [&self.version.to_le_bytes()[..], &self.json].concat().into()
     }
 
+    /// The size of its value in the store.
+    pub fn encoded_bytes(&self) -> usize {
+        size_of::<u32>() + self.json.len()
+    }
+
     /// The reverse of [`Entry::encode`].
     pub fn parse(value: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("entry", value);
@@ -231,6 +236,11 @@ pub fn keys_of_key(key: &[u8]) -> KeyRange {
 /// The store keys of all entries of one map.
 pub fn keys_of_map(key: &[u8], map: &str) -> KeyRange {
     KeyRange::with_prefix(store_key(key, map, &[]))
+}
+
+/// The size of [`store_key`].
+pub const fn store_key_bytes(key: &[u8], map: &str, name: &str) -> usize {
+    size_of::<u16>() + key.len() + size_of::<u8>() + map.len() + name.len()
 }
 
 fn key_prefix(key: &[u8]) -> Vec<u8> {

@@ -1,21 +1,26 @@
 //! A section of key transactions, by which a stateful group commits its outcomes.
 //!
-//! A transaction has the acks of one key's next events, its new row, and the events that the handlers emitted.
+//! A transaction has the acks of one key's next events, its new row and entries, and the events that the handlers emitted.
 //! Each transaction is applied completely or not at all, whatever happens to the others.
 //!
 //! ```text
 //!   group u32 · epoch u32 · transactions up to the end, each:
 //!     key len u16 · key · n_events u16 · (topic u32 · offset u64) …
-//!     has write u8 · [old len u32 · n_timers u8 · old timer … · row len u32 · row]
+//!     writes u8 · [old len u32 · n_timers u8 · old timer … · row len u32 · row · [change of entries]]
 //!     n_emitted u16 · (len u32 · records section without producer and sequence) …
 //! ```
+//!
+//! `writes` is 0 without a write, 1 with a row, and 2 with a row and a [change of its entries](super::entry_change).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::entries::EntryWrites;
+use super::entry_change::{EntryChange, EntryTotals, maps_after};
 use super::records::records_bytes;
-use super::row::{Row, RowTimer, put_timers, read_timers, row_bytes, timers_bytes};
+use super::row::{Row, RowTimer, put_timers, read_timers, replace_maps, row_bytes, timers_bytes};
 use crate::id::{GroupId, TopicId};
+use crate::limits::KEY_MAPS_MAX;
 use crate::offset::{GroupEpoch, Offset, TopicOffset};
 
 /// Size of the section before its first transaction.
@@ -52,29 +57,70 @@ pub struct RowWrite {
     pub old_timers: Vec<RowTimer>,
     /// The encoded new [`Row`]. No bytes delete the row.
     pub row: Bytes,
+    /// The change of the key's entries; `None` if they stay as they are.
+    pub entries: Option<Box<EntryChange>>,
 }
 
 impl RowWrite {
-    /// Replaces an encoded row with another one.
+    /// Replaces an encoded row with another one. The entries stay if the new row has a revision, and are deleted if not.
     ///
     /// # Errors
     /// If one of the rows is malformed.
     pub fn new(old: &Bytes, row: Bytes) -> Result<Self, Malformed> {
-        Row::timers_in(row.clone())?;
-        let old_timers = Row::timers_in(old.clone())?;
+        Self::with_entries(&[], old, row, &EntryWrites::default(), &[])
+    }
+
+    /// As [`RowWrite::new`], and writes entries of the key. `old_sizes` has the size of the stored value of each
+    /// [replaced entry](super::entry_change::replaced_entries), or 0 if that entry does not exist. The maps of the new row
+    /// are counted from the old row, so nothing depends on the totals that a worker has reported.
+    ///
+    /// # Errors
+    /// If one of the rows is malformed, a limit is exceeded, or a row without a revision would get entries.
+    pub fn with_entries(
+        key: &[u8],
+        old: &Bytes,
+        row: Bytes,
+        writes: &EntryWrites,
+        old_sizes: &[u32],
+    ) -> Result<Self, Malformed> {
+        let malformed = |why| Malformed { what: "write of entries", why };
+        let (Row { revision, .. }, _) = Row::parse_stored(row.clone())?;
+        let (Row { timers: old_timers, maps: old_maps, .. }, _) = Row::parse_stored(old.clone())?;
         let old_bytes = u32::try_from(row_bytes(old)).expect("a parsed row is small");
-        Ok(Self { old_bytes, old_timers, row })
+        let before = EntryTotals::of(&old_maps);
+        if revision.is_none() {
+            if !writes.maps.is_empty() {
+                return Err(malformed("the row has no revision"));
+            }
+            let entries = (!old_maps.is_empty()).then(|| {
+                let writes = EntryWrites { clears_all: true, ..EntryWrites::default() };
+                Box::new(EntryChange { before, after: EntryTotals::default(), writes })
+            });
+            return Ok(Self { old_bytes, old_timers, row, entries });
+        }
+        writes.check().map_err(|_| malformed("a name or an entry exceeds its limit"))?;
+        let maps =
+            maps_after(key, old_maps, writes, old_sizes).ok_or(malformed("a size is missing"))?;
+        if maps.len() > KEY_MAPS_MAX {
+            return Err(malformed("too many maps"));
+        }
+        let after = EntryTotals::of(&maps);
+        let entries = (!writes.is_empty())
+            .then(|| Box::new(EntryChange { before, after, writes: writes.clone() }));
+        Ok(Self { old_bytes, old_timers, row: replace_maps(row, &maps), entries })
     }
 }
 
 impl KeyTransaction {
     /// The bytes by which it makes the state of its group larger; 0 if it does not.
     pub fn growth_bytes(&self) -> u64 {
-        let with_key = |n_bytes: usize| if n_bytes == 0 { 0 } else { self.key.len() + n_bytes };
-        self.write.as_ref().map_or(0, |write| {
-            with_key(row_bytes(&write.row)).saturating_sub(with_key(write.old_bytes as usize))
-                as u64
-        })
+        let Some(RowWrite { old_bytes, row, entries, .. }) = &self.write else { return 0 };
+        let with_key =
+            |n_bytes: usize| if n_bytes == 0 { 0 } else { (self.key.len() + n_bytes) as u64 };
+        let before =
+            with_key(*old_bytes as usize) + entries.as_ref().map_or(0, |it| it.before.n_bytes);
+        let after = with_key(row_bytes(row)) + entries.as_ref().map_or(0, |it| it.after.n_bytes);
+        after.saturating_sub(before)
     }
 
     /// Its size in a section. The emitted events are its last bytes.
@@ -88,7 +134,10 @@ impl KeyTransaction {
     }
 
     fn size_with(&self, of_row: fn(&[u8]) -> usize, of_records: fn(&[u8]) -> usize) -> usize {
-        let of_write = |write: &RowWrite| 8 + timers_bytes(&write.old_timers) + of_row(&write.row);
+        let of_write = |write: &RowWrite| {
+            let of_entries = write.entries.as_deref().map_or(0, EntryChange::encoded_bytes);
+            8 + timers_bytes(&write.old_timers) + of_row(&write.row) + of_entries
+        };
         let of_emitted = |section: &Bytes| EMITTED_HEADER_BYTES + of_records(section);
         7 + self.key.len()
             + 12 * self.events.len()
@@ -106,12 +155,13 @@ impl KeyTransaction {
             bytes.put_u32_le(topic.get());
             bytes.put_u64_le(offset.get());
         }
-        bytes.put_u8(self.write.is_some().into());
-        if let Some(RowWrite { old_bytes, old_timers, row }) = &self.write {
+        bytes.put_u8(self.write.as_ref().map_or(0, |write| 1 + u8::from(write.entries.is_some())));
+        if let Some(RowWrite { old_bytes, old_timers, row, entries }) = &self.write {
             bytes.put_u32_le(*old_bytes);
             put_timers(old_timers, bytes);
             bytes.put_u32_le(long(row.len()));
             bytes.put_slice(row);
+            entries.iter().for_each(|change| change.put(bytes));
         }
         bytes.put_u16_le(short(self.emitted.len()));
         for section in &self.emitted {
@@ -128,12 +178,15 @@ impl KeyTransaction {
         let events = events.collect::<Result<_, _>>()?;
         let write = match reader.u8()? {
             0 => None,
-            1 => {
+            writes @ (1 | 2) => {
                 let old_bytes = reader.u32()?;
                 let old_timers = read_timers(reader.u8()?, reader)?;
-                Some(RowWrite { old_bytes, old_timers, row: reader.length_prefixed()? })
+                let row = reader.length_prefixed()?;
+                let entries =
+                    if writes == 2 { Some(Box::new(EntryChange::read(reader)?)) } else { None };
+                Some(RowWrite { old_bytes, old_timers, row, entries })
             }
-            _ => return Err(reader.malformed("flag is neither 0 nor 1")),
+            _ => return Err(reader.malformed("unknown kind of write")),
         };
         let emitted =
             (0..reader.u16()?).map(|_| reader.length_prefixed()).collect::<Result<_, _>>()?;
@@ -170,6 +223,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::layout::entries::{Entry, Revision};
+    use crate::layout::row::MapTotals;
 
     #[test]
     fn key_transactions_have_their_golden_bytes() {
@@ -177,7 +232,12 @@ mod tests {
         let transaction = KeyTransaction {
             key: Bytes::from_static(b"k"),
             events: vec![TopicOffset::new(TopicId::new(3), Offset::new(4))],
-            write: Some(RowWrite { old_bytes: 5, old_timers, row: Bytes::from_static(b"row") }),
+            write: Some(RowWrite {
+                old_bytes: 5,
+                old_timers,
+                row: Bytes::from_static(b"row"),
+                entries: None,
+            }),
             emitted: vec![Bytes::from_static(b"xy")],
         };
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\
@@ -189,6 +249,84 @@ mod tests {
         let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
         assert_eq!(section.encode(), &golden[..]);
         assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+    }
+
+    fn writes() -> EntryWrites {
+        let mut writes = EntryWrites::default();
+        writes.set("m", "a".to_owned(), Some(Entry { version: 9, json: "{}".into() }));
+        writes.set("m", "b".to_owned(), None);
+        writes
+    }
+
+    /// A row whose map `m` has these totals.
+    fn row(n_entries: u64, n_bytes: u64) -> Bytes {
+        let maps = vec![MapTotals { name: "m".to_owned(), n_entries, n_bytes }];
+        Row { revision: Some(Revision { number: 1, digest: 2 }), maps, ..Row::default() }.encode()
+    }
+
+    fn transaction(write: RowWrite) -> KeyTransaction {
+        KeyTransaction {
+            key: "k".into(),
+            events: Vec::new(),
+            write: Some(write),
+            emitted: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn transaction_with_entries_has_its_golden_bytes() {
+        let before = EntryTotals { n_entries: 3, n_bytes: 4 };
+        let after = EntryTotals { n_entries: 6, n_bytes: 7 };
+        let entries = Some(Box::new(EntryChange { before, after, writes: writes() }));
+        let transaction = transaction(RowWrite {
+            old_bytes: 5,
+            old_timers: Vec::new(),
+            row: "row".into(),
+            entries,
+        });
+        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\0\0\x02\x05\0\0\0\0\x03\0\0\0row\
+            \x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
+            \0\x01\x01m\0\x02\0\0\0\x01\0a\x06\0\0\0\x09\0\0\0{}\x01\0b\0\0\0\0\
+            \0\0";
+        assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
+        let group = GroupId::new(1);
+        let epoch = GroupEpoch::new(2);
+        let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
+        assert_eq!(section.encode(), &golden[..]);
+        assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+    }
+
+    #[test]
+    fn totals_of_a_reported_row_do_not_count() {
+        let forged = row(u64::MAX, 0);
+        let kept = RowWrite::new(&row(5, 100), forged.clone()).unwrap();
+        assert_eq!((kept.row, kept.entries), (row(5, 100), None));
+        let added = RowWrite::with_entries(b"k", &row(5, 100), forged, &writes(), &[0, 0]).unwrap();
+        assert_eq!(added.row, row(6, 112));
+        assert_eq!(transaction(added).growth_bytes(), 12);
+    }
+
+    #[test]
+    fn row_without_a_revision_has_no_entries() {
+        let change = RowWrite::new(&row(5, 100), Bytes::new()).unwrap().entries.unwrap();
+        assert!(change.writes.clears_all);
+        assert_eq!((change.before.n_entries, change.after), (5, EntryTotals::default()));
+        assert!(RowWrite::with_entries(b"k", &Bytes::new(), Bytes::new(), &writes(), &[]).is_err());
+    }
+
+    #[test]
+    fn key_gets_no_more_maps_than_its_limit() {
+        let mut writes = EntryWrites::default();
+        for number in 0..KEY_MAPS_MAX {
+            writes.set(
+                &number.to_string(),
+                String::new(),
+                Some(Entry { version: 1, json: "1".into() }),
+            );
+        }
+        let is_valid =
+            |old: Bytes| RowWrite::with_entries(b"k", &old, row(1, 1), &writes, &[]).is_ok();
+        assert_eq!([is_valid(Bytes::new()), is_valid(row(1, 1))], [true, false]);
     }
 
     proptest! {

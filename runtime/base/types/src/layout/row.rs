@@ -1,28 +1,43 @@
 //! A row: the state and the timers of one key of a stateful group.
 //!
 //! ```text
-//!   row     version u32 · n_timers u8 · timer … · state, as JSON up to the end
-//!   timer   due_ms u64 · token u64 · name len u8 · name
+//!   row        version u32 · n_timers u8 · [maps len u16 · map … · revision] · timer … · state, as JSON up to the end
+//!   map        name len u8 · name · n_entries u64 · n_bytes u64
+//!   revision   number u64 · digest u64
+//!   timer      due_ms u64 · token u64 · name len u8 · name
 //! ```
 //!
-//! A key without state and timers has no row, which is written as no bytes. The numbers of a timer are
+//! A key without state, timers and entries has no row, which is written as no bytes. The numbers of a timer are
 //! big-endian, unlike all other numbers, because a timer followed by its key is also a key of
 //! [`Table::Timers`](crate::store::Table::Timers), which must sort by time.
 //!
 //! If the highest bit of `n_timers` is set, the state is a compressed block. Replicas need only the timers and the
 //! size, so a state is decompressed only for a handler or for a query.
+//!
+//! The next bit says that the row has a revision, and the totals of its [maps](super::entries). A worker does not know
+//! which entries it replaces, so the leader writes these totals, and [`row_hash`] leaves them out.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
-use crate::limits::{COMPRESSED_BYTES_MIN, KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER_NAME_BYTES_MAX};
+use super::entries::Revision;
+use crate::limits::{
+    COMPRESSED_BYTES_MIN, KEY_MAPS_MAX, KEY_TIMERS_MAX, MAP_NAME_BYTES_MAX, STATE_BYTES_MAX,
+    TIMER_NAME_BYTES_MAX,
+};
 
 const HEADER_BYTES: usize = 5;
 const TIMER_HEADER_BYTES: usize = 17;
 /// The bit in the number of timers which says that the state is compressed.
 const COMPRESSED_BIT: u8 = 0x80;
+/// The bit in the number of timers which says that the row has maps and a revision.
+const REVISION_BIT: u8 = 0x40;
+const N_TIMERS_MASK: u8 = !(COMPRESSED_BIT | REVISION_BIT);
+const REVISION_BYTES: usize = 16;
+/// The size of a map besides its name.
+const MAP_FIXED_BYTES: usize = 17;
 
 /// The decoded row of a key. The default is a key without a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,8 +46,21 @@ pub struct Row {
     pub version: u32,
     /// The timers that are set, each until its handler has succeeded. Their names differ.
     pub timers: Vec<RowTimer>,
-    /// The state as JSON; empty if the key has only timers.
+    /// The state as JSON; empty if the key has only timers or entries.
     pub state: Bytes,
+    /// The revision of the key's entries. A row without a revision has no entries.
+    pub revision: Option<Revision>,
+    /// The maps that have entries in the store. The leader sets them, so they lack the writes that are not committed.
+    pub maps: Vec<MapTotals>,
+}
+
+/// The size of one map of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MapTotals {
+    pub name: String,
+    pub n_entries: u64,
+    /// The bytes of the store keys and the values of its entries.
+    pub n_bytes: u64,
 }
 
 /// A timer of a key.
@@ -47,23 +75,81 @@ pub struct RowTimer {
     pub name: String,
 }
 
-/// The hash by which the leader recognizes the row that a handler has seen.
+/// The hash by which the leader recognizes the row that a handler has seen. It leaves out [`Row::maps`].
 pub fn row_hash(row: &[u8]) -> u64 {
-    xxh3_64(row)
+    match AroundMaps::of(row) {
+        Some(AroundMaps { header, rest }) => xxh3_64_with_seed(rest, xxh3_64(header)),
+        None => xxh3_64(row),
+    }
+}
+
+/// Whether an encoded row has a [revision](Row::revision).
+pub fn has_revision(row: &[u8]) -> bool {
+    has_bit(row, REVISION_BIT)
 }
 
 /// [`Row::n_bytes`] of an encoded row, without parsing it. A malformed row counts with its length.
 pub fn row_bytes(row: &[u8]) -> usize {
-    let if_compressed = || {
-        let (&[.., n_timers], mut rest) = row.split_first_chunk::<HEADER_BYTES>()?;
-        for _ in 0..n_timers.checked_sub(COMPRESSED_BIT)? {
-            let (&[.., name_bytes], after) = rest.split_first_chunk::<TIMER_HEADER_BYTES>()?;
-            rest = after.get(name_bytes.into()..)?;
-        }
-        let state = Compressed::parse(rest, STATE_BYTES_MAX).ok()?;
-        Some(row.len() - rest.len() + state.uncompressed_bytes)
+    if !has_bit(row, COMPRESSED_BIT) {
+        return row.len();
+    }
+    let with_full_state = |stored: &[u8]| {
+        let state = Compressed::parse(stored, STATE_BYTES_MAX).ok()?;
+        Some(row.len() - stored.len() + state.uncompressed_bytes)
     };
-    if_compressed().unwrap_or(row.len())
+    stored_state(row).and_then(with_full_state).unwrap_or(row.len())
+}
+
+/// The uncompressed size of the state in an encoded row, without parsing it.
+pub fn state_bytes(row: &[u8]) -> usize {
+    stored_state(row).map_or(0, |stored| row_bytes(row) - (row.len() - stored.len()))
+}
+
+/// An encoded row with these maps in place of its own. A row that is left with nothing but its revision is deleted.
+pub(super) fn replace_maps(row: Bytes, maps: &[MapTotals]) -> Bytes {
+    let Some(AroundMaps { header, rest }) = AroundMaps::of(&row) else { return row };
+    if maps.is_empty() && rest.len() == REVISION_BYTES {
+        return Bytes::new();
+    }
+    let mut bytes =
+        BytesMut::with_capacity(HEADER_BYTES + size_of::<u16>() + maps_bytes(maps) + rest.len());
+    bytes.put_slice(header);
+    put_maps(maps, &mut bytes);
+    bytes.put_slice(rest);
+    bytes.freeze()
+}
+
+fn has_bit(row: &[u8], bit: u8) -> bool {
+    row.get(HEADER_BYTES - 1).is_some_and(|n_timers| n_timers & bit != 0)
+}
+
+/// The last part of an encoded row.
+fn stored_state(row: &[u8]) -> Option<&[u8]> {
+    let (&[.., n_timers], mut rest) = row.split_first_chunk::<HEADER_BYTES>()?;
+    if has_revision(row) {
+        rest = AroundMaps::of(row)?.rest.get(REVISION_BYTES..)?;
+    }
+    for _ in 0..(n_timers & N_TIMERS_MASK) {
+        let (&[.., name_bytes], after) = rest.split_first_chunk::<TIMER_HEADER_BYTES>()?;
+        rest = after.get(name_bytes.into()..)?;
+    }
+    Some(rest)
+}
+
+/// The bytes of an encoded row before and after its maps.
+struct AroundMaps<'a> {
+    header: &'a [u8],
+    /// The revision, the timers and the state.
+    rest: &'a [u8],
+}
+
+impl<'a> AroundMaps<'a> {
+    /// `None` if the row has no revision, or is cut off.
+    fn of(row: &'a [u8]) -> Option<Self> {
+        let (header, rest) = row.split_at_checked(HEADER_BYTES).filter(|_| has_revision(row))?;
+        let (length, rest) = rest.split_first_chunk()?;
+        Some(Self { header, rest: rest.get(usize::from(u16::from_le_bytes(*length))..)? })
+    }
 }
 
 impl Row {
@@ -91,6 +177,7 @@ impl Row {
     pub fn replacing(&self, seen: &Self) -> Option<Bytes> {
         let is_unchanged = self.state == seen.state
             && self.timers == seen.timers
+            && self.revision == seen.revision
             && (self.version == seen.version || self.state.is_empty());
         (!is_unchanged).then(|| self.encode_compressed())
     }
@@ -99,16 +186,27 @@ impl Row {
     fn encode_head(&self, capacity: usize) -> BytesMut {
         let mut bytes = BytesMut::with_capacity(capacity);
         bytes.put_u32_le(if self.state.is_empty() { 0 } else { self.version });
-        put_timers(&self.timers, &mut bytes);
+        let n_timers = u8::try_from(self.timers.len()).expect("a key has few timers");
+        if let Some(Revision { number, digest }) = self.revision {
+            bytes.put_u8(n_timers | REVISION_BIT);
+            put_maps(&self.maps, &mut bytes);
+            bytes.put_u64_le(number);
+            bytes.put_u64_le(digest);
+        } else {
+            bytes.put_u8(n_timers);
+        }
+        self.timers.iter().for_each(|timer| timer.put(&mut bytes));
         bytes
     }
 
     /// Its encoded size without compression. All limits apply to this size.
     pub fn n_bytes(&self) -> usize {
-        if self.timers.is_empty() && self.state.is_empty() {
+        if self.timers.is_empty() && self.state.is_empty() && self.revision.is_none() {
             return 0;
         }
-        HEADER_BYTES - 1 + timers_bytes(&self.timers) + self.state.len()
+        let of_entries =
+            self.revision.map_or(0, |_| size_of::<u16>() + maps_bytes(&self.maps) + REVISION_BYTES);
+        HEADER_BYTES - 1 + of_entries + timers_bytes(&self.timers) + self.state.len()
     }
 
     /// Parses a row, checks its limits, and decompresses its state. The JSON of the state is not checked.
@@ -125,19 +223,33 @@ impl Row {
         Ok(Self::parse_stored(bytes)?.0.timers)
     }
 
+    /// The maps of an encoded row. Its state is not decompressed.
+    pub fn maps_in(bytes: Bytes) -> Result<Vec<MapTotals>, Malformed> {
+        Ok(Self::parse_stored(bytes)?.0.maps)
+    }
+
     /// The row with its state as it is stored, and whether that is compressed.
-    fn parse_stored(bytes: Bytes) -> Result<(Self, bool), Malformed> {
+    pub(super) fn parse_stored(bytes: Bytes) -> Result<(Self, bool), Malformed> {
         if bytes.is_empty() {
             return Ok((Self::default(), false));
         }
         let mut reader = ByteReader::new("row", bytes);
         let version = reader.u32()?;
         let n_timers = reader.u8()?;
-        let timers = read_timers(n_timers & !COMPRESSED_BIT, &mut reader)?;
+        let mut maps = Vec::new();
+        let mut revision = None;
+        if n_timers & REVISION_BIT != 0 {
+            maps = read_maps(&mut reader)?;
+            revision = Some(Revision { number: reader.u64()?, digest: reader.u64()? });
+        }
+        let timers = read_timers(n_timers & N_TIMERS_MASK, &mut reader)?;
         if reader.n_left() > STATE_BYTES_MAX {
             return Err(reader.malformed("the state is too large"));
         }
-        Ok((Self { version, timers, state: reader.rest() }, n_timers & COMPRESSED_BIT != 0))
+        Ok((
+            Self { version, timers, state: reader.rest(), revision, maps },
+            n_timers & COMPRESSED_BIT != 0,
+        ))
     }
 
     /// Removes the timer with this name, and returns it.
@@ -195,6 +307,37 @@ impl RowTimer {
     }
 }
 
+/// The size of maps without their length.
+fn maps_bytes(maps: &[MapTotals]) -> usize {
+    maps.iter().map(|map| MAP_FIXED_BYTES + map.name.len()).sum()
+}
+
+fn put_maps(maps: &[MapTotals], bytes: &mut BytesMut) {
+    bytes.put_u16_le(u16::try_from(maps_bytes(maps)).expect("a key has few maps"));
+    for MapTotals { name, n_entries, n_bytes } in maps {
+        bytes.put_u8(u8::try_from(name.len()).expect("a checked name is short"));
+        bytes.put_slice(name.as_bytes());
+        bytes.put_u64_le(*n_entries);
+        bytes.put_u64_le(*n_bytes);
+    }
+}
+
+fn read_maps(reader: &mut ByteReader) -> Result<Vec<MapTotals>, Malformed> {
+    let n_bytes = reader.u16()?;
+    let mut reader = ByteReader::new("row", reader.bytes(n_bytes.into())?);
+    let mut maps = Vec::new();
+    while reader.n_left() > 0 {
+        let name_bytes = usize::from(reader.u8()?);
+        if maps.len() == KEY_MAPS_MAX || name_bytes > MAP_NAME_BYTES_MAX {
+            return Err(reader.malformed("the maps exceed their limits"));
+        }
+        let name = String::from_utf8(reader.bytes(name_bytes)?.to_vec());
+        let name = name.map_err(|_| reader.malformed("the name of a map is not UTF-8"))?;
+        maps.push(MapTotals { name, n_entries: reader.u64()?, n_bytes: reader.u64()? });
+    }
+    Ok(maps)
+}
+
 /// The size of timers with their number.
 pub(super) fn timers_bytes(timers: &[RowTimer]) -> usize {
     1 + timers.iter().map(|timer| TIMER_HEADER_BYTES + timer.name.len()).sum::<usize>()
@@ -236,11 +379,58 @@ mod tests {
 
     #[test]
     fn row_has_its_golden_bytes() {
-        let row = Row { version: 1, timers: vec![timer(2)], state: Bytes::from_static(b"{}") };
+        let row = Row {
+            version: 1,
+            timers: vec![timer(2)],
+            state: Bytes::from_static(b"{}"),
+            ..Row::default()
+        };
         let golden = b"\x01\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01t{}";
         assert_eq!(row.encode(), &golden[..]);
         assert_eq!(Row::parse(Bytes::from_static(golden)), Ok(row));
         assert_eq!(Row { version: 7, ..Row::default() }.encode(), Bytes::new());
+    }
+
+    fn with_entries(state: impl Into<Bytes>) -> Row {
+        Row {
+            version: 1,
+            timers: vec![timer(2)],
+            state: state.into(),
+            revision: Some(Revision { number: 4, digest: 5 }),
+            maps: vec![MapTotals { name: "m".to_owned(), n_entries: 6, n_bytes: 7 }],
+        }
+    }
+
+    #[test]
+    fn row_with_entries_has_its_golden_bytes() {
+        let row = with_entries("{}");
+        let golden = b"\x01\0\0\0\x41\x12\0\x01m\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
+            \x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\
+            \0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01t{}";
+        assert_eq!(row.encode(), &golden[..]);
+        assert_eq!(row.n_bytes(), golden.len());
+        assert_eq!(Row::parse(Bytes::from_static(golden)), Ok(row));
+    }
+
+    #[test]
+    fn hash_covers_the_revision_and_not_the_maps() {
+        let row = with_entries("[1]".repeat(300));
+        let bytes = row.encode_compressed();
+        assert_eq!([row_bytes(&bytes), state_bytes(&bytes)], [row.n_bytes(), 900]);
+        let emptied = replace_maps(bytes.clone(), &[]);
+        assert_eq!(row_hash(&emptied), row_hash(&bytes));
+        assert_eq!(Row::parse(emptied), Ok(Row { maps: Vec::new(), ..row.clone() }));
+        let later = Row { revision: Some(Revision { number: 5, digest: 5 }), ..row.clone() };
+        assert_ne!(row_hash(&later.replacing(&row).unwrap()), row_hash(&bytes));
+        let upgraded = Row { version: 2, ..row };
+        assert_ne!(row_hash(&upgraded.encode_compressed()), row_hash(&bytes));
+    }
+
+    #[test]
+    fn revision_without_entries_is_no_row() {
+        let row = Row { version: 0, timers: Vec::new(), ..with_entries("") };
+        assert_eq!(replace_maps(row.encode(), &row.maps), row.encode());
+        assert_eq!(replace_maps(row.encode(), &[]), Bytes::new());
     }
 
     #[test]
@@ -253,7 +443,12 @@ mod tests {
 
     #[test]
     fn large_state_is_compressed_and_counts_with_its_full_size() {
-        let row = Row { version: 1, timers: vec![timer(2)], state: "[1]".repeat(300).into() };
+        let row = Row {
+            version: 1,
+            timers: vec![timer(2)],
+            state: "[1]".repeat(300).into(),
+            ..Row::default()
+        };
         let bytes = row.replacing(&Row::default()).unwrap();
         assert!(bytes.len() < row.n_bytes() / 4);
         assert_eq!([row_bytes(&bytes), row.n_bytes()], [row.encode().len(); 2]);
@@ -268,6 +463,7 @@ mod tests {
     proptest! {
         #[test]
         fn parsing_arbitrary_bytes_never_panics(bytes in any::<Vec<u8>>()) {
+            let _ = (row_hash(&bytes), row_bytes(&bytes), state_bytes(&bytes));
             let _ = Row::parse(bytes.into());
         }
     }

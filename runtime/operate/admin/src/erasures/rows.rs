@@ -15,6 +15,7 @@ use tidings_types::effect::Refused;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
+use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::Row;
 use tidings_types::layout::scheduled::ScheduledRef;
@@ -38,7 +39,8 @@ const PAGE_STATES: usize = 32;
 type Removals = JoinSet<Result<(), FindError>>;
 
 impl Eraser {
-    /// Takes the rows of the keys in the stateful groups. A row has the state and the timers of its key.
+    /// Takes the rows of the keys in the stateful groups. A row has the state and the timers of its key, and its
+    /// entries leave with it.
     pub(super) async fn take_all_states(
         self: &Arc<Self>,
         cut: &StateMachine,
@@ -88,6 +90,8 @@ impl Eraser {
                 usize::from(!row.state.is_empty()),
             );
             self.count(Found::in_group(DataKind::Timers, group), row.timers.len());
+            let n_entries = EntryTotals::of(&row.maps).n_entries;
+            self.count(Found::in_group(DataKind::Entries, group), n_entries as usize);
             let this = Arc::clone(self);
             let edit = StateEdit { key, state: None };
             self.start(&mut removals, async move {

@@ -158,6 +158,8 @@ impl Eraser {
                 DataKind::ScheduledEvents => self.take_all_scheduled(cut).await?,
                 DataKind::DeadLetters => self.take_all_dead_letters(cut).await?,
                 DataKind::States => self.take_all_states(cut).await?,
+                // They leave with their states, and are counted there.
+                DataKind::Entries => {}
                 DataKind::Requests => {
                     for (group, TopicOffset { topic, .. }) in cut.requests_in(&self.scope) {
                         self.count(Found::in_subscription(kind, topic, group), 1);

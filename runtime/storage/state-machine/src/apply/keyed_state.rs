@@ -20,8 +20,10 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use super::dead_letters::forget_topic;
+use super::entries::write_entries;
 use super::{append_records, check_emitted, check_records, emit_records};
 use crate::group::group_mut;
+use crate::large_states::LargeStates;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
 
@@ -40,6 +42,7 @@ pub(super) fn apply_key_transactions(
     let KeyTransactions { group, epoch, transactions } = section;
     let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
     let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
+    let mut large_states = found.map(|found| found.large_states.clone()).unwrap_or_default();
     let mut handles_own_events = state.handles_own_events(group);
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
     let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
@@ -57,6 +60,7 @@ pub(super) fn apply_key_transactions(
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
+            large_states.note(&key, &write.row);
             write_row(group, key, write, &timers, effects);
         }
         for TopicOffset { topic, offset } in events {
@@ -65,6 +69,7 @@ pub(super) fn apply_key_transactions(
     }
     let found = group_mut(&mut state.groups, group).expect("just found");
     found.state = Some(totals);
+    found.large_states = large_states;
     found.handles_own_events = handles_own_events;
     // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
     for (topic, mut offsets) in settled {
@@ -105,11 +110,11 @@ fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool 
     })
 }
 
-/// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
+/// Writes a row and its entries, and keeps the index of timers in step. A timer that has fired stays out of the index.
 pub(super) fn write_row(
     group: GroupId,
     key: Bytes,
-    RowWrite { old_timers, row, .. }: RowWrite,
+    RowWrite { old_timers, row, entries, .. }: RowWrite,
     timers: &[RowTimer],
     effects: &mut Vec<Effect>,
 ) {
@@ -121,6 +126,9 @@ pub(super) fn write_row(
         let key = added.index_key(&key);
         let value = Bytes::new();
         effects.push(Effect::Write(StoreWrite::Put { table, key, value }));
+    }
+    if let Some(change) = entries {
+        write_entries(group, &key, &change.writes, effects);
     }
     let table = Table::State(group);
     effects.push(Effect::Write(if row.is_empty() {
@@ -199,14 +207,15 @@ pub(super) fn reset_state(
         effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
     }
     found.state = Some(StateTotals::default());
+    found.large_states = LargeStates::default();
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     Ok(CommandReply::Done)
 }
 
-/// Deletes all rows and timers of a group.
+/// Deletes all rows, entries and timers of a group.
 pub(super) fn delete_state(group: GroupId, effects: &mut Vec<Effect>) {
-    for table in [Table::State(group), Table::Timers(group)] {
+    for table in [Table::State(group), Table::Entries(group), Table::Timers(group)] {
         effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     }
 }

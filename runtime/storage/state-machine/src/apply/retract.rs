@@ -98,6 +98,7 @@ impl StateMachine {
                 DataKind::ScheduledEvents
                 | DataKind::DeadLetters
                 | DataKind::States
+                | DataKind::Entries
                 | DataKind::Timers => 0,
                 // The first have no keys, and the second have ended with their processes.
                 DataKind::AuditRecords | DataKind::ErrorTexts => 0,
@@ -139,6 +140,8 @@ impl StateMachine {
         let read_at = self.applied;
         match table {
             Table::State(group) => self.erase_state(missed, group, key, value, effects),
+            // The entries of a key are deleted with its row.
+            Table::Entries(_) => Ok(false),
             Table::DeadLetters(group) => {
                 let row = DeadLetterRow::parse(&value).map_err(|_| Refused::Malformed)?;
                 let event = only_event(row.records.clone()).ok_or(Refused::Malformed)?;
@@ -166,7 +169,7 @@ impl StateMachine {
         }
     }
 
-    /// Deletes the row and the timers of a key if an erasure covers it, and returns whether that is so. A key is on
+    /// Deletes the row, entries and timers of a key if an erasure covers it, and returns whether that is so. A key is on
     /// hold until its erasure is recorded, so a state that has missed that record has no newer row.
     fn erase_state(
         &mut self,
@@ -182,7 +185,9 @@ impl StateMachine {
             return Ok(false);
         }
         let write = RowWrite::new(&row, Bytes::new()).map_err(|_| Refused::Malformed)?;
-        if let Some(totals) = &mut group_mut(&mut self.groups, group)?.state {
+        let found = group_mut(&mut self.groups, group)?;
+        found.large_states.note(&key, &write.row);
+        if let Some(totals) = &mut found.state {
             totals.count(&key, &write, 0);
         }
         keyed_state::write_row(group, key, write, &[], effects);
