@@ -119,6 +119,13 @@ fn case(kind: DataKind) -> Case {
             content: Content::Address,
             limit: Limit::Share("state of customers"),
         },
+        // The search of the files finds the address in the entry.
+        DataKind::Entries => Case {
+            plant: |shop, sample| shop.handle(sample, "entry"),
+            read: |_| "state ls customers".to_owned(),
+            content: Content::OnlyKey,
+            limit: Limit::Share("state of customers"),
+        },
         DataKind::Timers => Case {
             plant: handled,
             read: |_| "state ls customers --timers".to_owned(),

@@ -7,7 +7,7 @@ use tidings::prelude::*;
 struct Moved {
     customer: String,
     address: String,
-    /// `fatal` and `fail` make the handler fail.
+    /// `fatal` and `fail` make the handler fail, and `entry` makes it write an entry.
     ending: String,
 }
 
@@ -17,6 +17,8 @@ struct Sent {
     customer: String,
     address: String,
 }
+
+const ADDRESSES: Map<String, String> = Map::new("addresses");
 
 pub(crate) struct Customers;
 
@@ -38,6 +40,9 @@ impl Customers {
         match ending.as_str() {
             "fatal" => return Err(Failure::fatal(format!("nobody lives at {address}"))),
             "fail" => Err(format!("cannot reach {address}"))?,
+            "entry" => {
+                cx.map(ADDRESSES).insert(&customer, &address);
+            }
             _ => {}
         }
         // A state of this size is compressed.

@@ -22,8 +22,9 @@ use tidings_types::id::{GroupId, NodeId, ProcessId, ProducerId, Sequence, Token,
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart, PoisonEvent};
+use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::layout::row::{Row, RowTimer, row_hash};
+use tidings_types::layout::row::{MapTotals, Row, RowTimer, row_hash};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::timer::EXPIRY_TYPE;
@@ -295,15 +296,35 @@ impl Attacker<'_> {
             token: token.into(),
             name: self.pick(&["t", RowTimer::EXPIRY]).to_owned(),
         });
-        let valid = Row { version: 1, timers: timers.collect(), state: Bytes::from_static(b"1") };
-        let row = match self.byte() % 5 {
+        let mut valid = Row {
+            version: 1,
+            timers: timers.collect(),
+            state: Bytes::from_static(b"1"),
+            ..Row::default()
+        };
+        let choice = self.byte();
+        let mut entries = EntryWrites::default();
+        if choice >= 128 {
+            let entry = Entry { version: 1, json: Bytes::from_static(b"1") };
+            let map = self.pick(&["m", "n", ""]);
+            let name = self.pick(&["a", "b"]).to_owned();
+            entries.clears_all = self.byte() == 1;
+            entries.set(map, name, (self.byte() != 1).then_some(entry));
+            valid.revision = Some(Revision::after(None, &entries));
+            valid.maps = vec![MapTotals {
+                name: "m".to_owned(),
+                n_entries: self.number(),
+                n_bytes: u64::MAX,
+            }];
+        }
+        let row = match choice % 5 {
             0 => Some(valid.encode()),
             1 => Some(Bytes::new()),
             2 => Some(Bytes::copy_from_slice(self.choices)),
             3 => None,
             _ => return None,
         };
-        Some(Box::new(StateChange { key, seen, n_events, row }))
+        Some(Box::new(StateChange { key, seen, n_events, row, entries }))
     }
 
     fn outcome(&mut self, group: GroupId, delivery: &Delivery) -> Outcome {

@@ -199,6 +199,8 @@ pub enum BadMessage {
     InvalidSection,
     #[error("the new row of a key is invalid: {0}")]
     InvalidRow(Malformed),
+    #[error("the new entries of a key exceed the limits of maps, names or values")]
+    InvalidEntries,
     #[error("the uncompressed events and rows of a message exceed {FRAME_BYTES_MAX} bytes")]
     TooLarge,
     #[error(

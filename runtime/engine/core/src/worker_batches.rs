@@ -25,6 +25,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{
@@ -185,9 +186,9 @@ impl WorkerBatches {
         self.rest.iter()
     }
 
-    /// Sets the row that the running event of a stateful group leaves if it succeeds.
-    pub fn change_row(&mut self, row: Bytes) {
-        self.run.change_row(row);
+    /// Sets the row that the running event of a stateful group leaves if it succeeds, and its writes to entries.
+    pub fn change_row(&mut self, row: Bytes, entries: EntryWrites) {
+        self.run.change_row(row, entries);
     }
 
     /// Takes the result of the event that has run longest.

@@ -66,7 +66,7 @@ impl<R> From<Input<R>> for NodeInput<R> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateEdit {
     pub key: Bytes,
-    /// The new state as JSON, with the version of its type. The timers stay. `None` removes state and timers.
+    /// The new state as JSON, with the version of its type. Timers and entries stay. `None` removes all three.
     pub state: Option<(u32, Bytes)>,
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct Claims {
 }
 
 impl Screened {
-    /// Checks all events and rows of a message. It decompresses at most [`FRAME_BYTES_MAX`].
+    /// Checks all events, rows and entries of a message. It decompresses at most [`FRAME_BYTES_MAX`].
     pub fn new(message: Message) -> Self {
         Self { findings: screen(&message), message }
     }
@@ -89,6 +89,10 @@ fn screen_outcomes<'a>(
         if let Some(row) = change.and_then(|change| change.row.as_ref()) {
             count(row_bytes(row))?;
             Row::parse(row.clone()).map_err(BadMessage::InvalidRow)?;
+        }
+        if let Some(StateChange { entries, .. }) = change {
+            count(entries.n_bytes())?;
+            entries.check().map_err(|_| BadMessage::InvalidEntries)?;
         }
     }
     Ok(findings)

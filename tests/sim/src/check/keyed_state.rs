@@ -73,7 +73,7 @@ fn parse(row: &Bytes) -> Row {
 }
 
 fn edited(row: &Bytes, edit: &StateEdit) -> Bytes {
-    let set = |(version, state)| Row { version, state, timers: parse(row).timers }.encode();
+    let set = |(version, state)| Row { version, state, ..parse(row) }.encode();
     edit.state.clone().map(set).unwrap_or_default()
 }
 
@@ -284,6 +284,7 @@ impl KeyedState {
                 .map(|(key, row)| (key.len() + parse(row).n_bytes()) as u64)
                 .sum(),
             n_timers: timers.len() as u64,
+            n_entries: 0,
         };
         if totals != Some(counted) {
             return Err(format!("I24: the totals are {totals:?}, but the rows have {counted:?}"));

@@ -6,6 +6,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node_core::StateEdit;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, RowTimer, row_hash};
 use tidings_types::limits::COMPRESSED_BYTES_MIN;
@@ -83,7 +84,7 @@ impl Simulation {
         let changed = has_run.then(|| self.next_row(&delivery).replacing(&row_of(&delivery)));
         let left = changed.flatten().unwrap_or_else(|| seen.clone());
         if let Some(worker) = self.worker(at, key).filter(|_| left != seen) {
-            worker.batches.change_row(left.clone());
+            worker.batches.change_row(left.clone(), EntryWrites::default());
         }
         if !result.is_success() {
             return;

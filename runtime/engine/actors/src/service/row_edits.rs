@@ -5,8 +5,9 @@ use std::time::Duration;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::backoff::Backoff;
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::entries::{BadEntry, EntryWrites, Revision};
 use tidings_types::layout::row::{Row, RowTimer};
-use tidings_types::limits::{KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
+use tidings_types::limits::{KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::timer::FiredTimer;
 
 /// The delays for an event whose state this process cannot read. The first ones are short, because during a
@@ -15,9 +16,13 @@ const UNREADABLE: Backoff = Backoff::new(Duration::from_millis(100), Duration::f
 
 /// The calls of a handler, in their order. Allocates nothing while it is empty.
 #[derive(Debug, Default)]
-pub struct RowEdits(Vec<RowEdit>);
+pub struct RowEdits {
+    edits: Vec<RowEdit>,
+    /// The writes to the maps of the key.
+    pub entries: EntryWrites,
+}
 
-/// One change of the timers, or the deletion of the state.
+/// One change of the timers, or the deletion of the state with its timers and entries.
 #[derive(Debug)]
 pub enum RowEdit {
     /// Sets a timer to a wall time, in milliseconds since 1970.
@@ -37,20 +42,27 @@ pub enum RowEdit {
 
 impl RowEdits {
     pub fn push(&mut self, edit: RowEdit) {
-        self.0.push(edit);
+        if matches!(edit, RowEdit::Delete) {
+            self.entries.clear_all();
+        }
+        self.edits.push(edit);
     }
 
     pub fn deletes(&self) -> bool {
-        self.0.iter().any(|edit| matches!(edit, RowEdit::Delete))
+        self.edits.iter().any(|edit| matches!(edit, RowEdit::Delete))
     }
 
     pub fn sets_timer(&self) -> bool {
-        self.0.iter().any(|edit| matches!(edit, RowEdit::SetTimer { .. }))
+        self.edits.iter().any(|edit| matches!(edit, RowEdit::SetTimer { .. }))
     }
 
-    /// Changes the timers of a row. `token` gives the token of new timers. The error is the text for a dead letter.
-    pub fn apply(self, row: &mut Row, token: impl Fn() -> u64) -> Result<(), String> {
-        for edit in self.0 {
+    /// Changes the timers and the revision of a row. `token` gives the token of new timers. Returns the writes to report
+    /// with the row, which are empty if no entry changes.
+    ///
+    /// # Errors
+    /// The text for a dead letter, if a limit is exceeded.
+    pub fn apply(self, row: &mut Row, token: impl Fn() -> u64) -> Result<EntryWrites, String> {
+        for edit in self.edits {
             let (name, due_ms) = match edit {
                 RowEdit::SetTimer { name, due_ms } => (checked(name)?, Some(due_ms)),
                 RowEdit::CancelTimer { name } => (checked(name)?, None),
@@ -64,12 +76,41 @@ impl RowEdits {
             row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(), name }));
         }
         match row.timers.len() {
-            0..=KEY_TIMERS_MAX => Ok(()),
+            0..=KEY_TIMERS_MAX => revise(row, self.entries).map_err(|error| error.to_string()),
             n_timers => {
                 Err(format!("{n_timers} timers exceed the limit of {KEY_TIMERS_MAX} per key"))
             }
         }
     }
+}
+
+/// Gives a row the revision that follows these writes, and returns the writes that can change something.
+fn revise(row: &mut Row, mut writes: EntryWrites) -> Result<EntryWrites, BadEntry> {
+    writes.check()?;
+    // Only the revision tells that a key has no entries: the maps of a row lack the earlier writes of its batch.
+    if row.revision.is_none() {
+        writes.clears_all = false;
+        for of_map in writes.maps.values_mut() {
+            of_map.clears = false;
+            of_map.entries.retain(|_, entry| entry.is_some());
+        }
+    }
+    writes.maps.retain(|_, of_map| of_map.clears || !of_map.entries.is_empty());
+    if writes.is_empty() {
+        return Ok(writes);
+    }
+    row.maps.retain(|totals| !writes.hides(&totals.name));
+    let new_maps = writes.maps.iter().filter(|(map, of_map)| {
+        row.maps.iter().all(|totals| totals.name != **map)
+            && of_map.entries.values().any(Option::is_some)
+    });
+    let n_maps = row.maps.len() + new_maps.count();
+    if n_maps > KEY_MAPS_MAX {
+        return Err(BadEntry::TooManyMaps { n_maps });
+    }
+    row.revision =
+        if writes.maps.is_empty() { None } else { Some(Revision::after(row.revision, &writes)) };
+    Ok(writes)
 }
 
 fn checked(name: String) -> Result<String, String> {
@@ -112,4 +153,63 @@ pub fn unreadable_state(delivery: &Delivery, error: &str) -> DeliveryResult {
     );
     let after = UNREADABLE.delay_after(delivery.attempt - 1);
     DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::layout::entries::Entry;
+    use tidings_types::layout::row::MapTotals;
+
+    use super::*;
+
+    fn inserting(map: &str) -> RowEdits {
+        let mut edits = RowEdits::default();
+        edits.entries.set(map, "a".to_owned(), Some(Entry { version: 1, json: "1".into() }));
+        edits
+    }
+
+    fn deleting() -> RowEdits {
+        let mut edits = inserting("m");
+        edits.push(RowEdit::Delete);
+        edits
+    }
+
+    #[test]
+    fn each_change_advances_the_revision_and_a_deletion_ends_it() {
+        let mut row = Row::default();
+        let numbers = [(); 2].map(|()| {
+            assert_eq!(inserting("m").apply(&mut row, || 0), Ok(inserting("m").entries));
+            row.revision.unwrap().number
+        });
+        assert_eq!(numbers[0].wrapping_add(1), numbers[1]);
+        let before = row.clone();
+        assert!(RowEdits::default().apply(&mut row, || 0).unwrap().is_empty());
+        assert_eq!(row, before);
+        assert!(deleting().apply(&mut row, || 0).unwrap().clears_all);
+        assert_eq!(row, Row::default());
+    }
+
+    #[test]
+    fn removals_change_nothing_in_a_key_without_entries() {
+        let mut edits = deleting();
+        edits.entries.clear("m");
+        edits.entries.set("other", "a".to_owned(), None);
+        let mut row = Row::default();
+        assert!(edits.apply(&mut row, || 0).unwrap().is_empty());
+        assert_eq!(row, Row::default());
+    }
+
+    #[test]
+    fn stored_maps_count_towards_the_limit() {
+        let totals = |name: usize| MapTotals { name: name.to_string(), n_entries: 1, n_bytes: 9 };
+        let revision = Some(Revision { number: 1, digest: 1 });
+        let mut row =
+            Row { revision, maps: (0..KEY_MAPS_MAX).map(totals).collect(), ..Row::default() };
+        assert!(inserting("0").apply(&mut row, || 0).is_ok());
+        let error = inserting("new").apply(&mut row, || 0).unwrap_err();
+        assert_eq!(error, "17 maps exceed the limit of 16 per key");
+        let mut edits = inserting("new");
+        edits.entries.clear("0");
+        assert!(edits.apply(&mut row, || 0).is_ok());
+    }
 }

@@ -12,6 +12,7 @@ use tidings_types::event::ID_BYTES;
 use tidings_types::id::{TopicId, WorkerId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::name::TopicName;
 use tidings_types::seam::{Clock, SplitMix};
 use tracing::warn;
@@ -272,9 +273,10 @@ impl WorkerEvents {
         })
     }
 
-    /// Sets the encoded row that the running event of a stateful group leaves, if its result is a success.
-    pub fn change_row(&self, row: Bytes) {
-        self.parts.inbox.with_batches(|batches| batches.change_row(row));
+    /// Sets the encoded row that the running event of a stateful group leaves, and its writes to the entries of its
+    /// key. Both count only if its result is a success.
+    pub fn change_row(&self, row: Bytes, entries: EntryWrites) {
+        self.parts.inbox.with_batches(|batches| batches.change_row(row, entries));
     }
 
     /// Returns the next event without starting it.

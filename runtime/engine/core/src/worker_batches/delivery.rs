@@ -10,6 +10,7 @@ use tidings_types::disk_share::Emission;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::records::{Event, emitted_bytes};
 use tidings_types::layout::row::row_bytes;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
@@ -174,7 +175,7 @@ impl Outcome {
     }
 }
 
-/// The effect of consecutive successes of one key, a *run*, on its row. It is part of the run's last outcome.
+/// The effect of consecutive successes of one key, a *run*, on its row and entries. It is part of the run's last outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateChange {
     pub key: Bytes,
@@ -184,11 +185,16 @@ pub struct StateChange {
     pub n_events: u32,
     /// The new row; `None` if no handler has changed it.
     pub row: Option<Bytes>,
+    /// The writes of all its handlers to the entries of the key. They need a new row.
+    pub entries: EntryWrites,
 }
 
 impl StateChange {
     /// Its size with the uncompressed row, approximately.
     pub fn n_bytes(&self) -> usize {
-        size_of::<Self>() + self.key.len() + self.row.as_deref().map_or(0, row_bytes)
+        size_of::<Self>()
+            + self.key.len()
+            + self.row.as_deref().map_or(0, row_bytes)
+            + self.entries.n_bytes()
     }
 }

@@ -2,12 +2,15 @@
 //!
 //! The leader sends the row with the first event of each key, and each further event sees the row that the
 //! event before it has left. Only the last row of a run is reported, so a hot key costs one row per batch.
+//! The writes to entries add up, and the last write of each entry counts.
 
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::layout::row::{row_bytes, row_hash};
-use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::layout::entries::EntryWrites;
+use tidings_types::layout::row::{has_revision, row_bytes, row_hash};
+use tidings_types::limits::{KEY_MAPS_MAX, TRANSACTION_BYTES_MAX};
 
 use crate::worker_batches::delivery::{Delivery, Outcome, StateChange};
 
@@ -18,10 +21,12 @@ pub(super) struct KeyRun {
     row: Option<Arc<Bytes>>,
     /// The row that the running handler wants to leave.
     new_row: Option<Bytes>,
+    /// The writes of the running handler.
+    new_entries: EntryWrites,
     /// Whether the next success may continue the run of the last outcome.
     is_open: bool,
-    /// Bytes of the events that the run has emitted.
-    emitted_bytes: usize,
+    /// Bytes of the events that the run has emitted, and of the entries that it has written.
+    added_bytes: usize,
 }
 
 impl KeyRun {
@@ -36,8 +41,9 @@ impl KeyRun {
         }
     }
 
-    pub(super) fn change_row(&mut self, row: Bytes) {
+    pub(super) fn change_row(&mut self, row: Bytes, entries: EntryWrites) {
         self.new_row = Some(row);
+        self.new_entries = entries;
     }
 
     /// Adds the change of the run to a success, and takes it from the `previous` outcome, which is not reported
@@ -49,25 +55,44 @@ impl KeyRun {
         outcome: &mut Outcome,
     ) {
         let new_row = self.new_row.take();
+        let mut entries = mem::take(&mut self.new_entries);
         let Some(seen) = delivery.row.as_deref().filter(|_| outcome.result.is_success()) else {
             return;
         };
+        // A later event of the run may give the row a revision again, and the leader would keep the old entries.
+        if has_revision(seen) && new_row.as_ref().is_some_and(|row| !has_revision(row)) {
+            entries.clear_all();
+        }
         let row_bytes = row_bytes(new_row.as_ref().unwrap_or(seen));
-        let emitted_bytes = self.emitted_bytes + outcome.result.n_bytes();
-        let fits = self.is_open && row_bytes + emitted_bytes <= TRANSACTION_BYTES_MAX;
-        let continued = previous.filter(|_| fits).and_then(|previous| previous.change.take());
-        self.emitted_bytes =
-            if continued.is_some() { emitted_bytes } else { outcome.result.n_bytes() };
+        let own_bytes = outcome.result.n_bytes() + entries.n_bytes();
+        let fits =
+            self.is_open && row_bytes + self.added_bytes + own_bytes <= TRANSACTION_BYTES_MAX;
+        let continued = previous.filter(|_| fits).and_then(|previous| {
+            previous.change.take_if(|change| n_maps(&change.entries, &entries) <= KEY_MAPS_MAX)
+        });
+        self.added_bytes = own_bytes + if continued.is_some() { self.added_bytes } else { 0 };
         let mut change = continued.unwrap_or_else(|| {
             let key = Bytes::copy_from_slice(delivery.event.key());
-            Box::new(StateChange { key, seen: row_hash(seen), n_events: 0, row: None })
+            Box::new(StateChange {
+                key,
+                seen: row_hash(seen),
+                n_events: 0,
+                row: None,
+                entries: EntryWrites::default(),
+            })
         });
         change.n_events += 1;
         if let Some(row) = new_row {
             self.row = Some(Arc::new(row.clone()));
             change.row = Some(row);
+            change.entries.append(entries);
         }
         outcome.change = Some(change);
         self.is_open = true;
     }
+}
+
+/// The number of maps that one of the two changes.
+fn n_maps(earlier: &EntryWrites, later: &EntryWrites) -> usize {
+    earlier.maps.len() + later.maps.keys().filter(|map| !earlier.maps.contains_key(*map)).count()
 }

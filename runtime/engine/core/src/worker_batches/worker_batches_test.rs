@@ -6,8 +6,10 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::{Entry, Revision};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::limits::MESSAGE_BYTES_MAX;
+use tidings_types::layout::row::Row;
+use tidings_types::limits::{KEY_MAPS_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -255,4 +257,68 @@ fn each_event_gets_one_outcome_in_order() {
         }
         assert_eq!((n_reported, n_ended), (n_delivered, n_batches), "seed {seed}");
     }
+}
+
+/// What the handler of one event leaves.
+struct Call {
+    row: Bytes,
+    entries: EntryWrites,
+    result: DeliveryResult,
+}
+
+/// A success that sets one entry to a value of this size.
+fn setting(map: &str, name: &str, n_bytes: usize) -> Call {
+    let mut entries = EntryWrites::default();
+    entries.set(map, name.to_owned(), Some(Entry { version: 1, json: vec![b'1'; n_bytes].into() }));
+    let row = Row { revision: Some(Revision::after(None, &entries)), ..Row::default() }.encode();
+    Call { row, entries, result: DeliveryResult::Done }
+}
+
+/// The changes that these calls report for a key that has entries.
+fn changes_of(calls: Vec<Call>) -> Vec<StateChange> {
+    let mut deliveries = batch(&vec!["ann"; calls.len()]);
+    deliveries[0].row = Some(Arc::new(setting("old", "old", 1).row));
+    let mut batches = WorkerBatches::new();
+    batches.deliver(BatchId::new(1), deliveries);
+    for Call { row, entries, result } in calls {
+        batches.next(START, true).unwrap();
+        batches.change_row(row, entries);
+        batches.finish(result, START);
+    }
+    let outcomes = batches.take_report(START).unwrap().outcomes;
+    outcomes.into_iter().filter_map(|outcome| Some(*outcome.change?)).collect()
+}
+
+#[test]
+fn run_has_the_last_write_of_each_entry_and_none_of_a_failure() {
+    let failure = Call { result: failed(), ..setting("m", "c", 1) };
+    let calls = vec![setting("m", "a", 1), setting("m", "b", 1), setting("m", "a", 2), failure];
+    let mut expected = setting("m", "a", 2).entries;
+    expected.append(setting("m", "b", 1).entries);
+    let changes = changes_of(calls);
+    assert_eq!(changes.len(), 1);
+    assert_eq!((changes[0].n_events, &changes[0].entries), (3, &expected));
+}
+
+/// An expiry leaves no row, and the next event of the run writes an entry.
+#[test]
+fn row_without_a_revision_clears_the_entries_before_it() {
+    let expiry =
+        Call { row: Bytes::new(), entries: EntryWrites::default(), result: DeliveryResult::Done };
+    let changes = changes_of(vec![setting("m", "a", 1), expiry, setting("m", "b", 1)]);
+    assert_eq!(
+        changes[0].entries,
+        EntryWrites { clears_all: true, ..setting("m", "b", 1).entries }
+    );
+}
+
+#[test]
+fn run_ends_before_its_entries_exceed_a_limit() {
+    let lengths = |calls: Vec<Call>| -> Vec<usize> {
+        changes_of(calls).iter().map(|change| change.n_events as usize).collect()
+    };
+    let large = (0..5).map(|name| setting("m", &name.to_string(), STATE_BYTES_MAX));
+    assert_eq!(lengths(large.collect()), [3, 2]);
+    let many_maps = (0..=KEY_MAPS_MAX).map(|map| setting(&map.to_string(), "a", 1));
+    assert_eq!(lengths(many_maps.collect()), [KEY_MAPS_MAX, 1]);
 }

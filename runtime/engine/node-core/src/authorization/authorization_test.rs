@@ -8,6 +8,7 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, WorkerId};
 use tidings_types::layout::command::{CredentialChange, PoisonEvent};
+use tidings_types::layout::entries::{Entry, EntryWrites};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder, renumber};
@@ -435,7 +436,13 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
     const STATE_AT: usize = 5;
     let send = |row: Bytes, n_rows| {
         let mut message = report(OWN, &vec![DeliveryResult::Done; n_rows]);
-        let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: Some(row) };
+        let change = StateChange {
+            key: "k".into(),
+            seen: 0,
+            n_events: 1,
+            row: Some(row),
+            entries: EntryWrites::default(),
+        };
         if let ToLeader::Report { report, .. } = &mut message {
             report.outcomes.iter_mut().for_each(|it| it.change = Some(Box::new(change.clone())));
         }
@@ -449,6 +456,25 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
         assert!(matches!(refusal, Some(BadMessage::InvalidRow(_))), "{refusal:?}");
     }
     assert_eq!(send(row, 8), Some(BadMessage::TooLarge));
+}
+
+#[test]
+fn entries_keep_their_limits() {
+    let send = |map: &str, n_entries: usize, n_bytes: usize| {
+        let mut entries = EntryWrites::default();
+        let entry = Entry { version: 1, json: vec![b'1'; n_bytes].into() };
+        (0..n_entries).for_each(|name| entries.set(map, name.to_string(), Some(entry.clone())));
+        let mut message = report(OWN, &[DeliveryResult::Done]);
+        let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: None, entries };
+        if let ToLeader::Report { report, .. } = &mut message {
+            report.outcomes[0].change = Some(Box::new(change));
+        }
+        Cluster::new().pass(message).err()
+    };
+    assert_eq!(send("m", 1, STATE_BYTES_MAX), None);
+    assert_eq!(send("m", 1, STATE_BYTES_MAX + 1), Some(BadMessage::InvalidEntries));
+    assert_eq!(send(&"m".repeat(300), 1, 1), Some(BadMessage::InvalidEntries));
+    assert_eq!(send("m", 8, STATE_BYTES_MAX), Some(BadMessage::TooLarge));
 }
 
 #[test]

@@ -101,7 +101,11 @@ impl GroupDispatcher {
             Some(timers) if timers.awaits(&result) => {
                 timers.end_read(result, &self.scheduler.held_keys, step)
             }
-            _ => self.scheduler.end_row_read(result, step),
+            _ => {
+                if let Some(entry_sizes) = self.scheduler.end_row_read(result, step) {
+                    self.commits.end_measuring(entry_sizes);
+                }
+            }
         }
     }
 
@@ -153,7 +157,10 @@ impl GroupDispatcher {
         if is_served && may_read {
             self.scheduler.request_loads(step);
         }
-        self.scheduler.request_rows(rest.unread, step);
+        if self.scheduler.can_read_rows(step) {
+            let entries = self.commits.start_measuring();
+            self.scheduler.request_rows(rest.unread, entries, step);
+        }
         self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
         self.gaps.propose(SkipCause::Gap, step);

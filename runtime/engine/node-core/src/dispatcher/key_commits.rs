@@ -7,13 +7,16 @@
 //! - Its events are the next unsettled events of the key.
 //! - The committed row is the row that the first handler has seen.
 //! - The key has no other proposal.
-//! - Its row does not grow, or the group has [room](super::state_room).
+//! - Its row and its entries do not grow, or the group has [room](super::state_room).
 //!
 //! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
 //! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen.
 //!
 //! A key is [locked](Scheduler::lock_key) while it has an outcome or an edit that is not committed.
+//!
+//! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
+//! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
 
 #![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
 
@@ -27,11 +30,15 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::Token;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::store_key;
+use tidings_types::layout::entry_change::replaced_entries;
 use tidings_types::layout::key_transactions::{
     KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
 };
-use tidings_types::layout::row::{Row, row_hash};
-use tidings_types::limits::{GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, SECTION_BYTES_MAX};
+use tidings_types::layout::row::{MapTotals, Row, row_hash};
+use tidings_types::limits::{
+    GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, ROW_READ_ENTRIES_MAX, SECTION_BYTES_MAX,
+};
 use tidings_types::offset::GroupEpoch;
 
 use crate::dispatcher::in_flight::MemberBatch;
@@ -58,9 +65,13 @@ const SECTION_BYTES_TARGET: usize = 96 << 10;
 pub(super) struct KeyCommits {
     /// The locked keys, by their hashes.
     keys: HashMap<u64, HeldKey>,
-    /// The keys without a proposal, oldest first.
+    /// The keys that need a verdict, oldest first.
     due: VecDeque<u64>,
-    /// The size of all rows and emitted events.
+    /// The keys that wait for a read of their entries' sizes.
+    unmeasured: VecDeque<Unmeasured>,
+    /// The keys in the current read, in the order of their entries.
+    measuring: Vec<Measuring>,
+    /// The size of all rows, entries and emitted events.
     n_bytes: usize,
     n_sections_in_flight: usize,
     /// The time before which nothing is proposed.
@@ -88,6 +99,23 @@ struct HeldResult {
     batch: MemberBatch,
     result: DeliveryResult,
     change: Option<Box<StateChange>>,
+    /// The sizes of the first [entries that the change replaces](replaced_entries).
+    old_sizes: Vec<u32>,
+}
+
+/// A key whose first run lacks sizes.
+#[derive(Debug)]
+struct Unmeasured {
+    hash: u64,
+    /// The maps of its committed row.
+    maps: Vec<MapTotals>,
+}
+
+/// The part of one key in a read of sizes.
+#[derive(Debug)]
+struct Measuring {
+    hash: u64,
+    n_entries: usize,
 }
 
 /// How a key continues.
@@ -95,6 +123,8 @@ enum Verdict {
     Propose(KeyTransaction, Proposed),
     /// The row of this key must be read first.
     NeedsRow(Bytes),
+    /// The first run must be measured first. The committed row has these maps.
+    NeedsSizes(Vec<MapTotals>),
     /// The scan has not reached its events, or the rest of its run is on its way.
     Wait,
     /// The first result is a failure, which needs no row.
@@ -135,8 +165,12 @@ impl KeyCommits {
             "the proposed sections stay within their limit"
         );
         assert!(
-            self.due.len() + self.n_sections_in_flight <= self.keys.len(),
-            "a locked key is either due or in one proposed section"
+            self.due.len()
+                + self.unmeasured.len()
+                + self.measuring.len()
+                + self.n_sections_in_flight
+                <= self.keys.len(),
+            "a locked key is due, is being measured, or is in one proposed section"
         );
         assert!(self.n_bytes == 0 || !self.keys.is_empty(), "only locked keys take memory");
     }
@@ -206,6 +240,14 @@ impl KeyCommits {
 }
 
 impl HeldKey {
+    /// The last result of its first run.
+    fn end_of_run(&mut self) -> &mut HeldResult {
+        self.results
+            .iter_mut()
+            .find(|held| held.change.is_some())
+            .expect("the verdict has seen a run")
+    }
+
     fn verdict(&self, hash: u64, scheduler: &Scheduler) -> Verdict {
         let Some(first) = self.results.front() else {
             let edit = self.edits.front();
@@ -247,10 +289,20 @@ impl HeldKey {
         if row_hash(row) != change.seen {
             return Verdict::Redeliver { n_events };
         }
-        transaction_of(run, change, row, scheduler).map_or(Verdict::Reject { n_events }, |it| {
-            let growth_bytes = it.growth_bytes();
-            Verdict::Propose(it, Proposed::Run { n_events, growth_bytes })
-        })
+        let old_sizes = run.clone().next_back().map_or(&[][..], |held| held.old_sizes.as_slice());
+        if !change.entries.maps.is_empty()
+            && let Ok(maps) = Row::maps_in(row.clone())
+            && old_sizes.len() < replaced_entries(&maps, &change.entries).count()
+        {
+            return Verdict::NeedsSizes(maps);
+        }
+        transaction_of(run, change, row, old_sizes, scheduler).map_or(
+            Verdict::Reject { n_events },
+            |it| {
+                let growth_bytes = it.growth_bytes();
+                Verdict::Propose(it, Proposed::Run { n_events, growth_bytes })
+            },
+        )
     }
 }
 
@@ -262,15 +314,21 @@ fn is_change_of(change: &StateChange, hash: u64) -> bool {
     }
 }
 
-/// The transaction of a run; `None` if the new row is malformed or the transaction is too large. Our workers keep these
-/// rules.
+/// The transaction of a run; `None` if the new row or its entries are invalid, or the transaction is too large. Our
+/// workers keep these rules, except that only a handler which runs alone knows the number of its key's maps.
 fn transaction_of<'a>(
     run: impl Iterator<Item = &'a HeldResult>,
     change: &StateChange,
     old: &Bytes,
+    old_sizes: &[u32],
     scheduler: &Scheduler,
 ) -> Option<KeyTransaction> {
-    let write = change.row.clone().map(|row| RowWrite::new(old, row)).transpose().ok()?;
+    let StateChange { key, row, entries, .. } = change;
+    let write = match row {
+        Some(row) => Some(RowWrite::with_entries(key, old, row.clone(), entries, old_sizes).ok()?),
+        None if entries.is_empty() => None,
+        None => return None,
+    };
     let mut events = Vec::new();
     let mut emitted = Vec::new();
     for held in run {
@@ -279,7 +337,7 @@ fn transaction_of<'a>(
             emitted.extend_from_slice(sections);
         }
     }
-    let transaction = KeyTransaction { key: change.key.clone(), events, write, emitted };
+    let transaction = KeyTransaction { key: key.clone(), events, write, emitted };
     (transaction.uncompressed_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
 }
 
@@ -342,7 +400,7 @@ impl KeyCommits {
         let result = outcome.result.clone();
         let delivery_id = scheduler.get(id).delivery_id;
         let change = outcome.change.take();
-        let held = HeldResult { id, delivery_id, batch, result, change };
+        let held = HeldResult { id, delivery_id, batch, result, change, old_sizes: Vec::new() };
         self.n_bytes += held.n_bytes();
         self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
         scheduler.await_commit(id, Stage::Reported);
@@ -379,6 +437,10 @@ impl KeyCommits {
                     waiting.push(hash);
                     continue;
                 }
+                Verdict::NeedsSizes(maps) => {
+                    self.unmeasured.push_back(Unmeasured { hash, maps });
+                    continue;
+                }
                 Verdict::Wait => {
                     waiting.push(hash);
                     continue;
@@ -411,6 +473,34 @@ impl KeyCommits {
         self.due.extend(waiting);
         self.propose_section(section, outcome_queue.epoch(), step);
         rest
+    }
+
+    /// The store keys of the entries whose sizes the next read has to find. That read must start now.
+    pub(super) fn start_measuring(&mut self) -> Vec<Bytes> {
+        let mut store_keys = Vec::new();
+        while store_keys.len() < ROW_READ_ENTRIES_MAX
+            && let Some(Unmeasured { hash, maps }) = self.unmeasured.pop_front()
+        {
+            let n_before = store_keys.len();
+            let HeldResult { change, old_sizes, .. } = self.held(hash).end_of_run();
+            let change = change.as_deref().expect("a run ends with its change");
+            let missing = replaced_entries(&maps, &change.entries).skip(old_sizes.len());
+            for (map, name) in missing.take(ROW_READ_ENTRIES_MAX - n_before) {
+                store_keys.push(store_key(&change.key, map, name.as_bytes()));
+            }
+            self.measuring.push(Measuring { hash, n_entries: store_keys.len() - n_before });
+        }
+        store_keys
+    }
+
+    /// Takes the sizes of the first entries of that read. The next verdict asks for the others again.
+    pub(super) fn end_measuring(&mut self, sizes: Vec<u32>) {
+        let mut sizes = sizes.into_iter();
+        for Measuring { hash, n_entries } in mem::take(&mut self.measuring) {
+            self.held(hash).end_of_run().old_sizes.extend(sizes.by_ref().take(n_entries));
+            // This reverses the keys, so the keys that a large run has crowded out of this read precede it in the next.
+            self.due.push_front(hash);
+        }
     }
 
     /// Drops the first results of a key. Their events are delivered again when its row may grow.

@@ -1,5 +1,8 @@
 //! The guarantees of a node beyond its parts. The simulator in `tests/sim` tests the rest.
 
+#[cfg(test)]
+mod entries_test;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,13 @@
-//! The reads of a stateful group: the rows of its next keys, and its timers that are due.
+//! The reads of a stateful group: the rows of its next keys, the sizes of entries, and its timers that are due.
 
 use bytes::Bytes;
 use tidings_store::{Store, StoreError};
 use tidings_types::id::GroupId;
 use tidings_types::limits::{ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_STEP_BYTES, TIMER_STEP_EVENTS};
 use tidings_types::store::{KeyRange, Table};
+
+/// The keys in one piece of a read. The size of their values is not known before.
+const PIECE_KEYS: usize = 4 * ROW_READ_BYTES / STATE_BYTES_MAX;
 
 /// A request of the dispatcher to the store. Each request has exactly one result.
 #[derive(Clone, Debug)]
@@ -18,8 +21,13 @@ pub struct StoreRead {
 /// The content of a [`StoreRead`].
 #[derive(Clone, Debug)]
 pub enum StoreQuery {
-    /// The first of these keys, each with its row, up to [`ROW_READ_BYTES`]. A missing row has no bytes.
-    Rows(Vec<Bytes>),
+    /// The first of these keys, each with its row, and the sizes of the first of these entries, each up to
+    /// [`ROW_READ_BYTES`]. A missing row has no bytes.
+    Rows {
+        keys: Vec<Bytes>,
+        /// The store keys of the entries.
+        entries: Vec<Bytes>,
+    },
     /// The first [`TIMER_STEP_EVENTS`] of the index of timers, as far as they are due at this wall time, and the
     /// next timer if that is all of them.
     Timers { until_ms: u64 },
@@ -32,26 +40,31 @@ pub(crate) struct StoreResult {
     pub(crate) id: u64,
     /// Keys and values, or the text of an error.
     pub(crate) rows: Result<Vec<(Bytes, Bytes)>, String>,
+    /// The size of the value of each entry that was read; 0 if it does not exist. Empty after an error.
+    pub(crate) entry_sizes: Vec<u32>,
 }
 
 impl StoreRead {
     pub(super) fn run(self, store: &Store) -> StoreResult {
         let Self { group, id, query } = self;
+        let mut entry_sizes = Vec::new();
         let rows = match query {
-            StoreQuery::Rows(keys) => read_rows(store, group, &keys),
+            StoreQuery::Rows { keys, entries } => read_rows(store, group, &keys).and_then(|rows| {
+                entry_sizes = read_entry_sizes(store, group, &entries)?;
+                Ok(rows)
+            }),
             StoreQuery::Timers { until_ms } => read_timers(store, group, until_ms),
         };
-        StoreResult { group, id, rows: rows.map_err(|error| error.to_string()) }
+        StoreResult { group, id, rows: rows.map_err(|error| error.to_string()), entry_sizes }
     }
 }
 
-/// Reads the rows of the first of these keys. The size of rows is not known before, so the keys are read in pieces.
+/// Reads the rows of the first of these keys.
 fn read_rows(
     store: &Store,
     group: GroupId,
     keys: &[Bytes],
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-    const PIECE_KEYS: usize = 4 * ROW_READ_BYTES / STATE_BYTES_MAX;
     let mut rows = Vec::with_capacity(keys.len());
     let mut n_bytes = 0;
     for piece in keys.chunks(PIECE_KEYS) {
@@ -63,6 +76,27 @@ fn read_rows(
         }
     }
     Ok(rows)
+}
+
+/// Reads the sizes of the first of these entries.
+fn read_entry_sizes(
+    store: &Store,
+    group: GroupId,
+    store_keys: &[Bytes],
+) -> Result<Vec<u32>, StoreError> {
+    let mut sizes = Vec::with_capacity(store_keys.len());
+    let mut n_bytes = 0;
+    for piece in store_keys.chunks(PIECE_KEYS) {
+        for value in store.get(Table::Entries(group), piece)?.value {
+            let size = value.map_or(0, |value| value.len());
+            sizes.push(u32::try_from(size).expect("an entry is small"));
+            n_bytes += size;
+        }
+        if n_bytes >= ROW_READ_BYTES {
+            break;
+        }
+    }
+    Ok(sizes)
 }
 
 fn read_timers(

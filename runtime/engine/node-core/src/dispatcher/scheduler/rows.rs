@@ -141,16 +141,24 @@ impl Scheduler {
         self.place_hash(hash);
     }
 
-    /// Reads the rows of these locked keys, and of the oldest keys that wait for their row, unless a read is
-    /// under way.
+    /// Whether a read of rows can start now.
+    pub(in crate::dispatcher) fn can_read_rows(&self, step: &StepContext<'_>) -> bool {
+        self.rows.as_ref().is_some_and(|rows| rows.reader.is_free(step))
+    }
+
+    /// Reads the rows of these locked keys and of the oldest keys that wait for their row, and the sizes of the entries
+    /// with these store keys.
+    ///
+    /// # Panics
+    /// Unless a read [can start](Scheduler::can_read_rows).
     pub(in crate::dispatcher) fn request_rows(
         &mut self,
         locked: Vec<(u64, Bytes)>,
+        entries: Vec<Bytes>,
         step: &mut StepContext<'_>,
     ) {
-        let Some(rows) = self.rows.as_ref().filter(|rows| rows.reader.is_free(step)) else {
-            return;
-        };
+        let rows = self.rows.as_ref().filter(|rows| rows.reader.is_free(step));
+        let rows = rows.expect("the caller has checked that a read can start");
         // Slow handlers can hold all the memory. Free workers then still get a few keys.
         let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
         let has_room =
@@ -165,20 +173,21 @@ impl Scheduler {
         let waiting = waiting.take_while(|_| has_room);
         let wanted = locked.into_iter().chain(waiting.filter_map(describe));
         let (hashes, keys): (Vec<_>, Vec<_>) = wanted.take(ROW_READ_KEYS_MAX).unzip();
-        if let Some(rows) = self.rows.as_mut().filter(|_| !keys.is_empty()) {
+        if let Some(rows) = self.rows.as_mut().filter(|_| !keys.is_empty() || !entries.is_empty()) {
             rows.reading = hashes;
-            rows.reader.read(StoreQuery::Rows(keys), step);
+            rows.reader.read(StoreQuery::Rows { keys, entries }, step);
         }
     }
 
-    /// Takes the result of a read, if it is the current read of rows.
+    /// Takes the result of a read, if it is the current read of rows. Then it returns the sizes of the entries.
     pub(in crate::dispatcher) fn end_row_read(
         &mut self,
-        result: StoreResult,
+        mut result: StoreResult,
         step: &mut StepContext<'_>,
-    ) {
-        let Some(rows) = self.rows.as_mut() else { return };
-        let Some(found) = rows.reader.end_read(result, step) else { return };
+    ) -> Option<Vec<u32>> {
+        let entry_sizes = mem::take(&mut result.entry_sizes);
+        let rows = self.rows.as_mut()?;
+        let found = rows.reader.end_read(result, step)?;
         for (hash, (key, row)) in mem::take(&mut rows.reading).into_iter().zip(found) {
             if let Some(rows) = &mut self.rows
                 && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
@@ -187,6 +196,7 @@ impl Scheduler {
                 self.place_hash(hash);
             }
         }
+        Some(entry_sizes)
     }
 
     /// When a read that has failed is repeated.
