@@ -23,13 +23,19 @@ pub mod records;
 
 pub mod reply;
 
+pub mod ask;
+
 pub mod dead_letter;
 
 pub mod acks;
 
 pub mod transaction;
 
+pub mod entries;
+
 pub mod row;
+
+pub mod entry_change;
 
 pub mod key_transactions;
 
