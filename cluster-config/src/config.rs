@@ -98,6 +98,10 @@ pub struct NodeConfig {
     /// How often the node checks all its files for damage.
     #[serde(with = "value")]
     pub scrub_interval: Duration,
+    /// Bytes of memory for the write buffer and the cache of the store. 0: an eighth of the machine's memory, from
+    /// 160 MiB to 2 GiB.
+    #[serde(with = "value")]
+    pub store_memory: u64,
 }
 
 /// The nodes that start together, and how they know each other.
@@ -601,6 +605,7 @@ impl Default for NodeConfig {
             data_dir,
             drain_timeout: DRAIN_TIMEOUT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
+            store_memory: 0,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
+use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES, STORE_MEMORY_BYTES_MIN};
 
 use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
@@ -19,6 +19,7 @@ const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// The smallest limit on retained bytes. The log is purged in steps of about a segment, so a smaller limit would save
 /// no space.
 const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
+const STORE_MEMORY_MIN: u64 = STORE_MEMORY_BYTES_MIN as u64;
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// All violated rules, each with the key to change.
@@ -63,6 +64,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         "node.scrub_interval",
         config.node.scrub_interval >= SCRUB_INTERVAL_MIN,
         too_short(config.node.scrub_interval, SCRUB_INTERVAL_MIN),
+    );
+    check(
+        "node.store_memory",
+        config.node.store_memory == 0 || config.node.store_memory >= STORE_MEMORY_MIN,
+        too_small(config.node.store_memory, STORE_MEMORY_MIN),
     );
     let retention = &config.retention;
     check(

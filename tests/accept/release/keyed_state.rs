@@ -102,7 +102,8 @@ fn kill_and_revive_leader(cluster: &Cluster) -> (Duration, Duration) {
 #[ignore = "release"]
 fn two_million_keys_cost_little_memory_and_no_failover_time() {
     let n_keys = by_profile(16_000, 2_000_000);
-    let cluster = Cluster::of_test_nodes("profiles", &[]);
+    // By default, the store would take more on a large machine.
+    let cluster = Cluster::of_test_nodes("profiles", &[("TIDINGS_NODE__STORE_MEMORY", "160MiB")]);
     let empty = Figures::measure(&cluster, "empty");
 
     let began = Instant::now();

@@ -143,11 +143,15 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The default time in which the bytes of an erasure leave the files of a node.
 pub const WIPE_WITHIN: Duration = Duration::from_secs(3_600);
-/// The size at which the write buffer of the store is flushed.
+/// The size at which the write buffer of the smallest store is flushed. A node with more memory has a larger store.
 pub const STORE_FLUSH_BYTES: usize = 32 << 20;
-/// The bytes in the write buffer of its store at which a follower takes no more entries. From half of it on, the leader
-/// slows down the writers of many rows.
+/// The bytes in the write buffer of the smallest store at which a follower takes no more entries. From half of it on,
+/// the leader slows down the writers of many rows.
 pub const STORE_BUFFER_BYTES_MAX: usize = 128 << 20;
+/// The memory for the pages of the smallest store's file.
+pub const STORE_CACHE_BYTES: usize = 32 << 20;
+/// The most memory that the smallest store takes for its write buffer and its cache.
+pub const STORE_MEMORY_BYTES_MIN: usize = STORE_BUFFER_BYTES_MAX + STORE_CACHE_BYTES;
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
 /// Checkpoints that the log can be purged up to. Older checkpoints are thinned out.

@@ -62,6 +62,7 @@ use crate::handle::NodeHandle;
 use crate::handle::parts::ServerParts;
 use crate::instances::port;
 use crate::lifecycle::wiring::{NodeSetup, OpenReplica, wait_for_leaving, wire};
+use crate::machine::store_sizes::StoreSizes;
 use crate::machine::threads::NodeThreads;
 use crate::observer::Observer;
 use crate::peers::watchdog::hand_over_while_stuck;
@@ -97,6 +98,8 @@ pub struct NodeOptions {
     pub drain_timeout: Duration,
     /// Bytes of events that this node holds for delivery while it leads.
     pub payload_bytes: usize,
+    /// Bytes of memory for the write buffer and the cache of the store; `None` for a part of the machine's memory.
+    pub store_memory_bytes: Option<usize>,
     /// When events are deleted.
     pub retention: Retention,
     /// The time in which the bytes of an erasure should leave the files.
@@ -156,6 +159,7 @@ impl NodeOptions {
             test_clock: None,
             drain_timeout: DRAIN_TIMEOUT,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            store_memory_bytes: None,
             retention: Retention::FOREVER,
             wipe_within: WIPE_WITHIN,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
@@ -533,12 +537,17 @@ fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartErr
     let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
 
     let timeouts = timeouts(options.relaxed);
+    let StoreSizes { flush_bytes, buffer_bytes_max, cache_bytes } =
+        options.store_memory_bytes.map_or_else(StoreSizes::of_machine, StoreSizes::within);
     let replica_options = ReplicaOptions::new(identity.node, seed);
     let replica_options = ReplicaOptions {
         timeouts,
         retention: options.retention,
         wipe_within: options.wipe_within,
         version_max: options.version_max,
+        flush_bytes,
+        buffer_bytes_max,
+        cache_bytes,
         ..replica_options
     };
     let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };

@@ -53,6 +53,7 @@ impl Server {
             proxies: cluster.proxies.clone(),
             certs: cluster.certs.clone(),
         });
+        let store_memory_bytes = usize::try_from(config.node.store_memory).unwrap_or(usize::MAX);
         let recorder = Arc::<Recorder>::default();
         let mut options = NodeOptions {
             node,
@@ -66,6 +67,7 @@ impl Server {
             relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
             drain_timeout: config.node.drain_timeout,
             payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
+            store_memory_bytes: (store_memory_bytes > 0).then_some(store_memory_bytes),
             retention: Retention { age, bytes, idle_group, archive_after },
             wipe_within,
             scrub_interval: config.node.scrub_interval,

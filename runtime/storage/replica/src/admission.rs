@@ -13,6 +13,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::STORE_BUFFER_BYTES_MAX;
 
 use crate::disk_health::BufferLevel;
 use crate::interface::Proposal;
@@ -127,8 +128,10 @@ pub(crate) struct BufferShares {
 }
 
 impl BufferShares {
-    pub(crate) const fn new(buffer_bytes_max: usize) -> Self {
-        Self { allowance_bytes: buffer_bytes_max / ALLOWANCE_FRACTION, written: BTreeMap::new() }
+    pub(crate) fn new(buffer_bytes_max: usize) -> Self {
+        // The buffer that is high may belong to a follower with the smallest store.
+        let allowance_bytes = buffer_bytes_max.min(STORE_BUFFER_BYTES_MAX) / ALLOWANCE_FRACTION;
+        Self { allowance_bytes, written: BTreeMap::new() }
     }
 
     /// Whether a proposal may pass now. Once a group has to wait, all its outcomes wait, which keeps their order.

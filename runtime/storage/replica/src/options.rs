@@ -5,8 +5,8 @@ use std::time::Duration;
 use tidings_types::disk_share::ShareLimits;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
-    SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX,
-    WIPE_WITHIN,
+    SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_CACHE_BYTES, STORE_FLUSH_BYTES,
+    TAIL_PINNED_BYTES_MAX, WIPE_WITHIN,
 };
 use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
@@ -42,8 +42,11 @@ pub struct ReplicaOptions {
     /// The size at which the write buffer of the store is flushed.
     pub flush_bytes: usize,
     /// The size of the write buffer at which a follower refuses entries. From half of it on, a leader slows down the
-    /// writers of many rows. At least twice `flush_bytes`.
+    /// writers of many rows. At least twice `flush_bytes`. It may differ between replicas, which report only how full
+    /// their buffers are.
     pub buffer_bytes_max: usize,
+    /// The memory for the pages of the store's file.
+    pub cache_bytes: usize,
     /// The limits for a disk with these spare bytes. A simulation scales them down to the size of its events.
     pub share_limits: fn(u64) -> ShareLimits,
 }
@@ -101,6 +104,7 @@ impl ReplicaOptions {
             version_max: ClusterVersion::NEWEST,
             flush_bytes,
             buffer_bytes_max,
+            cache_bytes: STORE_CACHE_BYTES,
             share_limits: ShareLimits::of_spare,
         }
     }

@@ -115,7 +115,7 @@ impl Replica {
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
         let reader = recovered.log.reader();
-        let store = Store::open(reader.clone())?;
+        let store = Store::open_with_cache(reader.clone(), options.cache_bytes)?;
         let (storage, applier) = open(options.node, recovered, &store)?;
         let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
         // A wipe purges its entries. So a later index belongs to another copy of the directory.

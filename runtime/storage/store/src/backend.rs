@@ -14,8 +14,11 @@ use tidings_types::id::ClusterId;
 
 /// The number of pages after which a flush syncs. One large sync would delay the syncs of the log on the same device.
 const SYNC_EVERY_PAGES: usize = (1 << 20) / PAGE_BYTES as usize;
-/// The maximum number of pages that wait: a little more than the pages of one transaction of a flush.
-const UNWRITTEN_PAGES_MAX: usize = (20 << 20) / PAGE_BYTES as usize;
+/// The most pages of rows that one transaction of a flush changes, however large the cache is. At its commit, all of
+/// them wait here.
+pub(crate) const TRANSACTION_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 64 << 20 };
+/// The room for the other pages of a transaction, such as branches.
+const UNWRITTEN_SPARE_BYTES: usize = 4 << 20;
 
 /// One use of a file by redb. Clones share it.
 #[derive(Clone)]
@@ -25,6 +28,8 @@ struct Shared {
     pages: PageFile,
     /// The reader of the log, which remembers the reads that fail.
     reader: Reader,
+    /// The memory that redb may use for the pages of this file.
+    cache_bytes: usize,
     is_writable: AtomicBool,
     is_readable: AtomicBool,
     defers_header: AtomicBool,
@@ -40,14 +45,20 @@ struct Shared {
 }
 
 impl Backend {
-    pub(crate) fn new(pages: PageFile, reader: Reader) -> Self {
-        Self::with(pages, reader, Arc::default())
+    pub(crate) fn new(pages: PageFile, reader: Reader, cache_bytes: usize) -> Self {
+        Self::with(pages, reader, cache_bytes, Arc::default())
     }
 
-    fn with(pages: PageFile, reader: Reader, sync_error: Arc<OnceLock<String>>) -> Self {
+    fn with(
+        pages: PageFile,
+        reader: Reader,
+        cache_bytes: usize,
+        sync_error: Arc<OnceLock<String>>,
+    ) -> Self {
         Self(Arc::new(Shared {
             pages,
             reader,
+            cache_bytes,
             is_writable: true.into(),
             is_readable: true.into(),
             defers_header: false.into(),
@@ -61,7 +72,12 @@ impl Backend {
 
     /// Another use of the same file.
     pub(crate) fn reopen(&self) -> Self {
-        Self::with(self.0.pages.clone(), self.0.reader.clone(), Arc::clone(&self.0.sync_error))
+        let Shared { pages, reader, cache_bytes, sync_error, .. } = &*self.0;
+        Self::with(pages.clone(), reader.clone(), *cache_bytes, Arc::clone(sync_error))
+    }
+
+    pub(crate) fn cache_bytes(&self) -> usize {
+        self.0.cache_bytes
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -106,6 +122,12 @@ impl Backend {
 
     fn unwritten(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NewPage>> {
         self.0.unwritten.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The maximum number of pages that wait: a little more than the pages of one transaction of a flush.
+    fn unwritten_pages_max(&self) -> usize {
+        let transaction_bytes = TRANSACTION_BYTES_MAX.min(self.0.cache_bytes / 2);
+        (transaction_bytes + UNWRITTEN_SPARE_BYTES) / PAGE_BYTES as usize
     }
 
     /// Queues the pages of a write, and returns the number of pages that wait.
@@ -208,7 +230,7 @@ impl redb::StorageBackend for Backend {
         if at == 0 {
             return file.write_header(bytes);
         }
-        let is_full = self.add_unwritten(bytes, at) >= UNWRITTEN_PAGES_MAX;
+        let is_full = self.add_unwritten(bytes, at) >= self.unwritten_pages_max();
         if is_full { self.write_unwritten() } else { Ok(()) }
     }
 }

@@ -24,6 +24,8 @@ pub(crate) const INCOMING_PATH: &str = "store/incoming.redb";
 pub(crate) struct Files {
     /// The log of the same node, for its disk and for its list of damage.
     pub(crate) reader: Reader,
+    /// The memory for the pages of each open file. The kernel caches the files too.
+    cache_bytes: usize,
     /// The file at [`INCOMING_PATH`], if it is open.
     pub(crate) incoming: Option<RowFile>,
     /// The file at [`NEW_PATH`], while the store's file is being rewritten.
@@ -45,14 +47,18 @@ impl FreshCopy {
 }
 
 impl Files {
-    pub(crate) const fn new(reader: Reader) -> Self {
-        Self { reader, incoming: None, copy: None }
+    pub(crate) const fn new(reader: Reader, cache_bytes: usize) -> Self {
+        Self { reader, cache_bytes, incoming: None, copy: None }
+    }
+
+    fn backend_of(&self, pages: PageFile) -> Backend {
+        Backend::new(pages, self.reader.clone(), self.cache_bytes)
     }
 
     /// Opens a file for redb; `None` if it does not exist.
     pub(crate) fn backend(&self, path: &str) -> Result<Option<Backend>, StoreError> {
         match self.reader.disk().open(path) {
-            Ok(file) => Ok(Some(Backend::new(PageFile::new(file), self.reader.clone()))),
+            Ok(file) => Ok(Some(self.backend_of(PageFile::new(file)))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -81,7 +87,7 @@ impl Files {
         disk.make_dir(STORE_DIR)?;
         let pages = PageFile::new(disk.create(path)?);
         disk.sync_dir(STORE_DIR)?;
-        RowFile::create(&Backend::new(pages, self.reader.clone()), batch, coverage)
+        RowFile::create(&self.backend_of(pages), batch, coverage)
     }
 
     pub(crate) fn rename_into_place(&self, path: &str) -> Result<(), StoreError> {

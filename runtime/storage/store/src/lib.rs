@@ -39,6 +39,8 @@ mod store;
 
 mod reads;
 
+mod memory_reads;
+
 mod transfer;
 
 mod rewrite;

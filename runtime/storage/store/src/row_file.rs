@@ -11,10 +11,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
+use tidings_log::page_file::PAGE_BYTES;
 use tidings_types::id::ClusterId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
-use crate::backend::Backend;
+use crate::backend::{Backend, TRANSACTION_BYTES_MAX};
 use crate::error::{StoreError, failed};
 use crate::write_batch::WriteBatch;
 
@@ -22,9 +23,6 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 /// The cluster, the numbers of [`Coverage`], and [`RowFile::unused_bytes`].
 const HEAD: TableDefinition<'_, (), Head> = TableDefinition::new("head");
 type Head = ([u8; 16], u64, u64, u64, u64);
-
-/// Memory for pages that were read. The pages of a transaction may take half of it. The kernel caches the file too.
-const CACHE_BYTES: usize = if cfg!(test) { 512 << 10 } else { 32 << 20 };
 
 /// The entries whose writes a file has. The two indexes differ only after a snapshot, whose pages
 /// were read at different times.
@@ -139,14 +137,15 @@ impl RowFile {
 
 impl Database {
     fn open(backend: &Backend) -> Result<Arc<Self>, StoreError> {
-        let opened =
-            redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend.clone());
+        let opened = redb::Builder::new()
+            .set_cache_size(backend.cache_bytes())
+            .create_with_backend(backend.clone());
         Ok(Arc::new(Self { redb: opened.map_err(failed)?, backend: backend.clone() }))
     }
 
-    /// Commits a batch, in one transaction or several. A transaction ends as soon as its pages exceed the cache. redb
-    /// would read all further pages back at the commit, to compute their checksums, and would write their branches
-    /// twice.
+    /// Commits a batch, in one transaction or several. A transaction ends as soon as its pages exceed half of the
+    /// cache. redb would read all further pages back at the commit, to compute their checksums, and would write their
+    /// branches twice. With a large cache, it ends when its pages may have reached [`TRANSACTION_BYTES_MAX`].
     fn commit(
         self: Arc<Self>,
         batch: &WriteBatch,
@@ -159,7 +158,15 @@ impl Database {
         loop {
             let mut transaction = self.redb.begin_write().map_err(failed)?;
             transaction.set_quick_repair(true);
-            let fitting = iter::from_fn(|| rows.next_if(|_| !self.backend.has_unwritten_pages()));
+            let mut n_bytes = 0;
+            let fitting = iter::from_fn(|| {
+                let has_room =
+                    n_bytes < TRANSACTION_BYTES_MAX && !self.backend.has_unwritten_pages();
+                let (key, value) = rows.next_if(|_| has_room)?;
+                // Each row may be the only changed row of its page.
+                n_bytes += PAGE_BYTES as usize + value.as_ref().map_or(0, Bytes::len);
+                Some((key, value))
+            });
             unused_bytes =
                 write_rows(&transaction, &mut deleted, fitting, unused_bytes).map_err(failed)?;
             let is_last = rows.peek().is_none();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use bytes::Bytes;
 use tidings_log::Reader;
 use tidings_log::page_file::STORE_PATH;
+use tidings_types::limits::STORE_CACHE_BYTES;
 use tidings_types::offset::{EntryId, LogIndex};
 use tidings_types::store::{StoreWrite, successor};
 
@@ -17,6 +18,8 @@ use crate::layers::{Buffer, Layers};
 use crate::row_file::{Coverage, RowFile};
 use crate::write_batch::WriteBatch;
 
+/// The memory for pages, unless the caller chooses it.
+const CACHE_BYTES: usize = if cfg!(test) { 512 << 10 } else { STORE_CACHE_BYTES };
 /// The unused bytes below which a file is never compacted.
 const COMPACTION_BYTES_MIN: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 /// The disk space that one transaction may take, however little is free.
@@ -45,7 +48,15 @@ impl Store {
     /// # Errors
     /// If the file is damaged, or cannot be read or written.
     pub fn open(reader: Reader) -> Result<Self, StoreError> {
-        let mut files = Files::new(reader);
+        Self::open_with_cache(reader, CACHE_BYTES)
+    }
+
+    /// As [`Store::open`], with this much memory for the pages of the file. It is taken only as pages are used.
+    ///
+    /// # Errors
+    /// As [`Store::open`].
+    pub fn open_with_cache(reader: Reader, cache_bytes: usize) -> Result<Self, StoreError> {
+        let mut files = Files::new(reader, cache_bytes);
         files.incoming = files.take_incoming()?;
         Ok(Self::new(files.open(STORE_PATH)?, files))
     }
@@ -55,7 +66,7 @@ impl Store {
     /// # Errors
     /// If the file is damaged or cannot be read.
     pub fn open_read_only(reader: Reader) -> Result<Self, StoreError> {
-        let files = Files::new(reader);
+        let files = Files::new(reader, CACHE_BYTES);
         Ok(Self::new(files.open_read_only()?, files))
     }
 

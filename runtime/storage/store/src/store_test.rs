@@ -189,6 +189,40 @@ fn reads_equal_a_map_across_flushes_and_crashes() {
     }
 }
 
+/// The flush has more rows than one transaction takes, and more pages than the smallest cache.
+#[test]
+fn large_cache_keeps_the_pages_of_a_flush() {
+    let mut subject = Subject::new();
+    subject.store = Store::open_with_cache(subject.reader.clone(), 64 << 20).unwrap();
+    subject.apply((0..3_000).map(|number| put(number, vec![7; 400])).collect());
+    subject.flush().unwrap();
+    assert_eq!(subject.store.flushed(), LogIndex::new(1));
+    subject.check_all();
+    subject.disk.plan(Fault::on(DiskCall::Read));
+    subject.check_all();
+}
+
+#[test]
+fn only_reads_that_need_no_file_are_answered_from_memory() {
+    let mut subject = Subject::new();
+    let get = |subject: &Subject, numbers: &[u64]| {
+        let keys: Vec<_> = numbers.iter().copied().map(key).collect();
+        subject.store.get_in_memory(TABLE, &keys)
+    };
+    let row = |text: &'static str| Some(Bytes::from(text));
+    subject.apply(vec![put(1, "old"), put(2, "old"), put(3, "old")]);
+    assert_eq!(get(&subject, &[1, 9]), Some(vec![row("old"), None]));
+    subject.flush().unwrap();
+    subject.apply(vec![put(1, "frozen"), put(2, "frozen")]);
+    subject.store.freeze();
+    subject.apply(vec![put(2, "new"), StoreWrite::Delete { table: TABLE, key: key(4) }]);
+    assert_eq!(get(&subject, &[1, 2, 4]), Some(vec![row("frozen"), row("new"), None]));
+    assert_eq!(get(&subject, &[1, 3]), None);
+    assert_eq!(get(&subject, &[9]), None);
+    subject.restart(CrashOutcome::NOTHING);
+    assert_eq!(get(&subject, &[]), None, "the file is ahead of the replay");
+}
+
 #[test]
 fn store_without_writes_has_no_file() {
     let mut subject = Subject::new();

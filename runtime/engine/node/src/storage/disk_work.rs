@@ -71,6 +71,11 @@ impl DiskWork {
     }
 
     pub(crate) fn run(&self, task: Task) {
+        // The result still takes the way through the mailbox, so the keys that come meanwhile share the next read.
+        if let Some(result) = task.run_in_memory(&self.storage.store) {
+            self.replica.tell(NodeInput::TaskDone(result));
+            return;
+        }
         let is_flush = matches!(task, Task::Replica(DiskTask::FlushStore));
         // A test that crashes its disk during such a task would end the process.
         let writes_rows = is_flush
