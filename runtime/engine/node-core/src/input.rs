@@ -32,6 +32,9 @@ pub enum NodeInput<R> {
         /// The caller, which is returned in [`Output::Reply`](tidings_core::Output::Reply).
         reply: R,
     },
+    /// The driver has passed on the inputs that were waiting when
+    /// [`Replica::is_gathering`](tidings_replica::Replica::is_gathering) became true.
+    Gathered,
     /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
     AnnounceCommit,
     /// Transfers leadership to another replica, because this node is about to stop.

@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - Time is checked in every step. No heartbeat has to wait for other inputs.
-//! - The log goes first: its next write is output before any delivery work is done.
+//! - The log goes first: its next write waits for no delivery work, only for the inputs that the driver already has.
 //! - A change of leadership reaches all parts in the same step. Pending delivery work is dropped,
 //!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
 //!   another.
@@ -297,6 +297,7 @@ impl<R> NodeProcess<R> {
             NodeInput::EditState { group, edit, reply } => {
                 self.edit_state(now, group, edit, reply, out)
             }
+            NodeInput::Gathered => self.step_replica(now, ReplicaInput::Gathered, out),
             NodeInput::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
             NodeInput::TransferLeadership { to } => {
                 self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);

@@ -542,6 +542,7 @@ fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartErr
     let replica_options = ReplicaOptions::new(identity.node, seed);
     let replica_options = ReplicaOptions {
         timeouts,
+        gathers_sections: true,
         retention: options.retention,
         wipe_within: options.wipe_within,
         version_max: options.version_max,

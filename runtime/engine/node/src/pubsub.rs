@@ -103,6 +103,8 @@ pub(crate) struct NodeRole {
     leaving: LeavingProcesses,
     /// How many nodes were removed from the cluster when that was last looked at.
     n_removed: usize,
+    /// Whether a [`NodeInput::Gathered`] is in the mailbox.
+    is_gathered_queued: bool,
 }
 
 impl NodeRole {
@@ -151,6 +153,7 @@ impl NodeRole {
             answers,
             leaving: LeavingProcesses::default(),
             n_removed: 0,
+            is_gathered_queued: false,
         }
     }
 
@@ -160,6 +163,9 @@ impl NodeRole {
                 if let NodeInput::Written(written) = &input {
                     self.node.parts.observer.synced(written.duration);
                     self.disk.count_written(written);
+                }
+                if matches!(input, NodeInput::Gathered) {
+                    self.is_gathered_queued = false;
                 }
                 self.step(input);
             }
@@ -314,6 +320,9 @@ impl Role for NodeRole {
 
     fn after_message(&mut self, now: Duration) {
         let replica = self.core.replica();
+        if replica.is_gathering() && !mem::replace(&mut self.is_gathered_queued, true) {
+            self.node.parts.replica.tell(NodeInput::Gathered);
+        }
         self.gate.check_links(now, replica.state());
         if self.node.parts.peers.carrier.is_some() {
             self.waiters.note_applied(replica.status().applied);

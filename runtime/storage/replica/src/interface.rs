@@ -92,6 +92,9 @@ pub enum Input {
     },
     /// [`DiskTask::ImportRows`] has failed. The leader sends the snapshot again.
     ImportFailed,
+    /// The driver has passed on the inputs that were waiting when
+    /// [`Replica::is_gathering`](crate::Replica::is_gathering) became true.
+    Gathered,
     /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
     AnnounceCommit,
     /// [`DiskTask::Wipe`] has succeeded.

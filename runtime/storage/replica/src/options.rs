@@ -33,6 +33,9 @@ pub struct ReplicaOptions {
     /// [`SHARD_UNCOMMITTED_BYTES_MAX`], less if segments are small, because one entry may take all
     /// of it.
     pub uncommitted_bytes_max: usize,
+    /// Whether an entry that is ready first takes the sections of the inputs that wait at the driver. The driver must
+    /// then watch [`Replica::is_gathering`](crate::Replica::is_gathering).
+    pub gathers_sections: bool,
     /// Which events a leader deletes.
     pub retention: Retention,
     /// The time in which the bytes of an erasure should leave the files. A wipe begins after half of it.
@@ -99,6 +102,7 @@ impl ReplicaOptions {
             seed,
             timeouts,
             uncommitted_bytes_max,
+            gathers_sections: false,
             retention,
             wipe_within: WIPE_WITHIN,
             version_max: ClusterVersion::NEWEST,

@@ -11,6 +11,9 @@
 //! meanwhile. If the replies take longer, a further entry follows each millisecond. Only acks without
 //! other sections wait longer. The queue keeps its order, because the log accepts the batches of a
 //! producer only in sequence.
+//!
+//! Sections come in bursts, and each entry costs every node a sync and messages. So an entry that is ready can first
+//! *gather* the sections of the inputs that already wait at the driver. At an idle driver, that takes no time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -80,6 +83,18 @@ pub(crate) struct LostProposals {
     pub(crate) refused: Vec<ReplyTo>,
 }
 
+/// How far the next entry has gathered the sections of the driver's waiting inputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Gathering {
+    /// No entry gathers sections.
+    Off,
+    /// The next entry is not ready yet.
+    NotStarted,
+    /// The next entry is ready, and waits for the driver.
+    Running,
+    Done,
+}
+
 /// Waiting sections, and entries in flight.
 #[derive(Debug)]
 pub(crate) struct ProposalQueue {
@@ -89,6 +104,7 @@ pub(crate) struct ProposalQueue {
     n_bytes_prepared: usize,
     /// When the newest entry was proposed.
     sealed_at: Duration,
+    gathering: Gathering,
     queue: VecDeque<Queued>,
     queue_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -101,11 +117,46 @@ impl ProposalQueue {
             n_bytes_max,
             n_bytes_prepared: usize::MAX,
             sealed_at: Duration::ZERO,
+            gathering: Gathering::Off,
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
         }
+    }
+
+    /// Sets whether an entry that is ready waits for [`ProposalQueue::end_gathering`].
+    #[must_use]
+    pub(crate) const fn with_gathering(mut self, gathers: bool) -> Self {
+        self.gathering = if gathers { Gathering::NotStarted } else { Gathering::Off };
+        self
+    }
+
+    /// Whether the next entry waits only for [`ProposalQueue::end_gathering`].
+    pub(crate) const fn is_gathering(&self) -> bool {
+        matches!(self.gathering, Gathering::Running)
+    }
+
+    pub(crate) const fn end_gathering(&mut self) {
+        if self.is_gathering() {
+            self.gathering = Gathering::Done;
+        }
+    }
+
+    const fn reset_gathering(&mut self) {
+        if !matches!(self.gathering, Gathering::Off) {
+            self.gathering = Gathering::NotStarted;
+        }
+    }
+
+    /// Whether an entry is in flight, or is about to be proposed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_gathering() || !self.in_flight.is_empty()
+    }
+
+    /// Whether so many sections wait that further sections would save little.
+    const fn is_full(&self) -> bool {
+        self.queue_bytes >= ENTRY_BYTES_MAX / 2
     }
 
     pub(crate) const fn n_bytes_max(&self) -> usize {
@@ -165,7 +216,7 @@ impl ProposalQueue {
         self.queue.push_back(Queued { proposal, reply_to, since });
     }
 
-    /// When the next entry can be proposed. `None` if nothing is waiting, or too many entries are
+    /// When the next entry is ready. `None` if nothing is waiting, or too many entries are
     /// in flight.
     pub(crate) fn ready_at(&self) -> Option<Duration> {
         let oldest = self.queue.front()?;
@@ -173,7 +224,7 @@ impl ProposalQueue {
             return None;
         }
         let can_wait = self.queue.iter().all(|queued| queued.proposal.may_wait);
-        let is_full = self.queue_bytes >= ENTRY_BYTES_MAX / 2;
+        let is_full = self.is_full();
         let wait = if can_wait && !is_full { OUTCOMES_DELAY_MAX } else { Duration::ZERO };
         let is_paced = self.in_flight.len() >= ENTRIES_IN_FLIGHT && !is_full;
         let earliest = if is_paced { self.sealed_at + PIPELINE_INTERVAL } else { Duration::ZERO };
@@ -183,6 +234,11 @@ impl ProposalQueue {
     /// Takes the next entry, with all sections that fit.
     pub(crate) fn seal(&mut self, now: Duration) -> Option<SealedEntry> {
         self.ready_at().filter(|&at| at <= now)?;
+        if matches!(self.gathering, Gathering::NotStarted | Gathering::Running) && !self.is_full() {
+            self.gathering = Gathering::Running;
+            return None;
+        }
+        self.reset_gathering();
         self.sealed_at = now;
         let mut n_sections = 0;
         let mut n_bytes = ENTRY_HEADER_BYTES;
@@ -241,6 +297,7 @@ impl ProposalQueue {
         let refused = self.queue.drain(..).map(|queued| queued.reply_to).collect();
         self.queue_bytes = 0;
         self.in_flight_bytes = 0;
+        self.reset_gathering();
         LostProposals { unknown, refused }
     }
 }
@@ -365,6 +422,34 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn burst_of_sections_shares_one_entry() {
+        let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX).with_gathering(true);
+        for index in 1..=2 {
+            // The end of an earlier gathering must not count for this entry.
+            proposals.end_gathering();
+            for token in 1..=3 {
+                proposals.admit(proposal(token, SectionKind::Records, 99, false), NOW).unwrap();
+                assert!(proposals.seal(NOW).is_none() && proposals.is_gathering());
+            }
+            proposals.end_gathering();
+            assert_eq!(append(&mut proposals, index).len(), 3);
+            assert!(!proposals.is_gathering());
+        }
+    }
+
+    #[test]
+    fn gathering_ends_with_a_large_entry_and_with_leadership() {
+        let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX).with_gathering(true);
+        let batch = |n_bytes| proposal(1, SectionKind::Records, n_bytes, false);
+        proposals.admit(batch(99), NOW).unwrap();
+        assert!(proposals.seal(NOW).is_none());
+        assert_eq!(proposals.clear().refused.len(), 1);
+        assert!(!proposals.is_gathering());
+        proposals.admit(batch(ENTRY_BYTES_MAX / 2), NOW).unwrap();
+        assert!(proposals.seal(NOW).is_some() && !proposals.is_gathering());
     }
 
     #[test]

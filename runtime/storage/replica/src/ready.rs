@@ -38,6 +38,7 @@ use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
 use crate::message_check::Heartbeat;
 use crate::options::{LAST_LOG_BYTES, ReplicaOptions, TimeoutProfile};
+use crate::ready::commit_notice::CommitNotice;
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::send_window::SendWindow;
 use crate::storage::{ConsensusState, RaftStorage};
@@ -103,8 +104,8 @@ pub(crate) struct Consensus {
     newest_reported: LogEnd,
     /// Ticks since a write was pending.
     n_idle_ticks: usize,
-    /// When the followers are told of the commit index, unless an entry tells them before.
-    commit_notice_at: Option<Duration>,
+    /// The notice of the commit index, which the followers get unless an entry tells them before.
+    commit_notice: Option<CommitNotice>,
 }
 
 /// The work that remains to be done after a Ready.
@@ -150,7 +151,7 @@ impl Consensus {
             nonce: options.seed,
             newest_reported: LogEnd::default(),
             n_idle_ticks: 0,
-            commit_notice_at: None,
+            commit_notice: None,
         };
         consensus.start_recovery();
         consensus
@@ -236,7 +237,7 @@ impl Consensus {
         message.from = self.raft.raft.id;
         message.set_entries(vec![entry].into());
         self.raft.raft.step(message).ok()?;
-        self.commit_notice_at = None;
+        self.commit_notice = None;
         let index = LogIndex::new(self.raft.raft.raft_log.last_index());
         Some(EntryId { index, term: self.term() })
     }

@@ -130,7 +130,8 @@ impl Replica {
             version_max: options.version_max.max(applier.state().version()),
             forgotten_at_start: applier.state().last_forgotten_erasure(),
             applier,
-            proposals: ProposalQueue::new(options.uncommitted_bytes_max),
+            proposals: ProposalQueue::new(options.uncommitted_bytes_max)
+                .with_gathering(options.gathers_sections),
             buffer_shares: BufferShares::new(options.buffer_bytes_max),
             majority: DiskHealth::default(),
             shares_due: Default::default(),
@@ -170,6 +171,7 @@ impl Replica {
         match input {
             Input::Tick => self.tick(now, out),
             Input::Wake => self.wake(now),
+            Input::Gathered => self.proposals.end_gathering(),
             Input::AnnounceCommit => self.consensus.announce_commit(),
             Input::Message { from, bytes } => {
                 if let Err(damage) = self.message(from, bytes, out) {
@@ -233,8 +235,14 @@ impl Replica {
 
     /// When [`Input::Wake`] is needed: sections wait for further sections until then, and a commit notice for an entry.
     pub fn wake_at(&self) -> Option<Duration> {
-        let times = [self.proposals.ready_at(), self.consensus.commit_notice_at()];
+        let ready_at = self.proposals.ready_at().filter(|_| !self.is_gathering());
+        let times = [ready_at, self.consensus.commit_notice_at()];
         times.into_iter().flatten().min().filter(|_| self.is_leader)
+    }
+
+    /// Whether an entry waits for [`Input::Gathered`], which the driver must queue behind its waiting inputs.
+    pub const fn is_gathering(&self) -> bool {
+        self.proposals.is_gathering()
     }
 
     /// The state as of the last applied entry.
@@ -395,9 +403,13 @@ impl Replica {
             self.flushes.settle(&mut self.consensus, now.mono, out);
             self.purge(now, out);
             self.consensus.read_entries(out);
-            if !self.propose_entries(now, out) {
+            if self.propose_entries(now, out) {
+                continue;
+            }
+            if self.proposals.is_busy() || !self.consensus.is_commit_notice_urgent() {
                 return self.check_invariants();
             }
+            self.consensus.announce_commit();
         }
     }
 

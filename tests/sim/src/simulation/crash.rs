@@ -163,6 +163,7 @@ impl Simulation {
         let options = ReplicaOptions {
             share_limits,
             uncommitted_bytes_max,
+            gathers_sections: true,
             retention,
             wipe_within: WIPE_WITHIN,
             flush_bytes,

@@ -21,6 +21,8 @@ const ENTRIES_BYTES: usize = 32 * 1024;
 const PART_BYTES: usize = 1_000;
 /// Bytes per page of rows, so that a small store takes many pages.
 const ROWS_BYTES: usize = 512;
+/// The time for which an entry gathers sections. It stands for the inputs in the mailbox of a busy node.
+const GATHERING_US: u64 = 50;
 /// The average number of steps between two postponements of delivery.
 const STEPS_PER_PAUSE: u64 = 60;
 /// Maximum postponement. One in `LONG_POSTPONEMENTS` has the higher, long maximum.
@@ -343,6 +345,7 @@ impl Simulation {
             return;
         };
         let delay = self.until(at, wake);
+        let delay = if self.is_gathering(at) { delay.min(GATHERING_US) } else { delay };
         let Some(running) = self.running_mut(at) else { return };
         if running.wakes_at_us.is_none_or(|at_us| now_us + delay < at_us) {
             running.wakes_at_us = Some(now_us + delay);
@@ -357,6 +360,13 @@ impl Simulation {
         let Some(running) = self.running_mut(at) else { return };
         running.wakes_at_us = running.wakes_at_us.filter(|at_us| *at_us > now_us);
         self.send_input(at, Input::Wake);
+        if self.is_gathering(at) {
+            self.send_input(at, NodeInput::Gathered);
+        }
+    }
+
+    fn is_gathering(&self, at: usize) -> bool {
+        self.node(at).replica().is_some_and(Replica::is_gathering)
     }
 
     fn check_replica(&mut self, at: usize) {

@@ -25,6 +25,7 @@ impl<R> NodeProcess<R> {
         let status = replica.status();
         let is_busy = !self.leads()
             || status.applied < status.last_index
+            || replica.is_gathering()
             || !self.delivery.work.is_empty()
             || self.delivery.n_reads > 0
             || self.process.is_publishing()

@@ -40,6 +40,28 @@ fn a_command_is_announced_at_once() {
     assert_followers_catch_up(&mut world);
 }
 
+/// The second command follows the first one after different times, so that some pairs are committed in two steps.
+#[test]
+fn a_command_is_announced_with_the_entry_that_is_in_flight_behind_it() {
+    let (mut world, leader) = without_heartbeats();
+    let mut has_waited = false;
+    for round in 0..20 {
+        world.step(leader, Input::Propose(vec![create_topic(Token::new(100 + round))]));
+        world.run_for(100 * round);
+        world.step(leader, Input::Propose(vec![create_topic(Token::new(200 + round))]));
+        let index = world.replica(leader).status().last_index;
+        let is_applied = |_| {
+            has_waited |= world.replica(leader).wake_at().is_some();
+            world.run_for(20);
+            index <= world.replica(leader).status().applied
+        };
+        assert!((0..5_000).any(is_applied));
+        assert_eq!(world.replica(leader).wake_at(), None);
+    }
+    assert!(has_waited);
+    assert_followers_catch_up(&mut world);
+}
+
 #[test]
 fn events_are_announced_after_a_delay_or_by_the_next_entry_or_on_request() {
     for input in [None, Some(Input::Propose(vec![events(1)])), Some(Input::AnnounceCommit)] {
