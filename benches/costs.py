@@ -27,6 +27,9 @@ N_EVENTS = 400_000
 N_KEYS = 10_000
 N_ROWS = 400_000
 N_CHANGES = 200_000
+N_MANY_KEYS = 1_000_000
+# Enough for several flushes of the largest write buffer.
+N_KEY_EVENTS = 600_000
 N_TOPICS = 5_000
 BATCH_EVENTS = 30
 # A new node prepares its first segments, which slows its syncs.
@@ -109,6 +112,17 @@ class Cluster(contextlib.ExitStack):
         # A node closes an idle connection.
         self.connection.close()
         wait_until(lambda: self.get("/v1/groups/g0")["lag"] == 0)
+
+    def wait_until_resting(self) -> None:
+        """Waits for the end of a flush."""
+
+        def is_resting() -> bool:
+            before_us = self.cpu_us()
+            time.sleep(1)
+            return self.cpu_us() - before_us < 50_000
+
+        wait_until(is_resting)
+        self.connection.close()
 
     def cpu_us(self) -> float:
         """The id of the clock is the result of `clock_getcpuclockid`."""
@@ -225,13 +239,7 @@ def rows(build: Build) -> Figures:
         cluster.request("POST", "/v1/groups/g0/resume", "{}")
         cluster.wait_until_settled()
         # The last flushes belong to these changes.
-        wait_until(is_resting)
-        cluster.connection.close()
-
-    def is_resting() -> bool:
-        before_us = cluster.cpu_us()
-        time.sleep(1)
-        return cluster.cpu_us() - before_us < 50_000
+        cluster.wait_until_resting()
 
     with Cluster(build) as cluster:
         cluster.client("keep-orders", N_ROWS + N_CHANGES)
@@ -239,6 +247,36 @@ def rows(build: Build) -> Figures:
         cpu_us = cluster.cpu_us()
         change_rows(N_CHANGES)
         yield f"µs for a change among {N_ROWS:,} rows", (cluster.cpu_us() - cpu_us) / N_CHANGES
+
+
+def keys(build: Build) -> Figures:
+    texts = subprocess.check_output([build.clients, "orders", "18000"], text=True).splitlines()
+
+    def line(number: int, n_keys: int) -> str:
+        # The keys take turns, in a scattered order: the factor is a prime number.
+        key = number * 2_654_435_761 % n_keys
+        data = f'{{"key":{key},"sent_us":0,"order":{texts[number % len(texts)]}}}'
+        return f'{{"type":"bench.sent.v1","key":"{key}","data":{data}}}'
+
+    def handle(n_events: int, n_keys: int) -> None:
+        for start in range(0, n_events, 500):
+            cluster.publish("bench", [line(it, n_keys) for it in range(start, start + 500)])
+            # In a longer backlog, several events of a key would share one change of its row.
+            if start % 2_500 == 0:
+                wait_until(lambda: cluster.get("/v1/groups/g0")["lag"] <= 5_000)
+        cluster.wait_until_settled()
+        cluster.wait_until_resting()
+
+    costs_us = []
+    for n_keys in (N_KEYS, N_MANY_KEYS):
+        with Cluster(build) as cluster:
+            cluster.client("keep-sessions")
+            handle(n_keys, n_keys)
+            cpu_us = cluster.cpu_us()
+            handle(N_KEY_EVENTS, n_keys)
+            costs_us.append((cluster.cpu_us() - cpu_us) / N_KEY_EVENTS)
+        yield f"µs for an event among {n_keys:,} keys", costs_us[-1]
+    yield "many keys against few keys, times", costs_us[1] / costs_us[0]
 
 
 def replay(build: Build) -> Figures:
@@ -276,7 +314,7 @@ def query(build: Build) -> Figures:
 
 
 def main() -> None:
-    workloads = {it.__name__: it for it in (disk, leader, latency, rows, replay, query)}
+    workloads = {it.__name__: it for it in (disk, leader, latency, rows, keys, replay, query)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "--build", nargs=2, type=Path, action="append", required=True, metavar=Build._fields

@@ -105,6 +105,41 @@ impl Customers {
     }
 }
 
+/// Keeps 200 bytes of state and a timer for each key. Each event changes both.
+struct Sessions;
+
+impl Service for Sessions {
+    const GROUP: &'static str = Sink::<0>::GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::sent).on(Self::ended)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Session {
+    n_events: u64,
+    last_order: String,
+}
+
+impl Stateful for Sessions {
+    type State = Session;
+}
+
+impl Sessions {
+    async fn sent(&mut self, session: &mut Session, event: Sent, cx: &mut StateCx) -> Handled {
+        session.n_events += 1;
+        session.last_order = event.order.get().chars().take(140).collect();
+        cx.set_timer("idle", Duration::from_secs(3_600));
+        Ok(())
+    }
+
+    async fn ended(&mut self, _: &mut Session, _: Timer, cx: &mut StateCx) -> Handled {
+        cx.delete_state();
+        Ok(())
+    }
+}
+
 /// Runs a node, and answers the questions `credential`, `leads`, `committed` and `sum KEYS`.
 pub(crate) async fn node() -> Result<()> {
     let node = Node::from_env()?.start().await?;
@@ -186,6 +221,10 @@ pub(crate) async fn keep_orders(n_events: usize) -> Result<()> {
     let orders = Arc::new(Orders::generate());
     let customers = move || Customers { meter: Arc::clone(&meter), orders: Arc::clone(&orders) };
     serve(Node::from_env()?.service(customers)).await
+}
+
+pub(crate) async fn keep_sessions() -> Result<()> {
+    serve(Node::from_env()?.service(|| Sessions)).await
 }
 
 pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {

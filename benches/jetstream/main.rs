@@ -70,6 +70,7 @@ fn main() -> Result<()> {
         }
         ["tidings", "count", n] => runtime()?.block_on(at_tidings::count(n.parse()?)),
         ["tidings", "keep-orders", n] => runtime()?.block_on(at_tidings::keep_orders(n.parse()?)),
+        ["tidings", "keep-sessions"] => runtime()?.block_on(at_tidings::keep_sessions()),
         ["nats", servers, "count", load, has_cache] => {
             runtime()?.block_on(nats_counter::count(servers, load.parse()?, has_cache.parse()?))
         }
