@@ -6,6 +6,8 @@
 //!   causationrounds: 9c02f1aa:3,04be77d1:2       the hash and the count of each step, the newest step first
 //! ```
 
+use std::fmt::Write;
+
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The name of the header. The first emitted event of a chain goes without it, because most chains end there.
@@ -19,7 +21,12 @@ pub fn after_step(before: &str, group: &str, kind: &str) -> String {
     let n_before = steps(before).find(|step| step.0 == own).map_or(0, |step| step.1);
     let others = steps(before).filter(|step| step.0 != own);
     let all = [(own, n_before.saturating_add(1))].into_iter().chain(others).take(STEPS_MAX);
-    all.map(|(step, count)| format!("{step:08x}:{count}")).collect::<Vec<_>>().join(",")
+    let mut header = String::with_capacity(before.len() + ",00000000:1".len());
+    for (step, count) in all {
+        let separator = if header.is_empty() { "" } else { "," };
+        write!(header, "{separator}{step:08x}:{count}").expect("a string takes any text");
+    }
+    header
 }
 
 /// How often the chain has passed the step that has emitted the event with this header.
