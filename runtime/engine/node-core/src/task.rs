@@ -4,6 +4,8 @@ mod keyed_state;
 
 pub mod scheduled;
 
+mod in_memory;
+
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, WipeError, Written};
@@ -105,12 +107,6 @@ impl TaskResult {
 }
 
 impl Task {
-    /// The result of the task, if it is so short and so independent of the disk that it needs no other thread.
-    pub fn run_in_memory(&self, store: &Store) -> Option<TaskResult> {
-        let Self::ReadStore(read) = self else { return None };
-        Some(TaskResult(Done::StoreRead(read.run_in_memory(store)?)))
-    }
-
     /// Runs the task, which can take a long time. After an error, the process tries again. The
     /// reader logs and remembers every read that fails because of damage.
     pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> TaskResult {

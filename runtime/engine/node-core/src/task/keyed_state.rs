@@ -6,9 +6,6 @@ use tidings_types::id::GroupId;
 use tidings_types::limits::{ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_STEP_BYTES, TIMER_STEP_EVENTS};
 use tidings_types::store::{KeyRange, Table};
 
-/// The most keys that the driver looks up on its own thread. For more keys, another thread is worth its wake-up.
-const IN_MEMORY_KEYS_MAX: usize = 64;
-
 /// A request of the dispatcher to the store. Each request has exactly one result.
 #[derive(Clone, Debug)]
 pub struct StoreRead {
@@ -45,17 +42,6 @@ impl StoreRead {
             StoreQuery::Timers { until_ms } => read_timers(store, group, until_ms),
         };
         StoreResult { group, id, rows: rows.map_err(|error| error.to_string()) }
-    }
-
-    /// The result of a read of a few rows, if the store has all of them in memory.
-    pub(super) fn run_in_memory(&self, store: &Store) -> Option<StoreResult> {
-        let StoreQuery::Rows(keys) = &self.query else { return None };
-        if keys.len() > IN_MEMORY_KEYS_MAX {
-            return None;
-        }
-        let found = store.get_in_memory(Table::State(self.group), keys)?;
-        let rows = keys.iter().cloned().zip(found.into_iter().map(Option::unwrap_or_default));
-        Some(StoreResult { group: self.group, id: self.id, rows: Ok(rows.collect()) })
     }
 }
 
