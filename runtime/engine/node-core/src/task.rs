@@ -4,6 +4,8 @@ mod keyed_state;
 
 pub mod scheduled;
 
+mod in_memory;
+
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, WipeError, Written};
