@@ -6,11 +6,18 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
+import msgspec
 
 import tidings
+from tidings._call import Caller
+from tidings._row import Row
+from tidings._wire import Delivery, StoredState
+from tidings.cx import Scope
+from tidings.event import encode
 from tidings.testing import TestNode
 
 
@@ -29,6 +36,33 @@ class Add(tidings.Request[int], topic="jobs", type="add.v1", key="key"):
 
 
 ONCE = tidings.Retry(attempts=1)
+
+
+class Rehearsal:
+    """Handles events of one key as a run does. Without a node, `reads` are the client's methods."""
+
+    def __init__(self, service: tidings.Service[Any], state: object = None, **reads: Any) -> None:
+        # These replace the fields of each delivered event.
+        self.fields: dict[str, object] = {}
+        client: Any = SimpleNamespace(**reads, _of_process=lambda: client)
+        plan = service._plan
+        self._caller = Caller(plan)
+        self._scope = Scope(
+            plan.group, (client, client), 0, plan.handles_timer, plan.answered_types, set()
+        )
+        stored = msgspec.json.encode(state or {"version": 1})
+        self._row = Row("a", msgspec.json.decode(stored, type=StoredState))
+
+    async def handle(self, event: tidings.Event) -> Any:
+        """Returns the outcome as a node would get it."""
+        fields = msgspec.json.decode(msgspec.json.encode(encode(event, "7", None)))
+        fields |= {"offset": 0, "time": "", "attempt": 1, "fence": 1, "run": 0} | self.fields
+        delivery = msgspec.json.decode(msgspec.json.encode(fields), type=Delivery)
+        handler = self._caller.handler_of(delivery)
+        assert handler
+        [outcome] = await self._caller.call(handler, [delivery], self._scope, self._row)
+        self._row.apply(outcome, 1)
+        return msgspec.json.decode(msgspec.json.encode(outcome))
 
 
 async def until(condition: Callable[[], object], pause: float = 0.01) -> None:

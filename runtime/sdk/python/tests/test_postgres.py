@@ -29,12 +29,15 @@ from databases import (
     services_of,
     serving,
 )
+from msgspec import Raw
 from sqlalchemy import JSON, event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from support import ONCE, Done, Job, operate, until
 
 import tidings
+from tidings._postgres import replies
+from tidings._wire import Delivery, Outcome
 from tidings.testing import StartNode, TestNode
 
 TABLES = """
@@ -127,6 +130,47 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
         "causationrounds": "d8fe0611:1",
         "Tenant": "acme",
     }
+
+
+async def test_a_repeat_replays_a_deferral_and_the_replies_to_tickets(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    class Forwarded(tidings.Event, topic="forwards", type="forwarded.v1", key=None):
+        ticket: tidings.Ticket[int]
+
+    service = tidings.Service("later", database=tidings.Postgres(sources["asyncpg-session"]))
+
+    @service.on
+    async def defer(job: AskedJob, cx: tidings.Cx) -> tidings.Ticket[int]:
+        ticket = cx.ticket(job, within=600)
+        cx.emit(Forwarded(ticket=ticket))
+        return ticket
+
+    @service.on
+    async def answer(forwarded: Forwarded, cx: tidings.Cx) -> None:
+        cx.reply_to(forwarded.ticket, 7)
+
+    # The first outcome of each event is discarded, so both acks come from the inbox.
+    node = await tidings_node(service, repeat_every_event=True, outbox=server.url)
+    assert await node.ask(service, AskedJob(), timeout=60) == 7
+    await node.stop_services()
+
+
+def test_a_reply_that_looks_like_a_deferral_stays_a_reply() -> None:
+    request = Delivery(
+        topic="jobs",
+        offset=0,
+        id="7",
+        type="job.v1",
+        time="",
+        attempt=1,
+        fence=1,
+        run=0,
+        wants_reply=True,
+    )
+    for reply in (b"null", b'{"$tidings":{"reply_later":{"within_ms":1}}}'):
+        ack = Outcome("jobs", 0, "ack", reply=Raw(reply))
+        assert replies.replay(replies.to_column(ack), request) == ack
 
 
 async def test_the_outbox_keeps_the_bytes_of_a_payload_and_of_its_key(

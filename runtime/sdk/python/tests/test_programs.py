@@ -31,7 +31,16 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes a folder with the files of the page the working directory."""
     blocks = re.findall(r"```python\n(.*?)\n(.*?)```", PAGE.read_text(), re.DOTALL)
     files = {comment.removeprefix("# "): code for comment, code in blocks}
-    tested = ["events", "mailer", "place", "ordering", "web", "test_ordering"]
+    tested = [
+        "events",
+        "mailer",
+        "place",
+        "ordering",
+        "web",
+        "test_ordering",
+        "buying",
+        "test_buying",
+    ]
     assert list(files) == [f"{name}.py" for name in tested]
     for name, code in files.items():
         (tmp_path / name).write_text(code)

@@ -28,7 +28,8 @@ from typing_extensions import TypedDict
 
 import tidings
 from tidings import Cx, RawEvent, Service
-from tidings.event import encode, encode_reply
+from tidings._values import dump_as
+from tidings.event import encode, reply_type_of
 from tidings.failure import Unstorable, describe
 from tidings.state import Loaded, StateType
 from tidings.testing import StartNode
@@ -118,12 +119,12 @@ def errors_of(definition: Any, value: object) -> list[str]:
     held = model.model_construct()
     held.__dict__["value"] = value
     request = tidings.Request[model]  # type: ignore[valid-type]
-    state_type = StateType(TypeAdapter(model), model, 1, None)
+    state_type = StateType(TypeAdapter(model), 1, None, "state", model)
     errors = []
     for write in [
         lambda: state_type.encode_change(held, Loaded(held, None)),
         lambda: encode(held, None, None),
-        lambda: encode_reply(request, held),
+        lambda: dump_as(reply_type_of(request), held, "reply"),
     ]:
         try:
             write()  # type: ignore[no-untyped-call]
@@ -204,7 +205,7 @@ def test_an_unknown_field_is_kept_beside_an_absent_optional_field() -> None:
 
     state_type = state_type_of(Sparse, 1)
     loaded = state_type.load(1, b'{"tier":2}')
-    assert state_type.encode_change({"cents": 1}, loaded) == b'{"cents":1,"tier":2}'
+    assert state_type.encode_change({"cents": 1}, loaded).stored == b'{"cents":1,"tier":2}'
     with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
         state_type_of(Sparse, 2).decode(1, b'{"tier":2}')
     with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
@@ -222,13 +223,14 @@ def test_a_state_that_was_only_read_is_stored_only_if_a_value_was_made_up() -> N
         for version in (1, 2):
             state_type = state_type_of(model, version)
             loaded = state_type.load(1, b'{"cents":5}')
-            assert (state_type.encode_change(loaded.state, loaded) is not None) == is_stored
+            assert (state_type.encode_change(loaded.state, loaded).stored is not None) == is_stored
 
 
 def test_an_unknown_field_ends_with_its_object() -> None:
     animals = state_type_of(dict[str, Animal])
     loaded = animals.load(1, b'{"a":{"name":"","age":1},"b":{"name":"","age":2}}')
-    assert animals.encode_change({"b": Animal(name="Bo")}, loaded) == b'{"b":{"name":"Bo","age":2}}'
+    change = animals.encode_change({"b": Animal(name="Bo")}, loaded)
+    assert change.stored == b'{"b":{"name":"Bo","age":2}}'
     assert state_type_of(list[Animal]).decode(1, b'[{"name":"","age":null}]') == [Animal()]
 
 

@@ -1,4 +1,4 @@
-"""Event-driven services with order per key, retries, keyed state, timers and replies.
+"""Event-driven services with order per key, retries, keyed state, timers, asks and replies.
 
 Example:
     class SignedUp(tidings.Event, topic="users", type="user.signed_up.v1", key="user_id"):
@@ -13,6 +13,8 @@ Example:
     tidings.run(welcome)
 """
 
+from .answers import Answer, AnswerOutcome, AnswerPages, Answers
+from .ask import Ask
 from .blocking import Client
 from .client import AsyncClient, Published, Scheduled
 from .cx import Batch, Cx, DbCx, Item, add_event_fields
@@ -20,13 +22,16 @@ from .duration import Duration
 from .errors import (
     AskedByHandler,
     AskError,
+    AskExpired,
     AskTimeout,
+    BadTicket,
     DeadLettered,
     NoReply,
     PlanError,
     Refused,
     ServiceError,
     TidingsError,
+    TooManyRequests,
     TransactionError,
     Unavailable,
     UnreadableState,
@@ -34,22 +39,34 @@ from .errors import (
 from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
 from .failure import Fatal, FinalError, RetryIn, Skip
 from .instance import Instance, lifespan, run, serve
+from .key import Key, join_key, split_key
+from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
 from .plan import Batching, Limit, Next, Retry
 from .postgres import Postgres
 from .service import Service
 from .settings import VERSION
 from .supervision import Resource
+from .ticket import Ticket
 
 __version__ = VERSION
 
 __all__ = [
+    "Answer",
+    "AnswerOutcome",
+    "AnswerPages",
+    "Answers",
     "AnyEvent",
+    "Ask",
     "AskError",
+    "AskExpired",
     "AskTimeout",
     "AskedByHandler",
     "AsyncClient",
+    "BadTicket",
     "Batch",
     "Batching",
+    "BlockingKeyMap",
+    "BlockingMapReader",
     "Client",
     "Cx",
     "DbCx",
@@ -60,7 +77,11 @@ __all__ = [
     "FinalError",
     "Instance",
     "Item",
+    "Key",
+    "KeyMap",
     "Limit",
+    "Map",
+    "MapReader",
     "Next",
     "NoReply",
     "PlanError",
@@ -76,14 +97,19 @@ __all__ = [
     "Service",
     "ServiceError",
     "Skip",
+    "StateWithEntries",
     "Tick",
+    "Ticket",
     "TidingsError",
     "Timer",
+    "TooManyRequests",
     "TransactionError",
     "Unavailable",
     "UnreadableState",
     "add_event_fields",
+    "join_key",
     "lifespan",
     "run",
     "serve",
+    "split_key",
 ]

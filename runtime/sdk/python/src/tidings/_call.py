@@ -13,15 +13,17 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from . import _django, _tracing
+from ._answer_reader import AnswerReader, AnswersType
 from ._isolation import isolate
+from ._row import Row
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
-from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
+from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
-from .failure import Fatal, RetryIn, Skip, Unstorable, describe
+from .failure import Fatal, RetryIn, Skip, Undecodable, Unstorable, describe
 from .plan import Function, Handler, Next, Plan
 from .state import Loaded, StateType
 from .supervision import is_cancelling
@@ -54,14 +56,16 @@ class Caller:
         return handler
 
     async def call(
-        self, handler: Handler, deliveries: list[Delivery], scope: Scope
+        self, handler: Handler, deliveries: list[Delivery], scope: Scope, row: Row | None = None
     ) -> list[Outcome]:
-        """Returns the outcomes in the order of the events."""
+        """Returns the outcomes in the order of the events. A stateful service needs the `row`."""
         if handler.is_batch and not deliveries[0].given_up:
             return await self._call_batch(handler, deliveries, scope)
-        return [await self._call_one(handler, deliveries[0], scope)]
+        return [await self._call_one(handler, deliveries[0], scope, row)]
 
-    async def _call_one(self, handler: Handler, delivery: Delivery, scope: Scope) -> Outcome:
+    async def _call_one(
+        self, handler: Handler, delivery: Delivery, scope: Scope, row: Row | None
+    ) -> Outcome:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
             return postponed
@@ -71,25 +75,25 @@ class Caller:
             return _undecodable(delivery, scope, error)
         cx: Cx = Cx(delivery, scope)
         try:
+            if isinstance(event, EndedAsk) and isinstance(handler.model, AnswersType):
+                event = await AnswerReader(handler.model, event, cx).read()
             if delivery.given_up:
                 reaction = self.plan.reactions[handler.model]
                 await self._isolate(self._start, reaction, (event, delivery.given_up, cx))
-                return cx._ack
+                return _outcome_of_failed_read(cx) or cx._ack
             if state_type := self.plan.state_type:
-                try:
-                    before = _load_state(state_type, delivery.state, cx)
-                except UnreadableState as error:
-                    return failed(delivery, scope, "unreadable_state", str(error))
+                before = _load_state(state_type, row, cx)
             reply = await self._isolate(self._start_in_hooks, handler.function, (event, cx))
-            if delivery.wants_reply:
-                cx._reply_to(event, reply)
-            if state_type and not cx._ack.delete_state:
-                after = state_type.encode_change(cx._state, before)
-                if after is not None:
-                    cx._ack.state = Raw(after)
+            if failure := _outcome_of_failed_read(cx):
+                return failure
+            cx._set_reply(event, reply)
+            if state_type:
+                _store_state(state_type, before, cx)
             return cx._ack
-        except (Exception, CancelledError) as error:
+        except CancelledError as error:
             return outcome_of(error, delivery, scope)
+        except Exception as error:
+            return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
         finally:
             cx._has_ended = True
 
@@ -222,6 +226,8 @@ def outcome_of(
             raise error
         case Unstorable() if is_final:
             return failed(delivery, scope, "unstorable", describe(error))
+        case Undecodable() if is_final:
+            return failed(delivery, scope, "undecodable", describe(error))
         case Fatal() if is_final:
             return failed(delivery, scope, "dead_letter", describe(error))
         case Skip() if is_final:
@@ -267,20 +273,36 @@ def _decode_batch(
     return decoded
 
 
-def _load_state(state_type: StateType, stored: StoredState | None, cx: Cx) -> Loaded:
+def _outcome_of_failed_read(cx: Cx) -> Outcome | None:
+    error = cx._failed_read
+    if isinstance(error, UnreadableState):
+        return failed(cx._delivery, cx._scope, "unreadable_state", str(error))
+    return outcome_of(error, cx._delivery, cx._scope) if error else None
+
+
+def _load_state(state_type: StateType, row: Row | None, cx: Cx) -> Loaded:
     """Gives the call its own copy of the state."""
-    if stored is None:
-        raise UnreadableState("the node has sent no state for the key")
-    if stored.value:
-        loaded = state_type.load(stored.version, bytes(stored.value))
-    else:
-        loaded = state_type.load_initial()
-    for path, value in (loaded.unknown or {}).items():
-        if value is not None:
-            warn_once(
-                f"a state of {cx.group} has the field {path[-1]}, which this version does not know "
-                "and keeps; that is expected after a rollback; "
-                "if the field was renamed, raise `version` and convert it in `upgrade`"
-            )
-    cx._state = loaded.state
+    try:
+        if row is None:
+            raise UnreadableState("the node has sent no state for the key")
+        loaded = row.take_state(state_type)
+    except UnreadableState as error:
+        cx._failed_read = error
+        raise
+    if loaded.unknown:
+        for warning in loaded.warnings(f"a state of {cx.group}"):
+            warn_once(warning)
+    cx._state, cx._row = loaded.state, row
     return loaded
+
+
+def _store_state(state_type: StateType, before: Loaded, cx: Cx) -> None:
+    """Adds the changes of the state and of the maps to the ack."""
+    ack = cx._ack
+    if not ack.delete_state:
+        change = state_type.encode_change(cx._state, before)
+        ack.state = None if change.stored is None else Raw(change.stored)
+        cx._row.stage(change.following)
+    if cx._drafts:
+        changed = {map: it for map, it in cx._drafts.items() if it.is_cleared or it.writes}
+        ack.maps = {map: draft.to_wire() for map, draft in changed.items()} or None

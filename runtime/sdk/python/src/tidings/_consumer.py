@@ -219,11 +219,12 @@ class Consumer:
 
     async def _register_schemas(self, group: str) -> None:
         for handler in self.plan.handlers:
-            if issubclass(handler.model, Event) and not handler.topic.endswith("*"):
+            model = handler.model
+            if handler.topic.endswith("*"):
+                continue
+            if isinstance(model, type) and issubclass(model, Event):
                 deadline = monotonic() + PATIENCE
-                await self.process.schemas.register_consumer(
-                    handler.model, handler.topic, group, deadline
-                )
+                await self.process.schemas.register_consumer(model, handler.topic, group, deadline)
 
     def _note(self, error: Exception) -> None:
         if self._is_read_model:

@@ -18,15 +18,24 @@ def schema_of(model: type[Event], mode: JsonSchemaMode) -> JsonSchemaValue:
     if schema.keys() <= {"title", "description"}:
         # A node refuses an object without any rule as a mistake.
         schema["anyOf"] = [True]
-    key = declaration_of(model).key
-    if isinstance(key, str):
-        field = model.model_fields[key]
-        alias = field.validation_alias if mode == "validation" else field.serialization_alias
-        name = alias if isinstance(alias, str) else key
-        is_required = name in schema.get("required", ())
-        if is_required and schema["properties"][name].get("type") in ("string", "integer"):
-            schema["x-key"] = "/" + name.replace("~", "~0").replace("/", "~1")
+    fields = declaration_of(model).key_fields
+    pointers = [_pointer_to(name, model, mode, schema) for name in fields]
+    if pointers and all(pointers):
+        schema["x-key"] = pointers if len(pointers) > 1 else pointers[0]
     return schema
+
+
+def _pointer_to(
+    key: str, model: type[Event], mode: JsonSchemaMode, schema: JsonSchemaValue
+) -> str | None:
+    """A node can read a field of the key only if each event has it, as a text or an integer."""
+    field = model.model_fields[key]
+    alias = field.validation_alias if mode == "validation" else field.serialization_alias
+    name = alias if isinstance(alias, str) else key
+    is_required = name in schema.get("required", ())
+    if is_required and schema["properties"][name].get("type") in ("string", "integer"):
+        return "/" + name.replace("~", "~0").replace("/", "~1")
+    return None
 
 
 class _Generator(GenerateJsonSchema):

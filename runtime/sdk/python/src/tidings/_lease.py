@@ -39,6 +39,7 @@ class Lease:
             (process.client, process.blocking_client),
             grant.now_ms / 1000 - monotonic(),
             caller.plan.handles_timer,
+            caller.plan.answered_types,
             emitted_types=set(),
         )
         self.outcomes: list[Outcome] = []

@@ -13,8 +13,9 @@ from . import _tracing
 from ._call import Caller, failed, released, timed_out
 from ._postgres.inbox import Inbox, InboxCall
 from ._process import Process
+from ._row import Row
 from ._stragglers import CLEAN_UP
-from ._wire import ABSENT, TIMER_TYPE, Delivery, Outcome, StoredState
+from ._wire import TIMER_TYPE, Delivery, Outcome
 from .cx import Scope
 from .plan import Handler
 
@@ -55,6 +56,7 @@ class Run:
         self._lock = threading.Lock()
         self._unstarted = deque(deliveries)
         self._running: list[Delivery] = []
+        self._row: Row | None = None
         self._call_began = 0.0
         self._timeout = 0.0
         self._deadline = 0.0
@@ -105,7 +107,7 @@ class Run:
                             inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
                         ).run()
                     else:
-                        outcomes = await caller.call(handler, deliveries, scope)
+                        outcomes = await caller.call(handler, deliveries, scope, self._row)
                     if self._has_timed_out:
                         return
                 if first.given_up and outcomes[0].outcome == "unavailable":
@@ -129,6 +131,7 @@ class Run:
             if not unstarted or now > last_start or self.task.cancelling():
                 return None
             deliveries = [unstarted.popleft()]
+            self._choose_row(deliveries[0])
             handler = self._lease.caller.handler_of(deliveries[0])
             if handler and handler.is_batch and self._fits_batch(deliveries[0], handler):
                 while unstarted and self._fits_batch(unstarted[0], handler):
@@ -165,19 +168,15 @@ class Run:
                 self._lease.outcomes.append(outcome)
             while failed_key and self._unstarted and self._unstarted[0].key == failed_key:
                 self._lease.outcomes.append(released(self._unstarted.popleft()))
-            if delivery.state:
-                self._pass_state_on(delivery, outcome)
+            if self._row and (state_type := self._lease.caller.plan.state_type):
+                self._row.apply(outcome, state_type.version)
 
-    def _pass_state_on(self, delivery: Delivery, outcome: Outcome) -> None:
+    def _choose_row(self, delivery: Delivery) -> None:
         """The events of a key are adjacent, and only the first of them comes with the state."""
-        following = self._unstarted[0] if self._unstarted else None
-        if following is None or following.state or following.key != delivery.key:
-            return
-        state_type = self._lease.caller.plan.state_type
-        if state_type and (outcome.state or outcome.delete_state):
-            following.state = StoredState(state_type.version, outcome.state or ABSENT)
-        else:
-            following.state = delivery.state
+        if delivery.state:
+            self._row = Row(delivery.key, delivery.state)
+        elif self._row and self._row.key != delivery.key:
+            self._row = None
 
     def _follow_inbox(self, deadline: float) -> None:
         """The inbox keeps its own time, so the run steps in only if the event loop is blocked."""

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from ._answer_reader import AnswersType
+from .answers import AnswerPages, Answers
 from .cx import Batch
 from .errors import PlanError
 from .plan import Function
@@ -13,7 +15,7 @@ from .plan import Function
 
 @dataclass(frozen=True, slots=True)
 class Annotation:
-    """The first parameter of a handler: `Row`, `Row | None`, or a `Batch` of either."""
+    """The first parameter of a handler: `Row`, `Row | None`, a `Batch` of either, or answers."""
 
     model: Any
     is_batch: bool = False
@@ -34,6 +36,8 @@ def event_of(function: Callable[..., Any]) -> Annotation:
         raise PlanError(
             f"the module of {name_of(function)} must define its event: {error}"
         ) from None
+    if (origin := get_origin(annotation) or annotation) in (Answers, AnswerPages):
+        return Annotation(_answers_of(function, annotation, is_paged=origin is AnswerPages))
     is_batch = get_origin(annotation) is Batch
     if is_batch:
         annotation = get_args(annotation)[0]
@@ -42,6 +46,14 @@ def event_of(function: Callable[..., Any]) -> Annotation:
         if len(models) == 1:
             return Annotation(models[0], is_batch, takes_tombstones=True)
     return Annotation(annotation, is_batch)
+
+
+def _answers_of(function: Callable[..., Any], annotation: Any, is_paged: bool) -> AnswersType:
+    if not get_args(annotation):
+        raise PlanError(f"{name_of(function)} must name its requests, as in Answers[Reserve]")
+    [requests] = get_args(annotation)
+    is_union = get_origin(requests) in (Union, UnionType)
+    return AnswersType(frozenset(get_args(requests) if is_union else [requests]), is_paged)
 
 
 def bind(function: Callable[..., Any], forms: dict[str, slice]) -> Function:

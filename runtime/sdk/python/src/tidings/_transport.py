@@ -13,7 +13,7 @@ import msgspec
 
 from ._wire import Problem, Response
 from .duration import millis
-from .errors import Refused, Unavailable
+from .errors import Refused, TooManyRequests, Unavailable
 from .failure import describe
 from .settings import Nodes
 
@@ -87,6 +87,7 @@ class Transport(ABC):
         reason = "too many other requests were waiting"
         # When the first attempt with an unknown outcome was sent.
         unknown_since: float | None = None
+        status = 0
         while (time_left := deadline - monotonic()) > 0:
             node, n_rounds = self.nodes.current, n_failures // n_nodes
             url = node + (path if isinstance(path, str) else path())
@@ -120,7 +121,8 @@ class Transport(ABC):
                 await self.sleep(min(_pause(n_rounds, answer), deadline - monotonic()))
         is_outcome_unknown = unknown_since is not None
         effect = "may have been carried out" if is_outcome_unknown else "was not carried out"
-        raise Unavailable(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
+        error = TooManyRequests if status == 429 else Unavailable
+        raise error(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
 
     async def _attempt(
         self,

@@ -30,7 +30,9 @@ def find(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> UnknownField
     return {path: _at(old, path) for paths in ignored for path in paths}
 
 
-def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> UnknownFields:
+def find_keepable(
+    adapter: TypeAdapter[Any], stored: bytes, known: bytes, root: str
+) -> UnknownFields:
     """As `find`. Raises `ValueError` unless a handler may run and the fields can be kept."""
     unknown = find(adapter, stored, known)
     if not unknown:
@@ -43,7 +45,7 @@ def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> Unk
         candidates = (it for it in defaulted if value is not None or _at(new, it) is not None)
         if missing := next(candidates, None):
             raise ValueError(
-                f"{text_of(path)} would be lost, and {text_of(missing)} is missing; "
+                f"{text_of(root, path)} would be lost, and {text_of(root, missing)} is missing; "
                 "to rename a field, raise `version` and convert it in `upgrade`; "
                 "after a rollback, deploy the later release again"
             )
@@ -52,7 +54,7 @@ def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> Unk
             keepable[path] = value
         elif value is not None:
             raise ValueError(
-                f"{text_of(path)} would be lost, "
+                f"{text_of(root, path)} would be lost, "
                 "because this version does not know it and it is in a list"
             )
     return keepable
@@ -70,8 +72,8 @@ def add_to(encoded: bytes, unknown: UnknownFields) -> bytes:
     return to_json(state)
 
 
-def text_of(path: Path) -> str:
-    return ".".join(map(str, ("state", *path)))
+def text_of(root: str, path: Path) -> str:
+    return ".".join(map(str, (root, *path)))
 
 
 def _fields_not_in(own: object, other: object, path: Path = ()) -> Iterator[Path]:

@@ -9,14 +9,45 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from enum import Enum
+from functools import lru_cache
 from typing import Any
 
-from pydantic import BaseModel, Secret, SecretBytes, SecretStr
+from pydantic import BaseModel, Secret, SecretBytes, SecretStr, TypeAdapter
 from pydantic_core import SchemaSerializer, from_json, to_json
 
 # The nodes refuse deeper values.
 _DEPTH_MAX = 127
 _SECRETS = (Secret, SecretStr, SecretBytes)
+
+
+def adapter_of(annotation: Any) -> TypeAdapter[Any]:
+    """Making an adapter is slow, so each one is kept unless its annotation has no hash."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return TypeAdapter(annotation)
+    return _kept_adapter(annotation)
+
+
+@lru_cache(maxsize=1024)
+def _kept_adapter(annotation: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(annotation)
+
+
+def dump_as(annotation: Any, value: object, path: str) -> bytes:
+    """The JSON of a value whose reader expects this type, or plain JSON for `Any`."""
+    if annotation is Any:
+        return dump_untyped(value, path)
+    adapter = adapter_of(annotation)
+    value = adapter.validate_python(value)
+    encoded = dump_typed(adapter.serializer, value, path)
+    check_same(value, adapter.validate_json(encoded), path)
+    return encoded
+
+
+def dump_any(value: object, path: str) -> bytes:
+    """The JSON of a value whose reader names its type later. A model must read itself back."""
+    return dump_as(Any if _fields_of(value) is None else type(value), value, path)
 
 
 def dump_typed(

@@ -3,12 +3,13 @@
 from base64 import b64decode
 from typing import Literal, TypeAlias
 
-from msgspec import UNSET, Raw, Struct, UnsetType
+from msgspec import UNSET, Raw, Struct, UnsetType, field
 
 from .errors import Refused
 from .failure import FinalError
 
 TIMER_TYPE = "tidings.timer.v1"
+ANSWERS_TYPE_PREFIX = "tidings.answers."
 TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
 
@@ -18,6 +19,10 @@ ABSENT = Raw()
 EVENTS_BYTES_MAX = 1024 * 1024
 # A node reads no larger body. The rest is room for the encoding of its events.
 _BODY_BYTES_MAX = 3 * EVENTS_BYTES_MAX
+
+REPLY_BYTES_MAX = 64 * 1024
+# The most entries, keys or answers of one page.
+PAGE_ITEMS_MAX = 1000
 
 OutcomeKind: TypeAlias = Literal[
     "ack",
@@ -63,6 +68,54 @@ class NewEvent(Struct, omit_defaults=True):
     deliver_at: str | None = None
 
 
+class AskedRequest(NewEvent, kw_only=True):
+    group: str
+
+
+class NewAsk(Struct, omit_defaults=True):
+    timeout_ms: int
+    n_emitted_before: int
+    requests: list[Raw]
+    # Only an ask without requests names their type.
+    type: str | None = None
+    context: Raw | None = None
+
+
+class EndedAsk(Struct):
+    class Late(Struct):
+        start: int
+        end: int
+
+    ask: int
+    late: Late | None = None
+
+
+class AnswerItem(Struct, gc=False):
+    index: int
+    outcome: str
+    group: str = ""
+    type: str = ""
+    data: Raw = ABSENT
+    reply: Raw = ABSENT
+    error: str | None = None
+
+
+class AnswersPage(Response):
+    items: list[AnswerItem]
+    context: Raw = ABSENT
+    next: int | None = None
+
+
+class ReplyLater(Struct):
+    within_ms: int
+    groups: list[str] = []
+
+
+class TicketReply(Struct):
+    ticket: str
+    reply: Raw
+
+
 class Position(Response):
     offset: int
     duplicate: bool = False
@@ -90,9 +143,59 @@ class KeyState(Response):
     state: Raw = ABSENT
 
 
+class ListedKey(Struct):
+    key: str
+    version: int | None = None
+    state: Raw = ABSENT
+
+
+class KeyPage(Response):
+    keys: list[ListedKey]
+    cursor: str | None = None
+
+
 class StoredState(Struct, gc=False):
     version: int
     value: Raw = ABSENT
+    revision: str | None = None
+    # The number of entries in each map that has any.
+    maps: dict[str, int] | None = None
+
+
+class Entry(Struct, gc=False):
+    name: str
+    version: int
+    # It is absent if the stored bytes are not JSON.
+    value: Raw = ABSENT
+
+
+class EntryQuery(Struct, omit_defaults=True):
+    key: str | None = None
+    map: str | None = None
+    names: list[str] | None = None
+    start: str | None = field(name="from", default=None)
+    to: str | None = None
+    prefix: str | None = None
+    reverse: bool = False
+    limit: int | None = None
+    revision: str | None = None
+    changes: int | None = None
+    with_state: bool = False
+
+
+class EntryPage(Response):
+    entries: list[Entry]
+    more: bool
+    count: int
+    revision: str | None = None
+    state: StoredState | None = None
+
+
+class MapWrites(Struct, omit_defaults=True):
+    version: int
+    clear: bool = False
+    set: dict[str, Raw] = {}
+    remove: list[str] = []
 
 
 class StoredEvent(Struct, kw_only=True, gc=False):
@@ -120,6 +223,9 @@ class Delivery(StoredEvent, kw_only=True, gc=False):
     state: StoredState | None = None
     given_up: FinalError | None = None
     wants_reply: bool = False
+    ticket: str | None = None
+    asked_ms: int = 0
+    answers: AnswersPage | None = None
 
 
 class Grant(Response):
@@ -141,6 +247,10 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     delay_ms: int | None = None
     emit: list[Raw] | None = None
     reply: Raw | None = None
+    reply_later: ReplyLater | None = None
+    ticket_replies: list[TicketReply] | None = None
+    asks: list[NewAsk] | None = None
+    maps: dict[str, MapWrites] | None = None
     state: Raw | None = None
     delete_state: bool = False
     timers: dict[str, int | None] | None = None

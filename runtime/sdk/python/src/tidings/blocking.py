@@ -2,7 +2,7 @@
 
 import os
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Self, TypeVar, Unpack, overload
@@ -10,9 +10,12 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
-from .client import AsyncClient, Group, Published, Scheduled
+from ._wire import EntryPage, EntryQuery
+from .client import AsyncClient, Group, Published, Scheduled, _Listing
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
+from .key import Key
+from .maps import BlockingMapReader, Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import BlockingTransaction
 from .settings import Settings
 from .state import State
@@ -146,20 +149,66 @@ class Client:
 
     @overload
     def state(
-        self, group: Group[State], key: str, *, after: Published | None = None
+        self, group: Group[State], key: Key, *, after: Published | None = None
     ) -> State | None: ...
 
     @overload
-    def state(self, group: str, key: str, *, after: Published | None = None) -> Any: ...
+    def state(self, group: str, key: Key, *, after: Published | None = None) -> Any: ...
 
-    def state(self, group: str | Group, key: str, *, after: Published | None = None) -> Any:
+    def state(self, group: str | Group, key: Key, *, after: Published | None = None) -> Any:
         """The committed state of a key; see `AsyncClient.state`."""
         return self._call(lambda client: client.state(group, key, after=after))
 
+    @overload
+    def states(
+        self, group: Group[State], prefix: Key = "", *, limit: int | None = None
+    ) -> Iterator[tuple[str, State | None]]: ...
+
+    @overload
+    def states(
+        self, group: str, prefix: Key = "", *, limit: int | None = None
+    ) -> Iterator[tuple[str, Any]]: ...
+
+    def states(
+        self, group: str | Group, prefix: Key = "", *, limit: int | None = None
+    ) -> Iterator[tuple[str, Any]]:
+        """The keys that start with `prefix`, each with its state; see `AsyncClient.states`."""
+        listing = _Listing(self._of_process(), group, prefix, limit)
+        while (page := complete(listing.read_page())) is not None:
+            yield from page
+
+    def map(
+        self, group: str | Group, key: Key, map: Map[Name, Value]
+    ) -> BlockingMapReader[Name, Value]:
+        """Reads the committed entries of a key; see `AsyncClient.map`."""
+
+        def fetch(query: EntryQuery) -> Awaitable[EntryPage]:
+            return self._of_process().map(group, key, map)._fetch(query)
+
+        return BlockingMapReader(MapReader(map, fetch))
+
+    @overload
+    def state_with_entries(
+        self, group: Group[State], key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, State]: ...
+
+    @overload
+    def state_with_entries(
+        self, group: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, Any]: ...
+
+    def state_with_entries(
+        self, group: str | Group, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, Any]:
+        """The state and a page of entries at one moment; see `AsyncClient.state_with_entries`."""
+        return self._call(lambda client: client.state_with_entries(group, key, map, **selection))
+
     def _call(self, method: Callable[[AsyncClient], Coroutine[Any, Any, _Result]]) -> _Result:
+        return complete(method(self._of_process()))
+
+    def _of_process(self) -> AsyncClient:
         pid = os.getpid()
-        client = self._clients.get(pid) or self._clients.setdefault(pid, self._connect())
-        return complete(method(client))
+        return self._clients.get(pid) or self._clients.setdefault(pid, self._connect())
 
 
 def _close(clients: dict[int, _Requests]) -> None:

@@ -1,6 +1,7 @@
-"""The client for `asyncio`, which publishes events, asks for replies and reads state."""
+"""The client for `asyncio`, which publishes events, asks for replies and reads what keys have."""
 
 import json
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -21,14 +22,17 @@ from .duration import Duration, millis, seconds
 from .errors import (
     AskedByHandler,
     AskError,
+    AskExpired,
     AskTimeout,
     DeadLettered,
     NoReply,
     Refused,
     Unavailable,
 )
-from .event import Event, RawEvent, Reply, Request, declaration_of, encode, new_id, reply_adapter
-from .failure import describe
+from .event import Event, RawEvent, Reply, Request, declaration_of, decode_reply, encode, new_id
+from .failure import Skip, describe
+from .key import Key, text_of_key, text_of_prefix
+from .maps import Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import AsyncTransaction
 from .settings import Nodes, Settings
 from .state import State, StateType
@@ -43,6 +47,7 @@ _WAIT_MARGIN = 1.0
 _NO_TOPIC = "T0122"
 _NOT_FOUND = "T0301"
 _NOT_YET = "T0310"
+_ASK_GONE = "T0318"
 
 _encoder = msgspec.json.Encoder()
 
@@ -84,8 +89,13 @@ class Group(Protocol[State]):
     state_type: StateType[State] | None
 
 
+def name_of_group(group: str | Group) -> str:
+    """The name of a service, or the name itself."""
+    return group if isinstance(group, str) else group.group
+
+
 class AsyncClient:
-    """Publishes events, asks for replies and reads state.
+    """Publishes events, asks for replies, and reads states and entries.
 
     Example:
         async with tidings.AsyncClient() as client:
@@ -253,16 +263,17 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> Reply:
-        """Publishes a request, and returns the value that its handler in `group` has returned.
+        """Publishes a request, and returns the reply of its handler in `group`, or to its ticket.
 
         The request is published once, however long the wait takes. A repeat with the same `id`
         gets the same reply, and is not handled again, until ten minutes after that reply. The
         default `timeout` is the timeout of the client.
 
-        After an `AskError`, such as `AskTimeout`, `NoReply` or `DeadLettered`, the event is stored.
-        In a handler it raises `AskedByHandler`, because waiting handlers could take all workers.
+        After an `AskError`, such as `AskTimeout`, `NoReply`, `AskExpired` or `DeadLettered`, the
+        event is stored. `TooManyRequests` means that this caller has too many open requests. In a
+        handler it raises `AskedByHandler`, because waiting handlers could take all workers.
         """
-        id, name = id or new_id(), group if isinstance(group, str) else group.group
+        id, name = id or new_id(), name_of_group(group)
         _refuse_in_handler(name)
         new = encode(request, id, headers)
         limit = self._timeout if timeout is None else seconds(timeout)
@@ -289,7 +300,7 @@ class AsyncClient:
         `id` and `offset` are the `event_id` and the `offset` of an `AskTimeout`, also from another
         process with the same credential. The result and the errors are those of `ask`.
         """
-        name = group if isinstance(group, str) else group.group
+        name = name_of_group(group)
         _refuse_in_handler(name)
         stored = _StoredRequest(name, declaration_of(request_type).topic, offset, id)
         limit = self._timeout if timeout is None else seconds(timeout)
@@ -321,30 +332,89 @@ class AsyncClient:
 
     @overload
     async def state(
-        self, group: Group[State], key: str, *, after: Published | None = None
+        self, group: Group[State], key: Key, *, after: Published | None = None
     ) -> State | None: ...
 
     @overload
-    async def state(self, group: str, key: str, *, after: Published | None = None) -> Any: ...
+    async def state(self, group: str, key: Key, *, after: Published | None = None) -> Any: ...
 
-    async def state(self, group: str | Group, key: str, *, after: Published | None = None) -> Any:
+    async def state(self, group: str | Group, key: Key, *, after: Published | None = None) -> Any:
         """The committed state of a key, or `None` if it has none.
 
         For a service the state has its type, or `UnreadableState` is raised. For the name of a
-        group it is plain JSON. With `after`, the read waits until that event is settled.
+        group it is plain JSON. With `after`, the read waits until that event is settled. A key of
+        several fields can be given as a tuple.
         """
-        name, state_type = (
-            (group, None) if isinstance(group, str) else (group.group, group.state_type)
+        stored = await self._read_state(name_of_group(group), text_of_key(key), after)
+        return _decode_state(group, stored.version, stored.state)
+
+    @overload
+    def states(
+        self, group: Group[State], prefix: Key = "", *, limit: int | None = None
+    ) -> AsyncIterator[tuple[str, State | None]]: ...
+
+    @overload
+    def states(
+        self, group: str, prefix: Key = "", *, limit: int | None = None
+    ) -> AsyncIterator[tuple[str, Any]]: ...
+
+    def states(
+        self, group: str | Group, prefix: Key = "", *, limit: int | None = None
+    ) -> AsyncIterator[tuple[str, Any]]:
+        """The keys that start with `prefix` in their order, each with its state as for `state`.
+
+        Example:
+            async for key, order in client.states(orders, prefix=("acme",)):
+                print(tidings.split_key(key), order)
+
+        A tuple names the first fields of the keys. A key that has only timers or entries has the
+        state `None`. The pages are read as they are needed, so they show different moments.
+        """
+
+        async def iterate() -> AsyncIterator[tuple[str, Any]]:
+            listing = _Listing(self, group, prefix, limit)
+            while (page := await listing.read_page()) is not None:
+                for item in page:
+                    yield item
+
+        return iterate()
+
+    def map(self, group: str | Group, key: Key, map: Map[Name, Value]) -> MapReader[Name, Value]:
+        """Reads the committed entries of a key: `await client.map(sellers, "7", OPEN).len()`."""
+        fetch = partial(self._read_entries, name_of_group(group), text_of_key(key), map.name)
+        return MapReader(map, fetch)
+
+    @overload
+    async def state_with_entries(
+        self, group: Group[State], key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, State]: ...
+
+    @overload
+    async def state_with_entries(
+        self, group: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, Any]: ...
+
+    async def state_with_entries(
+        self, group: str | Group, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+    ) -> StateWithEntries[Name, Value, Any]:
+        """The state of a key and a range of its entries at one moment, so that they agree.
+
+        The entries are one page, which ends after 1,000 entries or about 256 KiB.
+        """
+        query = map._query(selection)
+        limit = _wire.PAGE_ITEMS_MAX if query.limit is None else query.limit
+        query.with_state, query.limit = True, max(1, min(limit, _wire.PAGE_ITEMS_MAX))
+        page = await self._read_entries(name_of_group(group), text_of_key(key), map.name, query)
+        return StateWithEntries(
+            _decode_state(group, page.state.version, page.state.value) if page.state else None,
+            [(map._name_of(it.name), map._load(it).state) for it in page.entries[:limit]],
+            n_entries=page.count,
+            has_more=page.more or len(page.entries) > limit,
         )
-        stored = await self._read_state(name, key, after)
-        if stored.version is None:
-            return None
-        value = bytes(stored.state)
-        return state_type.decode(stored.version, value) if state_type else json.loads(value)
 
     async def _read_state(self, group: str, key: str, after: Published | None) -> _wire.KeyState:
         query = {"key": key} | ({"after": f"{after.topic}@{after.offset}"} if after else {})
-        path = f"/v1/groups/{quote(group, safe='')}"
+        path = _path_of(group)
         deadline = time.monotonic() + self._timeout
         get = partial(
             self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX if after else 0
@@ -362,6 +432,30 @@ class AsyncClient:
                         raise
                     if deadline < time.monotonic() + _WAIT_MAX:
                         raise Unavailable(str(refused), False) from None
+
+    async def _read_entries(
+        self, group: str, key: str, map: str, query: _wire.EntryQuery
+    ) -> _wire.EntryPage:
+        body = _encoder.encode(msgspec.structs.replace(query, key=key, map=map))
+        return await self._read("POST", f"{_path_of(group)}/state/entries", body, _wire.EntryPage)
+
+    async def _read_answers(
+        self, group: str, ended: _wire.EndedAsk, start: int
+    ) -> _wire.AnswersPage:
+        """Raises `Skip` if the ask is gone, since no later attempt could read its answers."""
+        late = {"late_from": ended.late.start, "late_to": ended.late.end} if ended.late else {}
+        path = f"{_path_of(group)}/asks/{ended.ask}/answers?{urlencode({'from': start, **late})}"
+        try:
+            return await self._read("GET", path, None, _wire.AnswersPage)
+        except Refused as refused:
+            if refused.code == _ASK_GONE:
+                raise Skip(str(refused)) from None
+            raise
+
+    async def _read(self, method: str, path: str, body: bytes | None, expected: type[Body]) -> Body:
+        deadline = time.monotonic() + self._timeout
+        async with self._requests.hold(deadline):
+            return await self._transport.request(method, path, body, expected, deadline=deadline)
 
     @asynccontextmanager
     async def _admit(
@@ -407,6 +501,42 @@ class AsyncClient:
             return await post(path, body, expected, headers=headers)
 
 
+class _Listing:
+    """The pages of the keys of a group."""
+
+    def __init__(
+        self, client: AsyncClient, group: str | Group, prefix: Key, limit: int | None
+    ) -> None:
+        self._client = client
+        self._group = group
+        self._prefix = text_of_prefix(prefix)
+        self._n_left = sys.maxsize if limit is None else limit
+        self._cursor: str | None = ""
+
+    async def read_page(self) -> list[tuple[str, Any]] | None:
+        """Returns `None` at the end. An earlier page can be empty."""
+        if self._cursor is None or self._n_left <= 0:
+            return None
+        limit = min(self._n_left, _wire.PAGE_ITEMS_MAX)
+        query = urlencode({"prefix": self._prefix, "cursor": self._cursor, "limit": limit})
+        path = f"{_path_of(name_of_group(self._group))}/state/keys?{query}"
+        page = await self._client._read("GET", path, None, _wire.KeyPage)
+        self._cursor = page.cursor
+        self._n_left -= len(page.keys)
+        return [(it.key, _decode_state(self._group, it.version, it.state)) for it in page.keys]
+
+
+def _decode_state(group: str | Group, version: int | None, stored: msgspec.Raw) -> Any:
+    if version is None or not stored:
+        return None
+    state_type = None if isinstance(group, str) else group.state_type
+    return state_type.decode(version, bytes(stored)) if state_type else json.loads(bytes(stored))
+
+
+def _path_of(group: str) -> str:
+    return f"/v1/groups/{quote(group, safe='')}"
+
+
 @contextmanager
 def _naming_ids(events: list[_wire.NewEvent]) -> Iterator[None]:
     try:
@@ -420,7 +550,7 @@ def _refuse_in_handler(group: str) -> None:
     if _tracing.handled.get():
         raise AskedByHandler(
             f"a handler cannot ask {group}: two services that wait for each other would stop; "
-            "emit an event instead"
+            "use cx.ask, or emit an event"
         )
 
 
@@ -437,9 +567,8 @@ def _reply_of(
     id, offset, group = request.id, request.offset, request.group
     match answer.outcome:
         case "replied":
-            adapter, encoded = reply_adapter(request_type), bytes(answer.reply)
             try:
-                reply: Reply = adapter.validate_json(encoded) if adapter else json.loads(encoded)
+                reply: Reply = decode_reply(request_type, bytes(answer.reply))
             except ValueError as error:
                 reason = f"its reply cannot be decoded: {describe(error)}"
                 raise AskError(id, offset, reason) from error
@@ -448,6 +577,8 @@ def _reply_of(
             raise AskTimeout(id, offset, f"{group} has not replied within {limit:g} s")
         case "no_reply":
             raise NoReply(id, offset, f"{group} has settled it without a reply")
+        case "expired":
+            raise AskExpired(id, offset, f"nobody has answered the ticket of {group} in time")
         case "dead_letter":
             raise DeadLettered(id, offset, f"it is a dead letter of {group}: {answer.error}")
         case other:

@@ -1,29 +1,50 @@
 """The context of a handler call: the event's metadata, and the effects that commit with its ack."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Any, Generic, TypeAlias
+from typing import Any, Generic, TypeAlias, overload
 
 import msgspec
 from typing_extensions import TypeVar
 
 from . import _tracing
-from ._wire import Delivery, Outcome
+from ._entries import Entries, Fetch
+from ._row import MapDraft, Row
+from ._values import dump_as
+from ._wire import (
+    REPLY_BYTES_MAX,
+    Delivery,
+    EntryPage,
+    EntryQuery,
+    NewAsk,
+    Outcome,
+    ReplyLater,
+    TicketReply,
+)
+from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
-from .client import AsyncClient
+from .client import AsyncClient, Group, name_of_group
 from .duration import Duration, millis
-from .errors import ServiceError
-from .event import Event, RawEvent, encode, encode_reply, reply_adapter
-from .failure import Unstorable
+from .errors import Refused, ServiceError, Unavailable, UnreadableState
+from .event import Event, RawEvent, Request, encode, reply_type_of
+from .failure import Skip, Undecodable, Unstorable
+from .maps import BlockingKeyMap, KeyMap, Map, Name, Value
 from .state import State
+from .ticket import VOID, Ticket, typed_ticket
 
 _Event = TypeVar("_Event")
+_Reply = TypeVar("_Reply")
 Db = TypeVar("Db", default=Any, covariant=True)
 
+GROUP_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
+
 _TIMER_NAME_BYTES_MAX = 128
+_TICKET_GROUPS_MAX = 8
 
 
 @dataclass(slots=True)
@@ -35,6 +56,8 @@ class Scope:
     # The time of the cluster minus the monotonic clock, in seconds.
     clock_offset: float
     handles_timer: Callable[[str], bool]
+    # Without a plan, as in a `TestCx`, each request can be asked.
+    answered_types: AnsweredTypes | None
     emitted_types: set[type[Event]]
     # A transaction has its own copy of the scope, and sees each exception of its handler first.
     db: Any = None
@@ -48,21 +71,36 @@ class Scope:
 class Cx(Generic[State, Db]):
     """The context of one delivery. In a stateful service, annotate it as `Cx[YourState]`.
 
-    Emitted events, the state, timers and the reply take effect if, and only if, the handler
-    returns. They are committed in one transaction with the ack.
+    Emitted events, the state, entries, timers, asks and replies take effect if, and only if, the
+    handler returns. They are committed in one transaction with the ack.
 
     In a service with a database, annotate it with the type of `db`, as in `DbCx[AsyncSession]`.
     """
 
-    __slots__ = ("_ack", "_delivery", "_has_ended", "_scope", "_state")
+    __slots__ = (
+        "_ack",
+        "_delivery",
+        "_drafts",
+        "_failed_read",
+        "_has_ended",
+        "_row",
+        "_scope",
+        "_state",
+        "_tickets",
+    )
 
     _state: State
+    _row: Row
 
     def __init__(self, delivery: Delivery, scope: Scope) -> None:
         self._delivery = delivery
         self._scope = scope
         self._ack = Outcome(delivery.topic, delivery.offset, "ack")
         self._has_ended = False
+        self._tickets: dict[str, ReplyLater] = {}
+        self._drafts: dict[str, MapDraft] = {}
+        # It decides the outcome, whatever the handler has made of it.
+        self._failed_read: Exception | None = None
 
     @property
     def event_id(self) -> str:
@@ -183,6 +221,110 @@ class Cx(Generic[State, Db]):
             ack.emit = []
         ack.emit.append(encoded)
 
+    @overload
+    def ticket(
+        self, request: Request[_Reply], within: Duration, *, groups: Iterable[str | Group] = ()
+    ) -> Ticket[_Reply]: ...
+
+    @overload
+    def ticket(
+        self, request: Event, within: Duration, *, groups: Iterable[str | Group] = ()
+    ) -> Ticket[Any]: ...
+
+    def ticket(
+        self, request: Event, within: Duration, *, groups: Iterable[str | Group] = ()
+    ) -> Ticket[Any]:
+        """A ticket for the handled `request`. Return it, and the request stays open.
+
+        Example:
+            @carts.on
+            async def checkout(request: Checkout, cx: tidings.Cx) -> tidings.Ticket[Receipt]:
+                ticket = cx.ticket(request, within=600, groups=["orders"])
+                cx.emit(Placed(order_id=request.order_id, ticket=ticket))
+                return ticket
+
+        This group and up to 8 further `groups` can answer it with `reply_to`. The request expires
+        `within` the time after it was published, and after 90 days at the latest. Each attempt gets
+        an equal ticket. If nobody has asked, answers to the ticket do nothing.
+        """
+        self._open_ack()
+        delivery, within_ms = self._delivery, millis(within)
+        if delivery.given_up:
+            raise Unstorable("a request that becomes a dead letter cannot stay open")
+        text = f"{delivery.ticket}.{delivery.asked_ms + within_ms}" if delivery.ticket else VOID
+        earlier = self._tickets[text].groups if text in self._tickets else []
+        self._tickets[text] = ReplyLater(within_ms, _groups_of_ticket(earlier, groups))
+        return typed_ticket(reply_type_of(type(request)), text)
+
+    def reply_to(self, ticket: Ticket[_Reply], reply: _Reply) -> bool:
+        """Answers the request of a ticket with the ack. Only the first answer to it counts.
+
+        Returns `False`, and sends nothing, if the ticket has expired. The other effects of the call
+        commit all the same.
+        """
+        ack = self._open_ack()
+        if not isinstance(ticket, Ticket):
+            raise Unstorable(f"reply_to takes a tidings.Ticket, but not a {type(ticket).__name__}")
+        encoded = _encode_reply(ticket._reply_type, reply)
+        if (deadline := ticket.deadline) and deadline <= self.now():
+            return False
+        if ticket != VOID:
+            if ack.ticket_replies is None:
+                ack.ticket_replies = []
+            ack.ticket_replies.append(TicketReply(str(ticket), encoded))
+        return True
+
+    def ask(
+        self,
+        group: str | Group,
+        request: Request[Any],
+        *,
+        timeout: Duration,
+        context: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Ask:
+        """Emits a request, whose answer this key gets as an event; see `ask_all`."""
+        return self.ask_all(
+            group,
+            [request],
+            timeout=timeout,
+            request_type=type(request),
+            context=context,
+            headers=headers,
+        )
+
+    def ask_all(
+        self,
+        group: str | Group,
+        requests: Iterable[Request[Any]],
+        *,
+        timeout: Duration,
+        request_type: type[Request[Any]] | None = None,
+        context: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Ask:
+        """Emits requests, whose answers this key gets as one event. Nothing waits meanwhile.
+
+        Example:
+            cx.ask_all("stock", [Reserve(sku=sku) for sku in order.skus], timeout=300)
+
+        The service's handler of `Answers[Reserve]` is called when all answers are there, or after
+        `timeout`. Without requests that is at once, and nothing shows their type. So a service with
+        several handlers of answers always names the `request_type`.
+
+        `context` returns with the answers, and has at most 64 KiB of JSON. The requests count
+        towards the 1 MiB that a call can emit.
+        """
+        ack, answered = self._stateful_ack(), self._scope.answered_types
+        types = None if answered is None else types_of_handler(self.group, answered, request_type)
+        new = NewAsk(millis(timeout), len(ack.emit or ()), [], min(types) if types else None)
+        new.context = encode_context(context)
+        ask = Ask(self, new, types, headers or {}).add_all(group, requests)
+        if ack.asks is None:
+            ack.asks = []
+        ack.asks.append(new)
+        return ask
+
     @property
     def state(self) -> State:
         """The state of the event's key, at most 256 KiB as JSON. Change it, or assign a new one."""
@@ -194,10 +336,22 @@ class Cx(Generic[State, Db]):
         self._stateful_ack()
         self._state = state
 
+    def map(self, map: Map[Name, Value]) -> KeyMap[Name, Value]:
+        """The entries that this key has in a map: `order = await cx.map(OPEN).get("7")`."""
+        return self._open_map(map, is_blocking=False)
+
+    def blocking_map(self, map: Map[Name, Value]) -> BlockingKeyMap[Name, Value]:
+        """The `map` for `def` handlers, whose reads block."""
+        return BlockingKeyMap(self._open_map(map, is_blocking=True))
+
     def delete_state(self) -> None:
-        """Deletes the state, whatever the handler does with it, and the timers set so far."""
+        """Deletes the state, whatever the handler does with it, and the entries and timers so far.
+
+        The answers to open asks still come.
+        """
         ack = self._stateful_ack()
         ack.delete_state, ack.timers, ack.expire_in_ms = True, None, msgspec.UNSET
+        self._drafts.clear()
 
     def set_timer(self, name: str, delay: Duration) -> None:
         """Sets or replaces a timer of this key. A key can have 16 timers, including its expiry."""
@@ -208,7 +362,7 @@ class Cx(Generic[State, Db]):
         self._edit_timer(name, None)
 
     def expire_in(self, delay: Duration) -> None:
-        """Deletes the state and the timers of this key after `delay`. No handler runs for that."""
+        """Deletes the state, entries and timers of this key after `delay`, without a handler."""
         self._stateful_ack().expire_in_ms = millis(delay)
 
     def cancel_expiry(self) -> None:
@@ -223,16 +377,58 @@ class Cx(Generic[State, Db]):
             raise Unstorable(f"{self.group} has no handler for the timer {name!r}")
         ack.timers = {**(ack.timers or {}), name: delay_ms}
 
-    def _reply_to(self, event: object, reply: object) -> None:
+    def _set_reply(self, event: object, reply: object) -> None:
         """`None` is a reply only if the type of the request allows it."""
-        model: type = type(event)
         ack = self._open_ack()
+        if not self._delivery.wants_reply:
+            return
+        model: type = type(event)
+        reply_type = reply_type_of(model)
+        ack.reply, ack.reply_later = None, None
+        if isinstance(reply, Ticket):
+            if reply not in self._tickets:
+                raise Unstorable("the handler has returned a ticket that this call has not taken")
+            ack.reply_later = self._tickets[reply]
+        elif reply is not None:
+            ack.reply = _encode_reply(reply_type, reply)
+        elif reply_type is not Any:
+            with suppress(Unstorable):
+                ack.reply = _encode_reply(reply_type, None)
+
+    def _note_requests(self, ask: Ask, group: str, requests: list[Request[Any]]) -> None:
+        self._open_ack()
+        self._scope.emitted_types.update(map(type, requests))
+
+    def _open_map(self, map: Map[Name, Value], is_blocking: bool) -> KeyMap[Name, Value]:
+        async def fetch(query: EntryQuery) -> EntryPage:
+            reader = self._reader(is_blocking)
+            return await reader._read_entries(self.group, self.key, map.name, query)
+
+        self._check_stateful()
+        return KeyMap(map, fetch, self)
+
+    def _draft_of(self, map: str) -> MapDraft:
+        self._open_ack()
+        return self._drafts.setdefault(map, MapDraft())
+
+    def _entries_of(self, map: str, fetch: Fetch) -> Entries:
+        return self._row.entries(map, self._draft_of(map), self._ack.delete_state, fetch)
+
+    def _reader(self, is_blocking: bool) -> AsyncClient:
+        client, blocking_client = self._clients()
+        return blocking_client._of_process() if is_blocking else client
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Notes a failed read, because a handler must not go on as if nothing were stored."""
         try:
-            if reply is not None or reply_adapter(model):
-                ack.reply = msgspec.Raw(encode_reply(model, reply))
-        except ValueError as error:
-            if reply is not None:
-                raise Unstorable("the reply cannot be encoded") from error
+            yield
+        except Refused as refused:
+            self._failed_read = Unavailable(f"a read was refused: {refused}", False)
+            raise self._failed_read from None
+        except (Unavailable, UnreadableState, Undecodable, Skip) as error:
+            self._failed_read = error
+            raise
 
     def _clients(self) -> tuple[AsyncClient, Client]:
         if self._scope.clients is None:
@@ -241,7 +437,9 @@ class Cx(Generic[State, Db]):
 
     def _check_stateful(self) -> None:
         if not hasattr(self, "_state"):
-            raise Unstorable("only the handlers of a Service with `state=` have state and timers")
+            raise Unstorable(
+                "only the handlers of a Service with `state=` have state, maps, timers and asks"
+            )
 
     def _stateful_ack(self) -> Outcome:
         self._check_stateful()
@@ -251,6 +449,28 @@ class Cx(Generic[State, Db]):
         if self._has_ended:
             raise ServiceError(f"the call for {self.topic}@{self.offset} has ended already")
         return self._ack
+
+
+def _encode_reply(reply_type: Any, reply: object) -> msgspec.Raw:
+    try:
+        encoded = dump_as(reply_type, reply, "reply")
+    except ValueError as error:
+        raise Unstorable("the reply cannot be encoded") from error
+    if len(encoded) > REPLY_BYTES_MAX:
+        raise Unstorable(f"the reply has {len(encoded)} bytes; the limit is {REPLY_BYTES_MAX}")
+    return msgspec.Raw(encoded)
+
+
+def _groups_of_ticket(earlier: list[str], groups: Iterable[str | Group]) -> list[str]:
+    """A node checks the names too, but only after the transaction of an inbox has committed."""
+    added = [groups] if isinstance(groups, str) else map(name_of_group, groups)
+    names = list(dict.fromkeys([*earlier, *added]))
+    if len(names) > _TICKET_GROUPS_MAX:
+        raise Unstorable(f"a ticket names {len(names)} groups; the limit is {_TICKET_GROUPS_MAX}")
+    for name in names:
+        if not GROUP_NAME.fullmatch(name):
+            raise Unstorable(f"a ticket names {name!r}, which cannot be a group")
+    return names
 
 
 DbCx: TypeAlias = Cx[None, Db]
@@ -272,9 +492,8 @@ class Item(Cx[None, Db], Generic[_Event, Db]):
         self._failure = failure
 
     def reply(self, reply: object) -> None:
-        """Answers the caller of `ask`, if this event succeeds."""
-        if self._delivery.wants_reply:
-            self._reply_to(self.event, reply)
+        """Answers the caller of `ask` if this event succeeds, or later if `reply` is its ticket."""
+        self._set_reply(self.event, reply)
 
 
 class Batch(list[Item[_Event, Db]]):

@@ -20,7 +20,11 @@ class TransactionError(TidingsError):
 
 
 class UnreadableState(TidingsError):
-    """A stored state has a newer version than this program, or does not fit its type."""
+    """A stored state or entry has a newer version than this program, or does not fit its type."""
+
+
+class BadTicket(TidingsError, ValueError):
+    """A text is no ticket, or was changed on its way."""
 
 
 class Refused(TidingsError):
@@ -62,8 +66,18 @@ class Unavailable(TidingsError):
         self.event_ids: list[str] = []
 
 
+class TooManyRequests(Unavailable):
+    """Until the timeout, the nodes have had no room for a request; the message names the limit.
+
+    For `ask`, this caller may have its whole share of open requests, which end with their answers.
+    """
+
+
 class AskedByHandler(TidingsError):
-    """A handler, or a task that it has started, wants to wait for a reply. Nothing was sent."""
+    """A handler, or a task that it has started, wants to wait for a reply. Nothing was sent.
+
+    A handler asks with `cx.ask`, and gets the answer as an event.
+    """
 
 
 class AskError(TidingsError):
@@ -90,6 +104,10 @@ class AskTimeout(AskError):
 
 class NoReply(AskError):
     """The group has settled the event without a reply."""
+
+
+class AskExpired(AskError):
+    """The handler has taken a ticket, and nobody has answered it before its deadline."""
 
 
 class DeadLettered(AskError):

@@ -8,17 +8,20 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
 from types import EllipsisType
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
 from msgspec import Raw
-from pydantic import BaseModel, ConfigDict, TypeAdapter
+from pydantic import BaseModel, ConfigDict
 
-from ._values import check_same, dump_typed, dump_untyped
+from ._values import adapter_of, check_same, dump_typed, dump_untyped
 from ._wire import NewEvent
 from .errors import PlanError
+from .key import join_key
 
-Reply = TypeVar("Reply")
+Reply = TypeVar("Reply", covariant=True)
+
+_KeySource: TypeAlias = str | tuple[str, ...] | Callable[[Any], object] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +30,15 @@ class Declaration:
 
     topic: str
     type: str
-    key: str | Callable[[Any], object] | None
+    key: _KeySource
     has_schema: bool
+
+    @property
+    def key_fields(self) -> tuple[str, ...]:
+        """The names of the fields that make up the key. A function has none."""
+        if isinstance(self.key, str):
+            return (self.key,)
+        return self.key if isinstance(self.key, tuple) else ()
 
 
 class Event(BaseModel):
@@ -39,8 +49,9 @@ class Event(BaseModel):
             order_id: str
             cents: int
 
-    Events with equal keys are handled in order. `key` is the name of a field, a function of the
-    event, or `None` for events without an order. A class without arguments only shares its fields.
+    Events with equal keys are handled in order. `key` is the name of a field, a tuple of several
+    names, a function of the event, or `None` for events without an order. Several values are
+    joined as by `join_key`. A class without arguments only shares its fields.
 
     The JSON Schema of the model is registered, so that nodes refuse wrong events. Pass
     `schema=False` to let them accept all events, such as `"5"` for an `int`.
@@ -59,7 +70,7 @@ class Event(BaseModel):
         *,
         topic: str | None = None,
         type: str | None = None,
-        key: str | Callable[[Any], object] | EllipsisType | None = ...,
+        key: _KeySource | EllipsisType = ...,
         schema: bool = True,
         **config: Any,
     ) -> None:
@@ -74,12 +85,15 @@ class Event(BaseModel):
     @classmethod
     def __pydantic_init_subclass__(cls, **arguments: Any) -> None:
         key = arguments.get("key")
-        if isinstance(key, str) and key not in cls.model_fields:
-            raise PlanError(f"the key {key!r} is no field of {cls.__name__}")
+        if isinstance(key, list) or (isinstance(key, tuple) and len(key) < 2):
+            raise PlanError(f"the key of {cls.__name__} must be one name, or a tuple of several")
+        for name in key if isinstance(key, tuple) else [key]:
+            if isinstance(name, str) and name not in cls.model_fields:
+                raise PlanError(f"the key {name!r} is no field of {cls.__name__}")
 
 
 class Request(Event, Generic[Reply]):
-    """An event whose handler returns a reply, which the caller of `ask` gets.
+    """An event whose handler returns a reply, or a `Ticket` for a later reply.
 
     Example:
         class Cancel(tidings.Request[Verdict], topic="orders", type="order.cancel.v1", key="id"):
@@ -147,13 +161,13 @@ def declaration_of(model: type[object]) -> Declaration:
 
 
 @cache
-def reply_adapter(model: type) -> TypeAdapter[Any] | None:
-    """The adapter for the replies of a `Request`."""
+def reply_type_of(model: type) -> Any:
+    """The type of the replies to a `Request`. Other events have `Any`."""
     for base in model.__mro__:
         generic = getattr(base, "__pydantic_generic_metadata__", None)
         if generic and generic["origin"] is Request:
-            return TypeAdapter(generic["args"][0])
-    return None
+            return generic["args"][0]
+    return Any
 
 
 def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] | None) -> NewEvent:
@@ -174,15 +188,9 @@ def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] |
     return new
 
 
-def encode_reply(request: type, reply: object) -> bytes:
-    """The JSON of the reply to a type of events. Raises `ValueError` if JSON would change it."""
-    adapter = reply_adapter(request)
-    if adapter is None:
-        return dump_untyped(reply, "reply")
-    reply = adapter.validate_python(reply)
-    encoded = dump_typed(adapter.serializer, reply, "reply")
-    check_same(reply, adapter.validate_json(encoded), "reply")
-    return encoded
+def decode_reply(request: type, encoded: bytes) -> Any:
+    """The reply to a type of events. Raises `ValueError` if it does not fit."""
+    return adapter_of(reply_type_of(request)).validate_json(encoded)
 
 
 def new_id() -> str:
@@ -192,10 +200,15 @@ def new_id() -> str:
 
 
 def _key_of(event: Event, declared: Declaration) -> str | None:
-    if isinstance(declared.key, str):
+    if fields := declared.key_fields:
         # A node compares the key with the JSON of its field, which for an enum is not its `str`.
-        dumped = event.model_dump(mode="json", include={declared.key}, by_alias=False)
-        key = dumped.get(declared.key, getattr(event, declared.key))
+        dumped = event.model_dump(mode="json", include=set(fields), by_alias=False)
+        values = tuple(dumped.get(name, getattr(event, name)) for name in fields)
+        key: object = values if len(values) > 1 else values[0]
     else:
-        key = declared.key(event) if declared.key else None
-    return None if key is None else str(key)
+        key = declared.key(event) if callable(declared.key) else None
+    if not isinstance(key, tuple):
+        return None if key is None else str(key)
+    if None in key:
+        raise ValueError(f"a part of the key of {type(event).__name__} is None")
+    return join_key(*key)

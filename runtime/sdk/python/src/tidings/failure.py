@@ -19,10 +19,14 @@ class Fatal(Exception):
 
 
 class Unstorable(Fatal):
-    """The library refuses a state, an emitted event or a reply.
+    """The library refuses a state, an entry, an emitted event, an ask or a reply.
 
     The author has not chosen a dead letter, so with `pause_key` the key is paused instead.
     """
+
+
+class Undecodable(Fatal):
+    """A part of an event does not fit its type. With `pause_key` the key is paused instead."""
 
 
 class Skip(Exception):

@@ -4,7 +4,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias, TypedDict
 
-from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE, Delivery
+from ._answer_reader import AnswersType
+from ._wire import TIMER_TOPIC_PREFIX, Delivery
 from .cx import Cx
 from .duration import Duration, millis
 from .errors import PlanError
@@ -14,6 +15,9 @@ from .supervision import Resource, Restart
 
 Next: TypeAlias = Callable[[], Awaitable[None]]
 Hook: TypeAlias = Callable[[Cx, Next], Awaitable[None]]
+
+# The first annotation of a handler or a reaction.
+Model: TypeAlias = type | AnswersType
 
 # The longest stall that a node accepts, in seconds.
 _STALL_MAX = 24 * 3600
@@ -90,7 +94,7 @@ class Handler:
     function: Function
     topic: str
     event_type: str | None
-    model: type
+    model: Model
     parse: Callable[[bytes], object]
     is_batch: bool
     timeout: float
@@ -114,7 +118,7 @@ class Handler:
         """The fields that tell the node which events the handler takes."""
         if self.schedule:
             return {"schedule": self.schedule}
-        topic = None if self.event_type == TIMER_TYPE else self.topic
+        topic = None if self.topic.startswith(TIMER_TOPIC_PREFIX) else self.topic
         return {"topic": topic, "type": self.event_type}
 
     def policy(self) -> dict[str, object]:
@@ -145,7 +149,10 @@ class Plan:
     handlers: list[Handler] = field(default_factory=list)
     # By the name of the timer. `None` takes all other names.
     timers: dict[str | None, Handler] = field(default_factory=dict)
-    reactions: dict[type, Function] = field(default_factory=dict)
+    # By the type of the event with the answers.
+    answers: dict[str | None, Handler] = field(default_factory=dict)
+    answered_types: dict[str, frozenset[str]] = field(default_factory=dict)
+    reactions: dict[Model, Function] = field(default_factory=dict)
     hooks: list[Hook] = field(default_factory=list)
     resources: list[Resource[Any]] = field(default_factory=list)
     tasks: list[tuple[Callable[[], Awaitable[object]], Restart]] = field(default_factory=list)
@@ -168,10 +175,19 @@ class Plan:
             raise PlanError(f"the timers of {self.group} can differ only in their timeouts")
         self.timers[name] = handler
 
+    def add_answers(self, handlers: dict[str, Handler]) -> None:
+        """Adds one function, with its handler for each type of requests. Raises `PlanError`."""
+        if self.state_type is None:
+            raise PlanError(f"{self.group} needs `state=` to ask, since answers return to a key")
+        if taken := handlers.keys() & self.answered_types.keys():
+            raise PlanError(f"{self.group} has two handlers for the answers to {min(taken)}")
+        self.answers |= {handler.event_type: handler for handler in handlers.values()}
+        self.answered_types |= dict.fromkeys(handlers, frozenset(handlers))
+
     def find(self, topic: str, event_type: str) -> Handler | None:
         """Chooses as the node does: the first handler of the type, or else the first catch-all."""
         if topic.startswith(TIMER_TOPIC_PREFIX):
-            return None
+            return self.answers.get(event_type)
         for wanted in (event_type, None):
             for handler in self.handlers:
                 if handler.event_type == wanted and handler.reads(topic):
@@ -187,9 +203,9 @@ class Plan:
         if not self.handlers:
             raise PlanError(f"{self.group} has no handler of events")
         # To the node, all timers are one type with one handler.
-        handlers = self.handlers + list(self.timers.values())[:1]
+        handlers = self.handlers + list(self.timers.values())[:1] + list(self.answers.values())
         if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:
-            name = unhandled.pop().__name__
+            name = name_of_model(unhandled.pop())
             raise PlanError(
                 f"{self.group} reacts to dead letters of {name}, but has no handler for it"
             )
@@ -214,6 +230,11 @@ class Plan:
         timers = list(self.timers.values())
         timeout = max(it.timeout for it in (timers if handler in timers else [handler]))
         return millis(min(timeout, _STALL_MAX))
+
+
+def name_of_model(model: Model) -> str:
+    """The annotation as its author has written it."""
+    return getattr(model, "__name__", str(model))
 
 
 def _optional_millis(duration: Duration | None) -> int | None:

@@ -2,7 +2,6 @@
 
 import inspect
 import math
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, replace
@@ -10,16 +9,29 @@ from typing import Any, Generic, Literal, TypeVar, Unpack, get_args, overload
 
 from pydantic import TypeAdapter
 
+from ._answer_reader import AnswersType, parse_ended_ask
 from ._consumer import Consumer
 from ._signature import bind, event_of, name_of
-from ._wire import TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
+from ._wire import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from .client import AsyncClient, Published
+from .cx import GROUP_NAME
 from .duration import Duration, millis, seconds
 from .errors import PlanError, ServiceError
 from .event import AnyEvent, Event, RawEvent, Tick, Timer, declaration_of
 from .failure import describe
 from .instance import lifespan
-from .plan import Batching, Function, Handler, HandlerOptions, Hook, Limit, Plan, Retry, Schedule
+from .plan import (
+    Batching,
+    Function,
+    Handler,
+    HandlerOptions,
+    Hook,
+    Limit,
+    Plan,
+    Retry,
+    Schedule,
+    name_of_model,
+)
 from .postgres import AsyncTransaction, Postgres
 from .state import State, StateType
 from .supervision import Resource, Restart, Value
@@ -84,14 +96,16 @@ class Service(Generic[State]):
         ignore: Iterable[str] = (),
         escalate_after: Duration = math.inf,
     ) -> None:
-        if not re.fullmatch(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*", group):
+        if not GROUP_NAME.fullmatch(group):
             raise PlanError(f"the group {group!r} may have only a-z, 0-9, _, - and single dots")
         if database is not None:
             _check_database(group, database, state is not None, broadcast)
         self.group = group
         self.state_type: StateType[State] | None = None
         if state is not None:
-            self.state_type = StateType(TypeAdapter(state), initial or state, version, upgrade)
+            self.state_type = StateType(
+                TypeAdapter(state), version, upgrade, "state", initial or state
+            )
             _check_initial(group, self.state_type)
         elif initial or upgrade or version != 1:
             raise PlanError(f"{group} needs `state=` to have initial, version or upgrade")
@@ -142,12 +156,14 @@ class Service(Generic[State]):
             async def paid(event: OrderPaid, cx: tidings.Cx) -> None:
                 cx.emit(StockTaken(order_id=event.order_id))
 
-        A return acknowledges the event, and the value is the reply for `ask`. An exception
-        retries the event, unless it is `Fatal` or `Skip`, and so does `sys.exit`. Events come at
-        least once. Each call has its own context variables.
+        A return acknowledges the event, and the value is the reply for `ask`, or the ticket for
+        a later reply. An exception retries the event, unless it is `Fatal` or `Skip`, and so does
+        `sys.exit`. Events come at least once. Each call has its own context variables.
 
         The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
         runs in a thread. `topic` replaces the topic of the type, and can be a pattern.
+
+        With the annotation `Answers[YourRequest]`, the handler gets the answers to `cx.ask`.
 
         A tombstone, which deletes its key at Kafka, is skipped. With the annotation
         `YourEvent | None`, the handler gets `None` for it.
@@ -160,6 +176,9 @@ class Service(Generic[State]):
                 raise PlanError(
                     f"annotate the first parameter of {name_of(function)} with its event"
                 )
+            if isinstance(model, AnswersType):
+                self._add_answers(function, model, topic, options)
+                return function
             declared = declaration_of(model)
             bound = bind(function, _BATCH_FORMS if is_batch else _EVENT_FORMS)
             handler = self._handler(
@@ -255,13 +274,16 @@ class Service(Generic[State]):
         """Adds a reaction that runs right before an event becomes a dead letter.
 
         It takes `(event: YourEvent, error: FinalError, cx)`, and gets no state. Its emitted events
-        are stored with the dead letter. If it fails, the dead letter is stored alone.
+        and its replies to tickets are stored with the dead letter. If it fails, the dead letter is
+        stored alone. For a handler of answers, it has the same first annotation as that handler.
         """
         model = event_of(reaction).model
         if model is None:
             raise PlanError(f"annotate the first parameter of {name_of(reaction)} with its event")
         if model in self._plan.reactions:
-            raise PlanError(f"{self.group} has two reactions to dead letters of {model.__name__}")
+            raise PlanError(
+                f"{self.group} has two reactions to dead letters of {name_of_model(model)}"
+            )
         bound = bind(reaction, _REACTION_FORMS)
         self._check_fits_database(bound)
         self._open_plan().reactions[model] = bound
@@ -385,6 +407,22 @@ class Service(Generic[State]):
             raise PlanError(f"{self.group} cannot be changed while it runs")
         return self._plan
 
+    def _add_answers(
+        self,
+        function: Callable[..., Any],
+        model: AnswersType,
+        topic: str | None,
+        options: HandlerOptions,
+    ) -> None:
+        if topic:
+            raise PlanError(f"{name_of(function)} takes answers, which have no topic")
+        bound, topic = bind(function, _EVENT_FORMS), TIMER_TOPIC_PREFIX + self.group
+        handlers = {
+            name: self._handler(bound, topic, ANSWERS_TYPE_PREFIX + name, model, False, options)
+            for name in sorted(model.by_type())
+        }
+        self._open_plan().add_answers(handlers)
+
     def _check_fits_database(self, function: Function) -> None:
         # A decorator can hide an `async def` behind a plain function.
         is_async = function.is_async or inspect.iscoroutinefunction(inspect.unwrap(function.call))
@@ -410,8 +448,14 @@ class Service(Generic[State]):
         timeout = seconds(options["timeout"])
         if timeout <= 0:
             raise PlanError(f"the timeout of {name_of(function.call)} must be above 0")
-        parse = AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
+        parse = _parser_of(model)
         return Handler(function, topic, event_type, model, parse, is_batch, timeout, options)
+
+
+def _parser_of(model: Any) -> Callable[[bytes], object]:
+    if isinstance(model, AnswersType):
+        return parse_ended_ask
+    return AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
 
 
 def _names(names: Iterable[str]) -> list[str]:

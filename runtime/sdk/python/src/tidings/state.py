@@ -1,4 +1,4 @@
-"""The type of a service's keyed state, with its version and its migration."""
+"""The types of states and entries, with their versions and their migrations."""
 
 import json
 from collections.abc import Callable
@@ -33,26 +33,44 @@ class Loaded(Generic[State]):
     unchanged: bytes | None
     unknown: UnknownFields | None = None
 
+    def warnings(self, subject: str) -> list[str]:
+        """A text for each unknown field that has a value."""
+        return [
+            f"{subject} has the field {path[-1]}, which this version does not know "
+            "and keeps; that is expected after a rollback; "
+            "if the field was renamed, raise `version` and convert it in `upgrade`"
+            for path, value in (self.unknown or {}).items()
+            if value is not None
+        ]
+
+
+@dataclass(slots=True)
+class Change(Generic[State]):
+    """The state after a call.
+
+    Attributes:
+        stored: The JSON to store, or `None` if nothing has changed.
+        following: The copy that the check has read back, if the next call can take it.
+    """
+
+    stored: bytes | None
+    following: Loaded[State] | None
+
 
 @dataclass(frozen=True, slots=True)
-class StateType(Generic[State]):
-    """Converts between the stored JSON of a state and its value."""
+class StoredType(Generic[State]):
+    """Converts between stored JSON and its value. `noun` is `state` or `entry`."""
 
     adapter: TypeAdapter[State]
-    initial: Callable[[], State]
     version: int
     upgrade: Callable[[int, Any], State] | None
-
-    def load_initial(self) -> Loaded[State]:
-        """The state of a new key. `initial` may return the same object each time."""
-        state = self.adapter.validate_json(self._dump(self.initial()))
-        return Loaded(state, self._dump(state))
+    noun: str
 
     def load(self, version: int, stored: bytes) -> Loaded[State]:
-        """Decodes a stored state. Raises `UnreadableState`."""
+        """Decodes a stored value. Raises `UnreadableState`."""
         if version > self.version:
             raise UnreadableState(
-                f"the state has version {version}, "
+                f"the {self.noun} has version {version}, "
                 f"and this process knows only versions up to {self.version}"
             )
         try:
@@ -66,35 +84,41 @@ class StateType(Generic[State]):
             return Loaded(state, known if is_repeatable else None, unknown)
         except Exception as error:
             raise UnreadableState(
-                f"the state has version {version} and cannot be decoded: {describe(error)}"
+                f"the {self.noun} has version {version} and cannot be decoded: {describe(error)}"
             ) from error
 
     def decode(self, version: int, stored: bytes) -> State:
-        """The value of a stored state. Raises `UnreadableState`."""
+        """A stored value. Raises `UnreadableState`."""
         return self.load(version, stored).state
 
-    def encode_change(self, state: State, before: Loaded[State]) -> bytes | None:
-        """The JSON to store, or `None` if nothing has changed.
+    def encode(self, value: State, unknown: UnknownFields | None) -> bytes:
+        """The JSON to store, whatever is stored now. Raises `Unstorable`."""
+        stored = self.encode_change(value, Loaded(value, None, unknown)).stored
+        assert stored is not None
+        return stored
 
-        Raises `Unstorable` if the next call would get another value, or none at all.
-        """
+    def encode_change(self, state: State, before: Loaded[State]) -> Change[State]:
+        """Raises `Unstorable` if the next call would get another value, or none at all."""
         try:
             known = self._dump(state)
             stored = _unknown_fields.add_to(known, before.unknown) if before.unknown else known
+            copy = self.adapter.validate_json(stored)
             # This also finds a change that the JSON does not show.
-            check_same(state, self.adapter.validate_json(stored), "state")
+            check_same(state, copy, self.noun)
         except ValueError as error:
-            raise Unstorable("the new state cannot be encoded") from error
+            raise Unstorable(f"the new {self.noun} cannot be encoded") from error
+        # Unknown fields end with their objects, so only the stored JSON shows which are left.
+        following = None if before.unknown else Loaded(copy, known)
         if known == before.unchanged:
-            return None
+            return Change(None, following)
         if len(stored) > _STATE_BYTES_MAX:
             raise Unstorable(
-                f"the new state has {len(stored)} bytes; the limit is {_STATE_BYTES_MAX}"
+                f"the new {self.noun} has {len(stored)} bytes; the limit is {_STATE_BYTES_MAX}"
             )
-        return stored
+        return Change(stored, following)
 
     def _dump(self, state: State) -> bytes:
-        return dump_typed(self.adapter.serializer, state, "state", round_trip=True)
+        return dump_typed(self.adapter.serializer, state, self.noun, round_trip=True)
 
     def _read(self, version: int, stored: bytes) -> State:
         if version < self.version and self.upgrade:
@@ -103,8 +127,20 @@ class StateType(Generic[State]):
 
     def _fields_to_keep(self, version: int, stored: bytes, known: bytes) -> UnknownFields | None:
         if version == self.version:
-            return _unknown_fields.find_keepable(self.adapter, stored, known)
+            return _unknown_fields.find_keepable(self.adapter, stored, known, self.noun)
         if not self.upgrade and (lost := _unknown_fields.find(self.adapter, stored, known)):
-            field = _unknown_fields.text_of(next(iter(lost)))
-            raise ValueError(f"{field} would be lost, so the service needs `upgrade`")
+            field = _unknown_fields.text_of(self.noun, next(iter(lost)))
+            raise ValueError(f"{field} would be lost, so the {self.noun} needs `upgrade`")
         return None
+
+
+@dataclass(frozen=True, slots=True)
+class StateType(StoredType[State]):
+    """The type of a service's state, which each key has from its first event on."""
+
+    initial: Callable[[], State]
+
+    def load_initial(self) -> Loaded[State]:
+        """The state of a new key. `initial` may return the same object each time."""
+        state = self.adapter.validate_json(self._dump(self.initial()))
+        return Loaded(state, self._dump(state))

@@ -6,31 +6,36 @@ import os
 import re
 import shutil
 import sysconfig
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from time import monotonic
-from typing import Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 from uuid import uuid4
 
 import aiohttp
 import msgspec
 
+from ._row import Row
 from ._threads import background_loop
 from ._transport import Body
-from ._wire import Delivery, Response, StoredEvent
-from .client import AsyncClient, Group
+from ._wire import Delivery, Response, StoredEvent, StoredState
+from .ask import Ask
+from .client import AsyncClient, Group, name_of_group
 from .cx import Cx, Db, Scope
 from .duration import Duration, millis
 from .errors import Refused, ServiceError
-from .event import AnyEvent, Event, RawEvent, declaration_of
+from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_type_of
 from .instance import Instance, Runnable
+from .maps import Map, Name, Value
 from .state import State
+from .ticket import Ticket, made_up_text, typed_ticket
 
-__all__ = ["DeadLetter", "StartNode", "TestCx", "TestNode"]
+__all__ = ["DeadLetter", "RecordedAsk", "StartNode", "TestCx", "TestNode", "make_ticket"]
 
 _Event = TypeVar("_Event", bound=Event)
+_Reply = TypeVar("_Reply")
 
 _PROCESS_TIMEOUT = 60.0
 
@@ -135,7 +140,7 @@ class TestNode(AsyncClient):
         days: float = 0,
         timeout: Duration = 25,
     ) -> None:
-        """Moves the clock, and waits for each timer, retry and scheduled event on the way.
+        """Moves the clock, and waits for all timers, retries, deadlines and scheduled events.
 
         Raises `TimeoutError` with the open events if that takes more real time than `timeout`.
         """
@@ -172,7 +177,7 @@ class TestNode(AsyncClient):
 
     async def dead_letters(self, group: str | Group) -> list[DeadLetter]:
         """All dead letters of a group."""
-        path = f"/v1/groups/{group if isinstance(group, str) else group.group}/dead"
+        path = f"/v1/groups/{name_of_group(group)}/dead"
         pages = [await self._get(path, _DeadLetterPage)]
         while after := pages[-1].next:
             pages.append(await self._get(f"{path}?after={after}", _DeadLetterPage))
@@ -207,6 +212,24 @@ class StartNode(Protocol):
         """Starts a node that ends with the test; see `TestNode.start`."""
 
 
+@dataclass(slots=True)
+class RecordedAsk:
+    """An ask that a handler has made with a `TestCx`. `groups` has the group of each request."""
+
+    requests: list[Request[Any]] = field(default_factory=list)
+    groups: list[str] = field(default_factory=list)
+    timeout: timedelta = timedelta()
+    context: object = None
+
+
+def make_ticket(
+    request_type: type[Request[_Reply]], *, deadline: datetime | None = None
+) -> Ticket[_Reply]:
+    """A new ticket for the event or the state of a test. Without a `deadline`, it never expires."""
+    suffix = f".{_ms_of(deadline)}" if deadline else ""
+    return typed_ticket(reply_type_of(request_type), made_up_text() + suffix)
+
+
 class TestCx(Cx[State, Db]):
     """A context with which a test calls a handler directly, without a node.
 
@@ -215,7 +238,12 @@ class TestCx(Cx[State, Db]):
         await requested(Requested(order_id="7"), cx)
         assert cx.timers == {"grace": timedelta(minutes=1)}
 
+    The maps are in memory, and `maps` fills them, as in `{OPEN: {"7": OpenOrder()}}`. For a handler
+    of answers, make its argument with `Answers([Answer(request, reply)], context=...)`.
+
     Attributes:
+        asks: The asks that the handler has made.
+        replies: The first reply to each ticket that has not expired.
         emitted: The events that were emitted without a delay.
         scheduled: The other emitted events, each with its delay.
     """
@@ -226,6 +254,7 @@ class TestCx(Cx[State, Db]):
         self,
         *,
         state: State | None = None,
+        maps: Mapping[Map[Any, Any], Mapping[Any, object]] | None = None,
         db: Db | None = None,
         key: str = "",
         event_id: str | None = None,
@@ -247,10 +276,19 @@ class TestCx(Cx[State, Db]):
             attempt=attempt,
             fence=1,
             run=0,
+            wants_reply=True,
+            ticket=made_up_text(),
+            asked_ms=_ms_of(self._now),
         )
-        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, set(), db))
+        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, None, set(), db))
         if state is not None:
-            self._state = state
+            self._state, self._row = state, Row(key, StoredState(1))
+        for map, entries in (maps or {}).items():
+            for name, value in entries.items():
+                self.map(map).set(name, value)
+        self.asks: list[RecordedAsk] = []
+        self.replies: dict[Ticket[Any], Any] = {}
+        self._asks: dict[Ask, RecordedAsk] = {}
         self.emitted: list[Event | RawEvent] = []
         self.scheduled: list[tuple[Event | RawEvent, timedelta]] = []
 
@@ -273,6 +311,33 @@ class TestCx(Cx[State, Db]):
         else:
             self.scheduled.append((event, timedelta(milliseconds=millis(delay))))
 
+    def reply_to(self, ticket: Ticket[_Reply], reply: _Reply) -> bool:
+        """Checks that the reply can be encoded, and records it."""
+        if is_sent := super().reply_to(ticket, reply):
+            self.replies.setdefault(ticket, reply)
+        return is_sent
+
+    def ask_all(
+        self,
+        group: str | Group,
+        requests: Iterable[Request[Any]],
+        *,
+        timeout: Duration,
+        request_type: type[Request[Any]] | None = None,
+        context: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Ask:
+        """Checks that the requests and the context can be encoded, and records them."""
+        ask = super().ask_all(group, requests, timeout=timeout, context=context, headers=headers)
+        recorded = self._asks[ask]
+        recorded.timeout, recorded.context = timedelta(milliseconds=millis(timeout)), context
+        self.asks.append(recorded)
+        return ask
+
+    def entries(self, map: Map[Name, Value]) -> dict[Name, Value]:
+        """All entries of a map, in their order."""
+        return dict(self.blocking_map(map).range())
+
     @property
     def timers(self) -> dict[str, timedelta | None]:
         """The delay of each timer that was set, and `None` for each timer that was cancelled."""
@@ -287,6 +352,15 @@ class TestCx(Cx[State, Db]):
     def is_state_deleted(self) -> bool:
         """Whether the handler has called `delete_state`."""
         return self._ack.delete_state
+
+    def _note_requests(self, ask: Ask, group: str, requests: list[Request[Any]]) -> None:
+        recorded = self._asks.setdefault(ask, RecordedAsk())
+        recorded.requests += requests
+        recorded.groups += [group] * len(requests)
+
+
+def _ms_of(time: datetime) -> int:
+    return round(time.timestamp() * 1000)
 
 
 def _delay(ms: object) -> timedelta | None:

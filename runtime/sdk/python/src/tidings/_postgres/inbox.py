@@ -6,8 +6,6 @@ from dataclasses import dataclass, replace
 from time import monotonic
 from typing import TypeAlias
 
-from msgspec import Raw
-
 from .._call import failed, outcome_of, released, timed_out
 from .._schemas import Schemas
 from .._stragglers import CLEAN_UP, Stragglers
@@ -16,7 +14,7 @@ from ..cx import Scope
 from ..errors import Unavailable
 from ..failure import causes
 from ..postgres import Postgres
-from . import outbox, sqlstate
+from . import outbox, replies, sqlstate
 from .connection import Connection
 from .emitted import Emitter, InboxKey
 from .transaction import Transaction
@@ -26,7 +24,6 @@ Handle: TypeAlias = Callable[[list[Delivery], Scope], Awaitable[list[Outcome]]]
 _CONFLICTS_MAX = 5
 # After a restart of the server, each idle connection of the pool fails once.
 _STALE_CONNECTIONS_MAX = 32
-_REPLY_BYTES_MAX = 64 * 1024
 # The least seconds that the pool and the server get before the handler starts.
 _PATIENCE_MIN = 1.0
 
@@ -200,7 +197,7 @@ class InboxCall:
         self._begin_turn(of_handler=False)
         await transaction.emit(rows)
         await transaction.reply(
-            {key: bytes(it.reply).decode() for key, it in outcomes.items() if it.reply}
+            {key: column for key, it in outcomes.items() if (column := replies.to_column(it))}
         )
         await self._inbox.schemas.offer(*scope.emitted_types)
         await connection.commit()
@@ -210,17 +207,16 @@ class InboxCall:
         self, transaction: Transaction, events: dict[InboxKey, Delivery]
     ) -> dict[InboxKey, Outcome]:
         """Returns the acks of the events that have been handled before."""
-        known = events.keys() - await transaction.claim(events)
+        # The row that has the replies of each such event.
+        known = {key: key for key in events.keys() - await transaction.claim(events)}
         for key, event in events.items():
-            # The last attempt may have committed after all, and then there is nothing to undo.
+            # The last attempt may have committed after all. Then there is nothing to undo, but its
+            # replies to tickets are still due.
             handled = key._replace(consumer_group=self._scope.group)
             if event.given_up and await transaction.is_handled(handled):
-                known.add(key)
-        acks = {key: Outcome(events[key].topic, events[key].offset, "ack") for key in known}
-        if requests := [key for key in known if events[key].wants_reply]:
-            for key, reply in (await transaction.read(requests)).items():
-                acks[key].reply = Raw(reply) if reply else None
-        return acks
+                known[key] = handled
+        columns = await transaction.read(known.values()) if known else {}
+        return {key: replies.replay(columns.get(row), events[key]) for key, row in known.items()}
 
     async def _call_handler(self, events: list[Delivery], scope: Scope) -> list[Outcome]:
         self._begin_turn(of_handler=True)
@@ -242,7 +238,7 @@ class InboxCall:
             raise error
 
     def _take_emitted(self, outcome: Outcome, cause: Delivery) -> list[outbox.Row]:
-        outbox.check_size("the reply", len(outcome.reply or b""), _REPLY_BYTES_MAX)
+        replies.check_size(outcome, cause)
         emitted, outcome.emit = outcome.emit or [], None
         return outbox.to_rows(self._inbox.emitter.complete(emitted, cause, self._scope.now()))
 

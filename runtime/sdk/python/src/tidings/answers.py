@@ -1,0 +1,182 @@
+"""The answers to an ask, which the asking key gets as one event."""
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast, overload
+
+from ._blocking_io import complete
+from ._values import adapter_of, dump_any
+from .event import Reply, Request
+from .failure import Undecodable
+
+_Request = TypeVar("_Request", bound=Request[Any], covariant=True)
+_Chosen = TypeVar("_Chosen", bound=Request[Any])
+_Context = TypeVar("_Context")
+
+AnswerOutcome: TypeAlias = Literal[
+    "replied", "no_reply", "dead_letter", "timeout", "expired", "unavailable", "undecodable"
+]
+
+
+@dataclass(slots=True, init=False)
+class Answer(Generic[_Request]):
+    """One request of an ask, with its outcome.
+
+    A test makes one with `Answer(request, reply)` or `Answer(request, outcome="timeout")`.
+
+    Attributes:
+        outcome: One of these words:
+            `replied`: The handler has replied.
+            `no_reply`: The group has settled the request without a reply.
+            `dead_letter`: The request has become a dead letter.
+            `timeout`: The ask has ended first. The answer follows in a late event.
+            `expired`: The handler has taken a ticket, which nobody has answered in time.
+            `unavailable`: The answer is unknown, for example because the group has left the topic.
+            `undecodable`: The handler has replied, but not with the type of the request's reply.
+        error: The text of a dead letter, or the fault of an undecodable reply.
+        group: The group that was asked.
+        index: The place of the request in its ask, from 0.
+    """
+
+    request: _Request
+    outcome: AnswerOutcome
+    _reply: Any
+    error: str
+    group: str
+    index: int
+
+    def __init__(
+        self,
+        request: _Request,
+        reply: object = None,
+        *,
+        outcome: AnswerOutcome = "replied",
+        error: str = "",
+        group: str = "",
+        index: int = 0,
+    ) -> None:
+        self.request = request
+        self.outcome = outcome
+        self._reply = reply
+        self.error = error
+        self.group = group
+        self.index = index
+
+    @property
+    def reply(self: "Answer[Request[Reply]]") -> Reply | None:
+        """The reply, with the type that its request declares. It is `None` for other outcomes."""
+        reply: Reply | None = self._reply
+        return reply
+
+
+class Answers(Sequence[Answer[_Request]]):
+    """The answers to an ask, in the order of its requests. A handler takes them like an event.
+
+    Example:
+        @orders.on
+        async def reserved(answers: tidings.Answers[Reserve], cx: tidings.Cx[Order]) -> None:
+            cx.state.skus = [answer.request.sku for answer in answers if answer.reply]
+
+    For several types, write `Answers[BookFlight | BookHotel]`. Each type belongs to one handler of
+    a service. The library reads all answers before the call; `AnswerPages` reads them page by page.
+    A request whose key was erased is left out.
+
+    Attributes:
+        is_late: The ask has timed out earlier, and these answers have arrived since. Each of them
+            comes once, so that the handler can undo its effect.
+    """
+
+    def __init__(
+        self,
+        answers: Iterable[Answer[_Request]] = (),
+        *,
+        is_late: bool = False,
+        context: object = None,
+    ) -> None:
+        self.is_late = is_late
+        self._answers = list(answers)
+        self._context = dump_any(context, "context")
+        self._has_erased = False
+
+    @overload
+    def __getitem__(self, index: int) -> Answer[_Request]: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Answer[_Request]]: ...
+
+    def __getitem__(self, index: int | slice) -> Answer[_Request] | Sequence[Answer[_Request]]:
+        return self._answers[index]
+
+    def __iter__(self) -> Iterator[Answer[_Request]]:
+        return iter(self._answers)
+
+    def __len__(self) -> int:
+        return len(self._answers)
+
+    def __repr__(self) -> str:
+        return f"Answers({self._answers!r}, is_late={self.is_late})"
+
+    @property
+    def have_all_replied(self) -> bool:
+        """Whether each request has a reply. That is false if the key of a request was erased."""
+        return not self._has_erased and all(answer.outcome == "replied" for answer in self)
+
+    def of(self, request_type: type[_Chosen]) -> list[Answer[_Chosen]]:
+        """The answers to the requests of one type."""
+        chosen = [answer for answer in self if isinstance(answer.request, request_type)]
+        return cast("list[Answer[_Chosen]]", chosen)
+
+    def context(self, context_type: type[_Context]) -> _Context:
+        """The `context` of the ask. If it does not fit the type, the event is undecodable."""
+        try:
+            context: _Context = adapter_of(context_type).validate_json(self._context)
+        except ValueError as error:
+            raise Undecodable("cannot decode the context of the ask") from error
+        return context
+
+
+@dataclass(frozen=True, slots=True)
+class Page(Generic[_Request]):
+    """Consecutive answers, and the way to the next ones, which is told whether it must block."""
+
+    answers: Answers[_Request]
+    read_next: Callable[[bool], Coroutine[Any, Any, "Page[_Request]"]] | None = None
+
+
+class AnswerPages(Generic[_Request]):
+    """The answers to an ask that is too large for memory, in pages of at most 1,000 answers.
+
+    Example:
+        @census.on
+        async def counted(pages: tidings.AnswerPages[Count], cx: tidings.Cx[int]) -> None:
+            async for answers in pages:
+                cx.state += sum(answer.reply or 0 for answer in answers)
+
+    A `def` handler writes `for answers in pages`. If a page cannot be read, the event comes again
+    and uses no attempt, even if the handler catches the error. A test passes its only page.
+
+    Attributes:
+        is_late: As in `Answers`.
+    """
+
+    def __init__(self, answers: Answers[_Request]) -> None:
+        self.is_late = answers.is_late
+        self._first = Page(answers)
+
+    async def __aiter__(self) -> AsyncIterator[Answers[_Request]]:
+        page = self._first
+        yield page.answers
+        while page.read_next:
+            page = await page.read_next(False)
+            yield page.answers
+
+    def __iter__(self) -> Iterator[Answers[_Request]]:
+        page = self._first
+        yield page.answers
+        while page.read_next:
+            page = complete(page.read_next(True))
+            yield page.answers
+
+    def context(self, context_type: type[_Context]) -> _Context:
+        """The `context` of the ask; see `Answers.context`."""
+        return self._first.answers.context(context_type)

@@ -1,0 +1,30 @@
+"""A key of several fields is one text, which all languages join in the same way."""
+
+from typing import TypeAlias
+from uuid import UUID
+
+# A key as a text, or as the values of its fields.
+Key: TypeAlias = str | tuple[str | int | UUID, ...]
+
+
+def join_key(*parts: object) -> str:
+    """The text of a key with these fields: `join_key("acme", 7)` is `acme/7`.
+
+    In each part, `%` becomes `%25` and `/` becomes `%2F`.
+    """
+    return "/".join(str(part).replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def split_key(key: str) -> list[str]:
+    """The texts of the fields of a key, such as `cx.key`. It is the reverse of `join_key`."""
+    return [part.replace("%2F", "/").replace("%25", "%") for part in key.split("/")]
+
+
+def text_of_key(key: Key) -> str:
+    """The key as a node takes it."""
+    return join_key(*key) if isinstance(key, tuple) else key
+
+
+def text_of_prefix(prefix: Key) -> str:
+    """The start of all keys with these first fields. A text stays as it is."""
+    return join_key(*prefix, "") if isinstance(prefix, tuple) else prefix

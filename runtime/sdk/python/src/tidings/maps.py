@@ -1,0 +1,336 @@
+"""A map is a sorted collection in a key, whose entries are read when they are needed."""
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypedDict, TypeVar, Unpack, get_args, get_origin
+
+from msgspec import Raw
+from pydantic import TypeAdapter
+
+from ._blocking_io import complete
+from ._entries import Entries, Fetch
+from ._row import MapDraft
+from ._transport import warn_once
+from ._wire import Entry, EntryQuery
+from .errors import PlanError, UnreadableState
+from .failure import Unstorable
+from .key import join_key, split_key
+from .state import Loaded, State, StoredType
+
+Name = TypeVar("Name", bound=str | int | tuple[str | int, ...])
+Value = TypeVar("Value")
+
+_MAP_NAME_BYTES_MAX = 64
+_NAME_BYTES_MAX = 1024
+_NUMBER_END = 2**64
+
+
+class Range(TypedDict, Generic[Name], total=False):
+    """The keyword arguments that select entries. Without any, all entries are selected.
+
+    Attributes:
+        start: The first name, which need not exist.
+        after: Like `start`, but without that name. It continues after a page.
+        stop: The end, without that name. It continues after a page in reverse.
+        prefix: The start of the names. If the names are tuples, it is their first parts.
+        reverse: Begins with the last of the selected entries.
+        limit: The most entries.
+    """
+
+    start: Name | None
+    after: Name | None
+    stop: Name | None
+    prefix: str | int | tuple[str | int, ...]
+    reverse: bool
+    limit: int | None
+
+
+class Map(Generic[Name, Value]):
+    """Declares a map, which each key of a stateful service has beside its state.
+
+    Example:
+        OPEN = tidings.Map("open", str, OpenOrder)
+
+        @sellers.on
+        async def invoiced(invoice: Invoiced, cx: tidings.Cx[Seller]) -> None:
+            cx.map(OPEN).set(invoice.order_id, OpenOrder(cents=invoice.cents))
+
+    A key can have 16 maps with any number of entries. An entry has at most 256 KiB of JSON, and the
+    writes of one call have at most 1 MiB.
+
+    Args:
+        name: The durable name of the map, of at most 64 bytes.
+        name_type: `str`, `int`, or a tuple of these, such as `tuple[int, str]`. Texts sort by their
+            code points, and numbers, from 0 to 2**64 - 1, by their values. A tuple sorts like its
+            parts joined with `/`. A name has at most 1,024 bytes.
+        value_type: Any type that Pydantic knows. Values are checked as states are.
+        version: As for the state of a `Service`. Each entry has the version that has written it.
+        upgrade: Makes a value from an older version and its decoded JSON.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        name_type: type[Name],
+        value_type: type[Value],
+        *,
+        version: int = 1,
+        upgrade: Callable[[int, Any], Value] | None = None,
+    ) -> None:
+        if not 1 <= len(name.encode()) <= _MAP_NAME_BYTES_MAX:
+            raise PlanError(f"the name of a map must have 1 to {_MAP_NAME_BYTES_MAX} bytes")
+        self.name = name
+        self._is_tuple = get_origin(name_type) is tuple
+        self._parts: tuple[Any, ...] = get_args(name_type) if self._is_tuple else (name_type,)
+        if not self._parts or any(part not in (str, int) for part in self._parts):
+            raise PlanError(f"the names of the map {name} must be str, int, or a tuple of these")
+        self._values = StoredType(TypeAdapter(value_type), version, upgrade, "entry")
+
+    def __repr__(self) -> str:
+        return f"Map({self.name!r})"
+
+    def _text_of(self, name: object) -> str:
+        """Raises `ValueError` for a name that does not fit."""
+        parts = name if self._is_tuple and isinstance(name, tuple) else (name,)
+        if len(parts) != len(self._parts):
+            raise ValueError(f"a name in the map {self.name} has {len(self._parts)} parts")
+        return self._join(parts)
+
+    def _join(self, parts: tuple[object, ...]) -> str:
+        texts = list(map(self._text_of_part, parts, self._parts))
+        text = join_key(*texts) if self._is_tuple else texts[0]
+        if (n_bytes := len(text.encode())) > _NAME_BYTES_MAX:
+            raise ValueError(
+                f"a name in the map {self.name} has {n_bytes} bytes; the limit is {_NAME_BYTES_MAX}"
+            )
+        return text
+
+    def _text_of_part(self, part: object, kind: type) -> str:
+        if kind is str and isinstance(part, str):
+            # The `str` of an enum is not its value.
+            return str.__str__(part)
+        if kind is int and isinstance(part, int) and 0 <= part < _NUMBER_END:
+            return f"{part:020d}"
+        wanted = "a str" if kind is str else "an int from 0 to 2**64 - 1"
+        raise ValueError(f"a name in the map {self.name} needs {wanted}")
+
+    def _name_of(self, text: str) -> Name:
+        texts = split_key(text) if self._is_tuple else [text]
+        try:
+            parts = [kind(part) for kind, part in zip(self._parts, texts, strict=True)]
+            name: Any = tuple(parts) if self._is_tuple else parts[0]
+            if self._text_of(name) == text:
+                return name  # type: ignore[no-any-return]
+        except ValueError:
+            pass
+        raise UnreadableState(f"the map {self.name} has the name {text!r}, which has another type")
+
+    def _load(self, entry: Entry) -> Loaded[Value]:
+        try:
+            return self._values.load(entry.version, bytes(entry.value))
+        except UnreadableState as error:
+            raise UnreadableState(f"at {entry.name!r} in the map {self.name}, {error}") from None
+
+    def _query(self, selection: Range[Name]) -> EntryQuery:
+        if unknown := selection.keys() - Range.__optional_keys__:
+            raise TypeError(f"a range has no argument {min(unknown)!r}")
+        query = EntryQuery(reverse=selection.get("reverse", False), limit=selection.get("limit"))
+        if query.limit is not None and query.limit < 0:
+            raise ValueError("the limit of a range must not be negative")
+        if (start := selection.get("start")) is not None:
+            query.start = self._text_of(start)
+        if (after := selection.get("after")) is not None:
+            query.start = max(query.start or "", self._text_of(after) + "\0")
+        if (stop := selection.get("stop")) is not None:
+            query.to = self._text_of(stop)
+        if (prefix := selection.get("prefix", ())) != ():
+            query.prefix = self._text_of_prefix(prefix)
+        return query
+
+    def _text_of_prefix(self, prefix: object) -> str:
+        if self._parts == (str,) and not self._is_tuple:
+            return self._text_of(prefix)
+        parts = prefix if isinstance(prefix, tuple) else (prefix,)
+        if len(parts) >= len(self._parts):
+            raise ValueError(f"a prefix in the map {self.name} needs fewer parts than a name")
+        return self._join(parts) + "/"
+
+
+@dataclass(frozen=True, slots=True)
+class StateWithEntries(Generic[Name, Value, State]):
+    """The state of a key and one page of one of its maps, as they were at one moment.
+
+    Attributes:
+        state: It is `None` if the key has no state.
+        n_entries: The size of the whole map.
+        has_more: Whether the selection may have entries beyond this page.
+    """
+
+    state: State | None
+    entries: list[tuple[Name, Value]]
+    n_entries: int
+    has_more: bool
+
+
+class MapReader(Generic[Name, Value]):
+    """Reads one map of one key. `AsyncClient.map` makes it.
+
+    Each request sees all that was committed before. A read raises `UnreadableState` for an entry
+    that has a newer version or does not fit its type.
+    """
+
+    def __init__(self, map: Map[Name, Value], fetch: Fetch) -> None:
+        self._map = map
+        self._fetch = fetch
+
+    async def get(self, name: Name) -> Value | None:
+        """A copy of the value, or `None` if the map has no such entry."""
+        return next(iter((await self.get_many([name])).values()), None)
+
+    async def get_many(self, names: Iterable[Name]) -> dict[Name, Value]:
+        """The entries that exist, in the order of the names. One request reads up to 1,000."""
+        names = list(names)
+        with self._reading():
+            entries = await self._entries().get(map(self._map._text_of, names))
+            return dict(map(self._decode, entries))
+
+    async def range(self, **selection: Unpack[Range[Name]]) -> list[tuple[Name, Value]]:
+        """The selected names with their values, in order: `range(prefix="A", limit=10)`."""
+        with self._reading():
+            entries = await self._entries().range(self._map._query(selection))
+            return list(map(self._decode, entries))
+
+    async def len(self) -> int:
+        """The number of entries, which is known without reading them all."""
+        with self._reading():
+            return await self._entries().count()
+
+    def _reading(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _entries(self) -> Entries:
+        return Entries(self._fetch)
+
+    def _decode(self, entry: Entry) -> tuple[Name, Value]:
+        return self._map._name_of(entry.name), self._load(entry).state
+
+    def _load(self, entry: Entry) -> Loaded[Value]:
+        return self._map._load(entry)
+
+
+class Call(Protocol):
+    """A `Cx`, as far as a map needs it."""
+
+    def _draft_of(self, map: str) -> MapDraft: ...
+
+    def _entries_of(self, map: str, fetch: Fetch) -> Entries: ...
+
+    def _reading(self) -> AbstractContextManager[None]: ...
+
+
+class KeyMap(MapReader[Name, Value]):
+    """One map of the handled key. `Cx.map` makes it.
+
+    Writes read nothing, and commit with the state. Reads see the writes of this call and of the
+    earlier events of the key. A value is a copy, so `set` it after a change.
+
+    If a read fails, or an entry is unreadable, the event comes again and uses no attempt, even if
+    the handler catches the error.
+    """
+
+    def __init__(self, map: Map[Name, Value], fetch: Fetch, cx: Call) -> None:
+        super().__init__(map, fetch)
+        self._cx = cx
+
+    def set(self, name: Name, value: Value) -> None:
+        """Adds or replaces an entry.
+
+        If this call has read the entry, it keeps the stored fields that the type does not have.
+        """
+        draft, text, values = self._draft(), self._text_to_write(name), self._map._values
+        if draft.version not in (None, values.version):
+            raise Unstorable(f"one call has set entries of two versions in {self._map.name}")
+        try:
+            stored = values.encode(value, draft.unknown.get(text))
+        except Unstorable as error:
+            raise Unstorable(f"cannot set {text!r} in the map {self._map.name}") from error
+        draft.version = values.version
+        draft.writes[text] = Entry(text, values.version, Raw(stored))
+
+    def remove(self, name: Name) -> None:
+        """Removes an entry, if it exists."""
+        draft, text = self._draft(), self._text_to_write(name)
+        draft.writes[text] = None
+        draft.unknown.pop(text, None)
+
+    def clear(self) -> None:
+        """Removes all entries."""
+        draft = self._draft()
+        draft.is_cleared, draft.writes, draft.unknown = True, {}, {}
+
+    def _draft(self) -> MapDraft:
+        return self._cx._draft_of(self._map.name)
+
+    def _text_to_write(self, name: Name) -> str:
+        try:
+            return self._map._text_of(name)
+        except ValueError as error:
+            raise Unstorable("the name of an entry cannot be stored") from error
+
+    def _reading(self) -> AbstractContextManager[None]:
+        return self._cx._reading()
+
+    def _entries(self) -> Entries:
+        return self._cx._entries_of(self._map.name, self._fetch)
+
+    def _load(self, entry: Entry) -> Loaded[Value]:
+        loaded = super()._load(entry)
+        if loaded.unknown:
+            self._draft().unknown[entry.name] = loaded.unknown
+            for warning in loaded.warnings(f"an entry of the map {self._map.name}"):
+                warn_once(warning)
+        return loaded
+
+
+class BlockingMapReader(Generic[Name, Value]):
+    """A `MapReader` whose methods block. `Client.map` makes it."""
+
+    def __init__(self, reader: MapReader[Name, Value]) -> None:
+        self._reader = reader
+
+    def get(self, name: Name) -> Value | None:
+        """A copy of the value, or `None` if the map has no such entry."""
+        return complete(self._reader.get(name))
+
+    def get_many(self, names: Iterable[Name]) -> dict[Name, Value]:
+        """The entries that exist, in the order of the names."""
+        return complete(self._reader.get_many(names))
+
+    def range(self, **selection: Unpack[Range[Name]]) -> list[tuple[Name, Value]]:
+        """The selected names with their values, in order."""
+        return complete(self._reader.range(**selection))
+
+    def len(self) -> int:
+        """The number of entries."""
+        return complete(self._reader.len())
+
+
+class BlockingKeyMap(BlockingMapReader[Name, Value]):
+    """A `KeyMap` whose reads block. `Cx.blocking_map` makes it."""
+
+    def __init__(self, map: KeyMap[Name, Value]) -> None:
+        super().__init__(map)
+        self._writer = map
+
+    def set(self, name: Name, value: Value) -> None:
+        """Adds or replaces an entry; see `KeyMap.set`."""
+        self._writer.set(name, value)
+
+    def remove(self, name: Name) -> None:
+        """Removes an entry, if it exists."""
+        self._writer.remove(name)
+
+    def clear(self) -> None:
+        """Removes all entries."""
+        self._writer.clear()
