@@ -11,7 +11,7 @@ use crate::options::Options;
 pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
-    let Options { topic, event_type, key, upgrades } = options;
+    let Options { topic, event_type, key, upgrades, reply } = options;
     // The key's span, so that a missing `Display` is reported at the key.
     let key = match key {
         Some(path) => quote_spanned!(path.span()=> &self.#path),
@@ -34,9 +34,22 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
             }
         }
     });
+    let is_request = reply.is_some();
+    let reply_type = reply.as_ref().map_or_else(|| quote!(()), |reply| quote!(#reply));
+    let request = is_request.then(|| {
+        quote! {
+            #[automatically_derived]
+            impl #generics ::tidings::publish::Request for #name #arguments #bounds {}
+        }
+    });
     quote! {
+        #request
+
         #[automatically_derived]
         impl #generics ::tidings::Event for #name #arguments #bounds {
+            type Reply = #reply_type;
+
+            const IS_REQUEST: bool = #is_request;
             const TOPIC: &'static str = #topic;
             const TYPE: &'static str = #event_type;
 

@@ -23,6 +23,8 @@ use syn::{DeriveInput, parse_macro_input};
 /// - `type = "…"`: wire name of the type. It ends in a version, such as `.v1`.
 /// - `key = field` or `key = outer.inner`: events with equal keys are handled in order. The field
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
+/// - `reply = Type` (optional): the event is a request, and its handler returns `Handled<Type>`. The type must
+///   implement `Serialize` and `Deserialize`.
 /// - `upgrades = Previous` (optional): a handler of this type also gets the events of the type `Previous`,
 ///   and of the types that `Previous` upgrades. This type must implement `From<Previous>`.
 ///

@@ -22,6 +22,8 @@ pub(crate) struct Options {
     pub(crate) key: Option<KeyPath>,
     /// The previous version of the type.
     pub(crate) upgrades: Option<Type>,
+    /// The type of the reply; `None` unless the event is a request.
+    pub(crate) reply: Option<Type>,
 }
 
 impl Options {
@@ -44,6 +46,7 @@ struct Draft {
     key: Option<KeyPath>,
     unordered: Option<Span>,
     upgrades: Option<Type>,
+    reply: Option<Type>,
 }
 
 impl Draft {
@@ -67,14 +70,18 @@ impl Draft {
         if meta.path.is_ident("upgrades") {
             return once(meta, &mut self.upgrades, value(meta)?);
         }
+        if meta.path.is_ident("reply") {
+            return once(meta, &mut self.reply, value(meta)?);
+        }
         if meta.path.is_ident("codec") {
             return Err(meta.error(
                 "remove `codec`: derived events are always JSON; for another format, implement \
                  `Event` manually",
             ));
         }
-        Err(meta
-            .error("unknown option; expected `topic`, `type`, `key`, `unordered` or `upgrades`"))
+        Err(meta.error(
+            "unknown option; expected `topic`, `type`, `key`, `unordered`, `reply` or `upgrades`",
+        ))
     }
 
     fn finish(self, input: &DeriveInput) -> Result<Options> {
@@ -110,9 +117,13 @@ impl Draft {
             all
         });
         match (all, self.topic, self.event_type) {
-            (None, Some(topic), Some(event_type)) => {
-                Ok(Options { topic, event_type, key: self.key, upgrades: self.upgrades })
-            }
+            (None, Some(topic), Some(event_type)) => Ok(Options {
+                topic,
+                event_type,
+                key: self.key,
+                upgrades: self.upgrades,
+                reply: self.reply,
+            }),
             (all, ..) => Err(all.unwrap_or_else(|| missing("`topic` or `type`"))),
         }
     }

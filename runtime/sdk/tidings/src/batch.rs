@@ -10,18 +10,24 @@ use std::vec::IntoIter;
 use serde::Serialize;
 use tidings_types::seam::millis;
 
+use crate::codec::to_json;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
-use crate::failure::Failure;
+use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::publish::Publisher;
+use crate::reply::{ReplyStatus, Ticket};
+use crate::returned::Encoder;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///
 /// It has up to 64 events, unless [`Plan::batch`](crate::plan::Plan::batch) sets another size. If the
 /// handler fails the whole batch, each event is retried alone. `retry_in` then applies to each event;
 /// `fatal` and `skip` apply only to a batch of one, and otherwise count as a failed attempt.
+///
+/// If the events are [requests](crate::publish::Request), the handler returns `Handled<Vec<T>>` with their replies or
+/// tickets in the order of the events. It may leave out all the events that it has [failed](BatchCx::fail).
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -174,15 +180,61 @@ impl BatchCx {
         emitted.push(&event, Some(at_ms), metadata, &context);
     }
 
-    /// Answers the caller of the event `idx` if, and only if, that event succeeds. See
-    /// [`Cx::reply`](crate::cx::Cx::reply).
+    /// The ticket of the event `idx`. See [`Cx::ticket`](crate::cx::Cx::ticket).
     ///
     /// # Panics
     /// If the batch has no event with this index.
-    pub fn reply(&mut self, idx: usize, reply: impl Serialize) {
+    pub fn ticket<T>(&mut self, idx: usize, within: Duration) -> Ticket<T> {
+        self.ticket_for(idx, std::iter::empty::<&str>(), within)
+    }
+
+    /// The ticket of the event `idx`, which these services may answer too. See
+    /// [`Cx::ticket_for`](crate::cx::Cx::ticket_for).
+    ///
+    /// # Panics
+    /// If the batch has no event with this index.
+    pub fn ticket_for<T>(
+        &mut self,
+        idx: usize,
+        groups: impl IntoIterator<Item: AsRef<str>>,
+        within: Duration,
+    ) -> Ticket<T> {
         let context = Arc::clone(&self.context);
         let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
-        emitted.reply(&reply, metadata, context.group());
+        Ticket::new(emitted.ticket(groups, within, metadata, &context))
+    }
+
+    /// Answers the request of a ticket if, and only if, the event `idx` succeeds. See
+    /// [`Cx::reply_to`](crate::cx::Cx::reply_to).
+    ///
+    /// # Panics
+    /// If the batch has no event with this index.
+    pub fn reply_to<T: Serialize>(
+        &mut self,
+        idx: usize,
+        ticket: Ticket<T>,
+        reply: T,
+    ) -> ReplyStatus {
+        let context = Arc::clone(&self.context);
+        let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
+        emitted.reply_to(ticket.request, || to_json(&reply), metadata, &context)
+    }
+
+    /// Takes the replies that the handler has returned: one for each event, or for each event that has not failed.
+    pub(crate) fn set_replies<R>(&mut self, replies: Vec<R>, encode: Encoder<R>) -> Handled {
+        let n_replies = replies.len();
+        let n_events = self.item_outcomes.len();
+        let has_reply = |outcome: &ItemOutcome| n_replies == n_events || outcome.failure.is_none();
+        if self.item_outcomes.iter().filter(|it| has_reply(it)).count() != n_replies {
+            return Err(Failure::unstorable(format!(
+                "the handler has returned {n_replies} replies for {n_events} events"
+            )));
+        }
+        let outcomes = self.item_outcomes.iter_mut().filter(|it| has_reply(it));
+        for (ItemOutcome { metadata, emitted, .. }, reply) in outcomes.zip(replies) {
+            emitted.reply(|| encode(reply), metadata, &self.context);
+        }
+        Ok(())
     }
 
     /// Publishes events at once, whatever the result of the handler.

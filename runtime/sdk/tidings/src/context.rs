@@ -18,13 +18,15 @@ pub(crate) const SERVICES_DIR: &str = "services";
 /// The process a service runs in: group, node, data directory, publisher.
 #[derive(Clone, Debug)]
 pub struct ServiceContext {
-    group: GroupName,
+    pub(crate) group: GroupName,
     node: NodeId,
     data_dir: PathBuf,
     publisher: Publisher,
     probes: Probes,
     /// The headers that the plan passes on to emitted events.
     propagated: Arc<[&'static str]>,
+    /// The types of the events with answers for which the plan has a handler.
+    answers_types: Arc<[&'static str]>,
 }
 
 /// The means by which tests observe handlers.
@@ -45,6 +47,7 @@ impl ServiceContext {
             publisher: Publisher::new(context.handle.clone(), service),
             probes,
             propagated: Arc::default(),
+            answers_types: Arc::default(),
         }
     }
 
@@ -52,6 +55,15 @@ impl ServiceContext {
     pub(crate) fn for_worker(mut self, names: &[&'static str]) -> Self {
         self.publisher.is_in_worker = true;
         Self { propagated: names.into(), ..self }
+    }
+
+    /// The context of a worker whose plan handles the events with answers that have these types.
+    pub(crate) fn with_answers_types(self, kinds: impl Iterator<Item = &'static str>) -> Self {
+        Self { answers_types: kinds.collect(), ..self }
+    }
+
+    pub(crate) fn handles_answers(&self, kind: &str) -> bool {
+        self.answers_types.iter().any(|&own| own == kind)
     }
 
     pub(crate) fn propagated(&self) -> &[&'static str] {

@@ -3,14 +3,15 @@
 //! A handler names the context that it needs, and the compiler checks that its service can give it. Each extension
 //! dereferences to `Cx`, so a helper function that takes `&mut Cx` serves all of them.
 
+mod asks;
 mod missing;
+mod replies;
 
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::seam::millis;
 
@@ -23,6 +24,8 @@ use crate::outbox::OutboxRow;
 #[cfg(feature = "postgres")]
 use crate::postgres::transaction::Transaction;
 use crate::publish::Publisher;
+
+pub use asks::Ask;
 
 /// Context of one delivery: the event's [`Metadata`], `emit` and the publisher.
 ///
@@ -102,17 +105,6 @@ impl Cx {
     /// ```
     pub fn emit_in<E: Event>(&mut self, delay: Duration, event: E) {
         self.emitted.push(&event, Some(self.due_ms(delay)), &self.metadata, &self.context);
-    }
-
-    /// Answers the caller of [`Publisher::ask`] if, and only if, this handler call succeeds. The reply is
-    /// committed together with the ack. A second call replaces the first reply.
-    ///
-    /// To refuse a request, reply with a value that says so, such as an `Err`, and return `Ok(())`. The call does
-    /// nothing if nobody has asked this group, or in a reaction to a dead letter.
-    ///
-    /// The handled event becomes a dead letter if the reply cannot be encoded as JSON, or exceeds 64 KiB.
-    pub fn reply(&mut self, reply: impl Serialize) {
-        self.emitted.reply(&reply, &self.metadata, self.context.group());
     }
 
     /// Takes the events that this call has emitted so far, as rows that you insert in your own transaction. The ack

@@ -1,22 +1,24 @@
-//! The emitted events and the reply of a handler, which are committed together with the ack or not at all.
+//! The emitted events, asks and replies of a handler, which are committed together with the ack or not at all.
+
+mod asks;
+mod replies;
+
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use serde::Serialize;
+use tidings_actors::service::asks::{Asks, Replies};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::disk_share::Emission;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::name::TopicName;
-use tidings_types::offset::TopicOffset;
+use tidings_types::name::{GroupName, TopicName};
 
-use crate::codec::to_json;
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
-use crate::failure::Failure;
+use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
 use crate::publish::{EncodedEvent, Publisher};
@@ -28,8 +30,8 @@ use tidings_actors::telemetry::spans::PublishSpans;
 pub(crate) struct Emitted {
     /// One section per topic, and another one for its scheduled events.
     sections: Vec<EmittedSection>,
-    /// The section of the reply.
-    reply: Option<Bytes>,
+    /// It is in a box, because most calls have none.
+    conversation: Option<Box<Conversation>>,
     /// The first event that could not be emitted. It fails the handler call, because emitted events
     /// are committed all or none.
     problem: Option<String>,
@@ -37,6 +39,21 @@ pub(crate) struct Emitted {
     ids: Option<Box<DerivedIds>>,
     /// Whether the call is a reaction to a dead letter.
     pub(crate) is_for_dead_letter: bool,
+}
+
+/// The parts of a call that concern requests.
+#[derive(Debug, Default)]
+struct Conversation {
+    asks: Asks,
+    /// The types of the requests in the asks.
+    request_types: Vec<EventType>,
+    replies: Replies,
+    /// The further services that may answer the ticket of the call.
+    ticket_groups: Vec<GroupName>,
+    /// The number of this cell, if the call has used it for a ticket.
+    cell: Option<u16>,
+    /// Gets the failure of a read of the answers that the call handles.
+    read_failure: Option<Arc<OnceLock<Failure>>>,
 }
 
 #[derive(Debug)]
@@ -61,15 +78,11 @@ impl Emitted {
         &mut self,
         event: &E,
         later_ms: Option<u64>,
-        Metadata { topic, delivery: cause }: &Metadata,
+        cause: &Metadata,
         context: &ServiceContext,
     ) {
-        let ids = self.ids.get_or_insert_with(|| {
-            let ids = DerivedIds::new(context.group(), topic, &cause.event);
-            Box::new(if self.is_for_dead_letter { ids.for_dead_letter() } else { ids })
-        });
         let mut derived = [0; ID_BYTES];
-        ids.make(E::TOPIC, E::TYPE, &mut derived);
+        self.ids(cause, context).make(E::TOPIC, E::TYPE, &mut derived);
         let id = event.chosen_id().map_or_else(|| EventId::generated(derived), EventId::chosen);
         let now_ms = context.publisher().wall_ms();
         let time_ms = later_ms.unwrap_or(now_ms);
@@ -80,7 +93,7 @@ impl Emitted {
                 let headers = headers::of_emitted(
                     &new,
                     delay_ms,
-                    cause,
+                    &cause.delivery,
                     context.group(),
                     context.propagated(),
                 )?;
@@ -89,39 +102,24 @@ impl Emitted {
                 Ok(())
             });
         if let Err(reason) = pushed {
-            self.problem.get_or_insert_with(|| format!("emitting {}: {reason}", E::TYPE));
+            self.refuse(format!("emitting {}: {reason}", E::TYPE));
         }
     }
 
-    /// Sets the reply to `request`, if its publisher has asked this group.
-    pub(crate) fn reply(&mut self, value: &impl Serialize, request: &Metadata, group: &str) {
-        self.reply_with(|| to_json(value).map_err(|error| error.to_string()), request, group);
+    fn ids(&mut self, cause: &Metadata, context: &ServiceContext) -> &mut DerivedIds {
+        self.ids.get_or_insert_with(|| {
+            let ids = DerivedIds::new(context.group(), &cause.topic, &cause.delivery.event);
+            Box::new(if self.is_for_dead_letter { ids.for_dead_letter() } else { ids })
+        })
     }
 
-    /// As [`Emitted::reply`], with a function that returns the JSON.
-    pub(crate) fn reply_with(
-        &mut self,
-        encode: impl FnOnce() -> Result<Vec<u8>, String>,
-        request: &Metadata,
-        group: &str,
-    ) {
-        if self.is_for_dead_letter || !reply::is_wanted(&request.delivery.event, group) {
-            return;
-        }
-        if let Err(reason) = encode().and_then(|json| self.try_reply(&json, request)) {
-            self.problem.get_or_insert_with(|| format!("replying: {reason}"));
-        }
+    fn conversation(&mut self) -> &mut Conversation {
+        self.conversation.get_or_insert_default()
     }
 
-    fn try_reply(
-        &mut self,
-        json: &[u8],
-        Metadata { delivery, .. }: &Metadata,
-    ) -> Result<(), String> {
-        let position = TopicOffset::new(delivery.topic, delivery.offset);
-        let section = reply::section(&delivery.event, position, json);
-        self.reply = Some(section.map_err(|error| error.to_string())?);
-        self.check_size(0)
+    /// Fails the call, unless it has an earlier problem.
+    fn refuse(&mut self, problem: String) {
+        self.problem.get_or_insert(problem);
     }
 
     fn try_push<E: Event>(
@@ -140,12 +138,17 @@ impl Emitted {
 
     /// Whether the handler has neither emitted nor replied, and has not tried to.
     pub(crate) fn is_unused(&self) -> bool {
-        self.sections.is_empty() && self.reply.is_none() && self.problem.is_none()
+        self.sections.is_empty() && self.conversation.is_none() && self.problem.is_none()
+    }
+
+    fn n_bytes(&self) -> usize {
+        let of_events: usize = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
+        let conversation = self.conversation.as_ref();
+        of_events + conversation.map_or(0, |it| it.asks.n_bytes() + it.replies.n_bytes())
     }
 
     fn check_size(&self, n_added: usize) -> Result<(), String> {
-        let of_events: usize = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
-        let n_bytes = of_events + self.reply.as_ref().map_or(0, Bytes::len) + n_added;
+        let n_bytes = self.n_bytes() + n_added;
         if n_bytes > TRANSACTION_BYTES_MAX {
             return Err(format!(
                 "{n_bytes} bytes in one transaction exceed {TRANSACTION_BYTES_MAX} bytes"
@@ -184,14 +187,23 @@ impl Emitted {
         Ok(&mut section.builder)
     }
 
-    /// Removes the events, so that an outbox publishes them instead of the ack. The reply stays.
+    /// Fails if the call has a problem, or has used a ticket before this instance knew its cell.
+    async fn check(&self, publisher: &Publisher) -> Handled {
+        if let Some(used) = self.conversation.as_ref().and_then(|it| it.cell) {
+            Box::pin(publisher.handle.learn_cell()).await.map_err(Failure::unavailable)?;
+            if publisher.handle.cell_number() != used {
+                return Err(Failure::unavailable("the process has only now learned its cell"));
+            }
+        }
+        self.problem.as_deref().map_or(Ok(()), |problem| Err(Failure::unstorable(problem)))
+    }
+
+    /// Removes the events, so that an outbox publishes them instead of the ack. The replies stay.
     pub(crate) async fn take_rows(
         &mut self,
         publisher: &Publisher,
     ) -> Result<Vec<OutboxRow>, Failure> {
-        if let Some(problem) = &self.problem {
-            return Err(Failure::unstorable(problem.as_str()));
-        }
+        self.check(publisher).await?;
         let mut rows = Vec::new();
         for EmittedSection { first_type, other_types, is_scheduled, builder } in
             self.sections.drain(..)
@@ -208,12 +220,6 @@ impl Emitted {
         Ok(rows)
     }
 
-    #[cfg(feature = "postgres")]
-    pub(crate) fn reply_json(&self) -> Option<String> {
-        let (_, json) = reply::parse(&Records::parse(self.reply.clone()?).ok()?)?;
-        Some(json.to_string())
-    }
-
     /// Forgets the call, so that its repetition gets the same ids.
     #[cfg(feature = "postgres")]
     pub(crate) fn clear(&mut self) {
@@ -228,23 +234,33 @@ impl Emitted {
     ) -> Result<Vec<Bytes>, Failure> {
         let n_bytes = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
         let emission = cause.emission(context.group(), n_bytes);
-        self.seal_checking(context.publisher(), Some(emission)).await
+        self.seal_checking(context.publisher(), cause, Some(emission)).await
     }
 
     /// As [`Emitted::seal`], also for topics without room: a reaction is not repeated, so its events would be lost.
-    pub(crate) async fn seal_reaction(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
-        self.seal_checking(publisher, None).await
+    pub(crate) async fn seal_reaction(
+        self,
+        publisher: &Publisher,
+        cause: &Delivery,
+    ) -> Result<Vec<Bytes>, Failure> {
+        self.seal_checking(publisher, cause, None).await
     }
 
     async fn seal_checking(
         self,
         publisher: &Publisher,
+        cause: &Delivery,
         emission: Option<Emission<'_>>,
     ) -> Result<Vec<Bytes>, Failure> {
-        if let Some(problem) = self.problem {
-            return Err(Failure::unstorable(problem));
-        }
+        self.check(publisher).await?;
         let mut sealed = Vec::with_capacity(self.sections.len());
+        let mut conversation = self.conversation;
+        if let Some(Conversation { asks, request_types, .. }) = conversation.as_deref_mut()
+            && !asks.is_empty()
+        {
+            let sealing = Self::seal_asks(std::mem::take(asks), request_types, publisher, cause);
+            sealed.extend(Box::pin(sealing).await?);
+        }
         for section in self.sections {
             let topic = publisher.topic_of(&section.first_type).await?;
             for other in &section.other_types {
@@ -260,7 +276,9 @@ impl Emitted {
             }
             sealed.push(section.builder.finish_compressed(topic));
         }
-        sealed.extend(self.reply);
+        if let Some(conversation) = conversation {
+            sealed.extend(conversation.replies.seal());
+        }
         Ok(sealed)
     }
 }

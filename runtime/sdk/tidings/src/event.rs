@@ -3,6 +3,7 @@
 use std::any::TypeId;
 use std::fmt::{self, Display};
 
+use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
@@ -37,7 +38,7 @@ use crate::codec::{DecodeError, EncodeError};
 /// with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it.
 ///
 /// In a manual implementation, `decode` must read what `encode` wrote, and events whose order
-/// matters must have equal keys.
+/// matters must have equal keys. An event that is no request has `type Reply = ();`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event",
     label = "this type has no topic, type name and key",
@@ -45,6 +46,13 @@ use crate::codec::{DecodeError, EncodeError};
     note = "only handlers take `Timer`, `Tick` and `AnyEvent`; to pass on any content, publish a `RawEvent`"
 )]
 pub trait Event: Sized + Send + Sync + 'static {
+    /// The type that its handler returns, from `#[event(reply = Type)]`. It is `()` unless the event is a
+    /// [`Request`](crate::publish::Request).
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Whether the type is a [`Request`](crate::publish::Request). It matters only if its reply is `()`: a request
+    /// then gets the reply `null`, and any other event gets none.
+    const IS_REQUEST: bool = false;
     /// Topic to which events of this type are published.
     const TOPIC: &'static str;
     /// Wire name of the type, with its version: `user.signed_up.v1`.
@@ -205,6 +213,9 @@ pub fn decode_as<E: Event>(event_type: &str, payload: &[u8]) -> Result<E, Decode
 /// [`cx.key()`](crate::metadata::Metadata::key).
 #[diagnostic::do_not_recommend]
 impl<E: Event> Event for Option<E> {
+    type Reply = E::Reply;
+
+    const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
     const UPGRADES: Option<fn() -> EventType> = E::UPGRADES;
@@ -262,6 +273,9 @@ impl<E> WithHeaders<E> {
 }
 
 impl<E: Event> Event for WithHeaders<E> {
+    type Reply = E::Reply;
+
+    const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
 
@@ -299,6 +313,9 @@ pub struct WithId<E> {
 
 #[diagnostic::do_not_recommend]
 impl<E: Event> Event for WithId<E> {
+    type Reply = E::Reply;
+
+    const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
 

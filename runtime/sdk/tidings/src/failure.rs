@@ -28,8 +28,9 @@ use tokio_postgres::error::{DbError, SqlState};
 pub use tidings_core::worker_batches::FinalError;
 pub use tidings_types::layout::command::DeadReason;
 
-/// Result of a handler. `Ok(())` acknowledges the event.
-pub type Handled = Result<(), Failure>;
+/// Result of a handler. `Ok` acknowledges the event. If the event is a [request](crate::publish::Request), `T` is its
+/// reply, a [`Ticket`](crate::reply::Ticket), or a [`Reply`](crate::reply::Reply).
+pub type Handled<T = ()> = Result<T, Failure>;
 
 /// The reason why an attempt failed, and its effect on the event.
 ///

@@ -25,7 +25,8 @@ use crate::state::Stateful;
 /// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut StateCx) -> Handled
 /// ```
 ///
-/// A handler with state may also take a plain `Cx`.
+/// A handler with state may also take a plain `Cx`. The handler of a [request](crate::publish::Request) returns
+/// `Handled<T>` with its reply, and for a batch `Handled<Vec<T>>`.
 ///
 /// This trait only counts the arguments `A`. So the compiler knows which signature is meant, and can say which
 /// part of it is wrong.
@@ -51,6 +52,10 @@ impl<F: FnOnce(S, T, E, C) -> Fut, S, T, E, C, Fut> Method<(S, T, E, C)> for F {
 }
 
 impl<H: Method<A>, A> Method<WithOption<A>> for WithOption<H> {
+    type Input = H::Input;
+}
+
+impl<H: Method<A>, A> Method<WithoutReply<A>> for WithoutReply<H> {
     type Input = H::Input;
 }
 
@@ -120,6 +125,12 @@ pub trait HandlerExt<A>: Sized {
     fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::OnMaxAttempts(on_max_attempts) }
     }
+
+    /// Lets a handler that returns a plain `Handled` take a [request](crate::publish::Request), for a service that only
+    /// watches the requests to another service. A caller that asks this service gets no reply.
+    fn without_reply(self) -> WithoutReply<Self> {
+        WithoutReply(self)
+    }
 }
 
 impl<H: Method<A>, A> HandlerExt<A> for H {}
@@ -131,6 +142,11 @@ pub struct WithOption<H> {
     pub(crate) handler: H,
     pub(crate) option: HandlerOption,
 }
+
+/// A handler that owes no reply, as [`HandlerExt::without_reply`] returns it.
+#[derive(Clone, Debug)]
+#[must_use = "an option has an effect only if the plan gets this value: `plan.on(…)`"]
+pub struct WithoutReply<H>(pub(crate) H);
 
 #[derive(Clone, Debug)]
 pub(crate) enum HandlerOption {
@@ -149,18 +165,21 @@ pub(crate) enum HandlerOption {
     note = "or `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`"
 )]
 pub trait Handler<'a, S, I, C>: Copy + Send + Sync + 'static {
+    /// The value that a call returns if it succeeds.
+    type Reply;
     /// The future of one call.
-    type Future: Future<Output = Handled> + Send + 'a;
+    type Future: Future<Output = Handled<Self::Reply>> + Send + 'a;
 
     /// Calls the method.
     fn call(self, service: &'a mut S, input: I, cx: &'a mut C) -> Self::Future;
 }
 
-impl<'a, S: 'a, I, C: 'a, F, Fut> Handler<'a, S, I, C> for F
+impl<'a, S: 'a, I, C: 'a, R, F, Fut> Handler<'a, S, I, C> for F
 where
     F: Fn(&'a mut S, I, &'a mut C) -> Fut + Copy + Send + Sync + 'static,
-    Fut: Future<Output = Handled> + Send + 'a,
+    Fut: Future<Output = Handled<R>> + Send + 'a,
 {
+    type Reply = R;
     type Future = Fut;
 
     fn call(self, service: &'a mut S, input: I, cx: &'a mut C) -> Fut {
@@ -175,8 +194,10 @@ where
     note = "a handler is `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`"
 )]
 pub trait StatefulHandler<'a, S: Stateful, E, C>: Copy + Send + Sync + 'static {
+    /// The value that a call returns if it succeeds.
+    type Reply;
     /// The future of one call.
-    type Future: Future<Output = Handled> + Send + 'a;
+    type Future: Future<Output = Handled<Self::Reply>> + Send + 'a;
 
     /// Calls the method.
     fn call(
@@ -188,11 +209,12 @@ pub trait StatefulHandler<'a, S: Stateful, E, C>: Copy + Send + Sync + 'static {
     ) -> Self::Future;
 }
 
-impl<'a, S: Stateful, E, C: 'a, F, Fut> StatefulHandler<'a, S, E, C> for F
+impl<'a, S: Stateful, E, C: 'a, R, F, Fut> StatefulHandler<'a, S, E, C> for F
 where
     F: Fn(&'a mut S, &'a mut S::State, E, &'a mut C) -> Fut + Copy + Send + Sync + 'static,
-    Fut: Future<Output = Handled> + Send + 'a,
+    Fut: Future<Output = Handled<R>> + Send + 'a,
 {
+    type Reply = R;
     type Future = Fut;
 
     fn call(self, service: &'a mut S, state: &'a mut S::State, event: E, cx: &'a mut C) -> Fut {

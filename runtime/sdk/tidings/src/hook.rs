@@ -50,7 +50,7 @@ impl Call {
 pub struct Next<'a>(pub(crate) Pin<&'a mut (dyn Future<Output = Handled> + Send + 'a)>);
 
 impl Next<'_> {
-    /// Runs the handler.
+    /// Runs the handler. Its reply counts if the hook succeeds too.
     ///
     /// # Errors
     /// The failure of the handler. Failures of single events, which a handler of batches reports with

@@ -77,6 +77,8 @@
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
 //! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
 //!   ack, so each event changes the state exactly once.
+//! - The handler of a [`Request`](publish::Request) returns its reply, or [replies later](reply). A stateful handler
+//!   can [ask](cx::StateCx::ask) other keys, and gets their [`Answers`](answers::Answers) as one event.
 //! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
 //!   process, for read models.
 //!
@@ -137,6 +139,12 @@ pub mod publish;
 pub mod context;
 
 pub mod metadata;
+
+pub mod reply;
+
+mod returned;
+
+pub mod answers;
 
 mod emit;
 

@@ -12,7 +12,7 @@ use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;
-use tidings_types::timer::TIMER_TYPE;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
 
 use crate::any_event::AnyEvent;
 use crate::context::{Probes, ServiceContext};
@@ -138,6 +138,8 @@ impl<S> Plan<S> {
     ///
     /// - **Result.** `Ok(())` acknowledges the event. `?` retries it, and `.fatal()?` makes it a dead
     ///   letter; see [`failure`](crate::failure).
+    /// - **Replies.** The handler of a [`Request`](crate::publish::Request) returns its reply, as in `Handled<bool>`,
+    ///   unless it has the option [`without_reply`](crate::handler::HandlerExt::without_reply).
     /// - **Topic.** The handler gets its type only from the topic that the type declares, so the credentials and
     ///   the schemas of that topic protect it. In another topic of the service, an event of that type becomes a dead
     ///   letter with the reason `wrong_topic`, unless the plan has [`ignore_in`](Self::ignore_in).
@@ -174,8 +176,8 @@ impl<S> Plan<S> {
         handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>,
     ) -> Self {
         let mut planned = handler.planned();
-        // Timers come only from the timer topic, where nobody can forge them.
-        for version in planned.versions.iter_mut().filter(|it| it.name != TIMER_TYPE) {
+        // Timers and answers come only from the timer topic, where nobody can forge them.
+        for version in planned.versions.iter_mut().filter(|it| it.topic != TIMER_TOPIC_PREFIX) {
             version.topic = topics;
         }
         self.handlers.push(planned);
@@ -208,6 +210,8 @@ impl<S> Plan<S> {
     /// `topics` is a name, or a prefix that ends in `*`. Such a pattern matches the topics that the credential of the
     /// service allows, and no internal topic. The group reads a later topic from its first event, also if the service
     /// was not running then. If several catch-alls match, the first in the plan gets the event.
+    ///
+    /// To answer requests, a catch-all returns a `serde_json::Value`, or a [`Reply`](crate::reply::Reply) of one.
     ///
     /// A catch-all also gets the events that it emits into its own pattern. Ignore their type to end that cycle.
     #[must_use]
@@ -270,7 +274,8 @@ impl<S> Plan<S> {
     /// It runs after a fatal error, after the last attempt, after the wait limit of `retry_in`, and
     /// after the third crash of a process that was handling the event. It does not run for an event
     /// that cannot be decoded or that an operator gives up. It gets no [state](crate::state::Stateful); to change
-    /// the state of its key, emit an event that the service handles.
+    /// the state of its key, emit an event that the service handles. It can
+    /// [answer a ticket](crate::cx::Cx::reply_to), so that a caller learns of the failure at once.
     ///
     /// A type without a handler is a
     /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
@@ -302,7 +307,8 @@ impl<S> Plan<S> {
     /// The result of the hook is the result of the call: `Ok` acknowledges the event and publishes the
     /// events that the handler has emitted, even if the handler failed afterwards. The time of the hook
     /// counts towards the timeout. If the handler panics or times out, the hook is dropped at
-    /// `next.run().await`. It does not run around reactions to dead letters. A second hook is a
+    /// `next.run().await`. If it returns `Ok` without a success of the handler, a request gets no reply.
+    /// It does not run around reactions to dead letters. A second hook is a
     /// [`PlanError::TwoHooks`](crate::service::PlanError::TwoHooks).
     #[must_use]
     pub fn around(mut self, hook: impl for<'a> Hook<'a>) -> Self {

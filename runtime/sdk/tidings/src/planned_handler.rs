@@ -1,9 +1,10 @@
 //! The handlers and reactions in a plan: methods of any allowed signature, with their types erased.
 
+use std::any::TypeId;
+
 use tidings_actors::service::HandlerPolicy;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
-use tidings_types::limits::GROUP_TYPES_MAX;
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
@@ -11,8 +12,9 @@ use crate::batch::{Batch, BatchCx};
 use crate::cx::StateCx;
 use crate::event::EventType;
 use crate::given_cx::PartOf;
-use crate::handler::{Handler, HandlerOption, Reaction, StatefulHandler, WithOption};
+use crate::handler::{Handler, HandlerOption, Reaction, StatefulHandler, WithOption, WithoutReply};
 use crate::received::{NeedsNoState, Received};
+use crate::returned::{Encoder, RepliesOf, ReplyOf, Replying, Returned, Role, Watching};
 #[cfg(feature = "postgres")]
 use crate::run::FindDatabase;
 use crate::run::{EventCx, ReactionFn, Runner, batch_runner};
@@ -41,14 +43,13 @@ impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
         let expiry = EventType::built_in::<FiredTimer>(TIMER_TOPIC_PREFIX, EXPIRY_TYPE);
-        let planned = Self::new(expiry, run_stateful::expiry_runner());
+        let planned = Self::new(vec![expiry], run_stateful::expiry_runner());
         Self { policy: HandlerPolicy::default(), is_stateful: true, ..planned }
     }
 
-    fn new(event_type: EventType, runner: Runner<S>) -> Self {
+    fn new(versions: Vec<EventType>, runner: Runner<S>) -> Self {
         Self {
-            // The check of the plan finds a cycle, as a type that is named twice.
-            versions: event_type.versions().take(GROUP_TYPES_MAX + 1).collect(),
+            versions,
             policy: default_policy(),
             runner,
             is_stateful: false,
@@ -111,7 +112,7 @@ impl<S> PlannedReaction<S> {
         reaction: impl for<'a> Reaction<'a, S, E, C>,
     ) -> Self {
         Self {
-            kind: E::NAME,
+            kind: E::event_type().name,
             run: C::reaction_fn(reaction),
             #[cfg(feature = "postgres")]
             database: C::DATABASE,
@@ -119,21 +120,22 @@ impl<S> PlannedReaction<S> {
     }
 }
 
-/// A [`Method`](crate::handler::Method) with the arguments `A` that is a handler of `S`. Other crates can neither name nor implement it.
+/// A [`Method`](crate::handler::Method) with the arguments `A` that is a handler of `S`, and has the [`Role`] `M`.
+/// Other crates can neither name nor implement it.
 #[diagnostic::on_unimplemented(
     message = "this is not a handler of `{S}`",
     label = "wrong signature"
 )]
-pub trait Plannable<S, A> {
+pub trait Plannable<S, A, M = Replying> {
     /// The [kind](Received::Kind) of its event.
     type Kind;
 
     fn planned(self) -> PlannedHandler<S>;
 }
 
-impl<S, F, Service, I: Input<S, C>, C> Plannable<S, (Service, I, &mut C)> for F
+impl<S, F, Service, I: Input<S, C, R, M>, C, R, M> Plannable<S, (Service, I, &mut C), M> for F
 where
-    F: for<'a> Handler<'a, S, I, C>,
+    F: for<'a> Handler<'a, S, I, C, Reply = R>,
 {
     type Kind = I::Kind;
 
@@ -142,20 +144,22 @@ where
     }
 }
 
-impl<S: Stateful, F, Service, State, E: Received, C: PartOf<StateCx>>
-    Plannable<S, (Service, State, E, &mut C)> for F
+impl<S: Stateful, F, Service, State, E: Received, C: PartOf<StateCx>, R, M>
+    Plannable<S, (Service, State, E, &mut C), M> for F
 where
-    F: for<'a> StatefulHandler<'a, S, E, C>,
+    F: for<'a> StatefulHandler<'a, S, E, C, Reply = R>,
+    M: Role<E::Reply>,
+    R: ReplyOf<M::Owed>,
 {
     type Kind = E::Kind;
 
     fn planned(self) -> PlannedHandler<S> {
-        let runner = run_stateful::runner(self);
-        PlannedHandler { is_stateful: true, ..PlannedHandler::new(E::event_type(), runner) }
+        let runner = run_stateful::runner(self, encoder::<E, M::Owed, R>());
+        PlannedHandler { is_stateful: true, ..PlannedHandler::new(E::versions(), runner) }
     }
 }
 
-impl<S, H: Plannable<S, A>, A> Plannable<S, WithOption<A>> for WithOption<H> {
+impl<S, H: Plannable<S, A, M>, A, M> Plannable<S, WithOption<A>, M> for WithOption<H> {
     type Kind = H::Kind;
 
     fn planned(self) -> PlannedHandler<S> {
@@ -171,40 +175,62 @@ impl<S, H: Plannable<S, A>, A> Plannable<S, WithOption<A>> for WithOption<H> {
     }
 }
 
-/// An event or a batch that a handler without state takes beside the context `C`. Other crates can neither name nor
-/// implement this trait.
+impl<S, H: Plannable<S, A, Watching>, A, M> Plannable<S, WithoutReply<A>, M> for WithoutReply<H> {
+    type Kind = H::Kind;
+
+    fn planned(self) -> PlannedHandler<S> {
+        self.0.planned()
+    }
+}
+
+/// An event or a batch that a handler without state takes beside the context `C`, and for which it may return `R` in
+/// the [`Role`] `M`. Other crates can neither name nor implement this trait.
 #[diagnostic::on_unimplemented(
     message = "a handler cannot take `{Self}` with `{C}`",
     label = "wrong signature",
     note = "a handler of batches is `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`, where `E` has `#[derive(Event)]`"
 )]
-pub trait Input<S, C>: Sized {
+pub trait Input<S, C, R, M>: Sized {
     /// The [kind](Received::Kind) of its events.
     type Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, Self, C>) -> PlannedHandler<S>;
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler<S>;
 }
 
-impl<S, E: Received<Kind: NeedsNoState>, C: EventCx<S>> Input<S, C> for E {
+impl<S, E: Received<Kind: NeedsNoState>, C: EventCx<S>, R, M> Input<S, C, R, M> for E
+where
+    M: Role<E::Reply>,
+    R: ReplyOf<M::Owed>,
+{
     type Kind = E::Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, E, C>) -> PlannedHandler<S> {
+    fn planned(handler: impl for<'a> Handler<'a, S, E, C, Reply = R>) -> PlannedHandler<S> {
         PlannedHandler {
             #[cfg(feature = "postgres")]
             database: C::DATABASE,
-            ..PlannedHandler::new(E::event_type(), C::runner(handler))
+            ..PlannedHandler::new(E::versions(), C::runner(handler, encoder::<E, M::Owed, R>()))
         }
     }
 }
 
-impl<S: Send + 'static, E: Received<Kind: NeedsNoState>, C: PartOf<BatchCx>> Input<S, C>
+impl<S: Send + 'static, E: Received<Kind: NeedsNoState>, C: PartOf<BatchCx>, R, M> Input<S, C, R, M>
     for Batch<E>
+where
+    M: Role<E::Reply>,
+    R: RepliesOf<M::Owed>,
 {
     type Kind = E::Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, Self, C>) -> PlannedHandler<S> {
-        PlannedHandler::new(E::event_type(), batch_runner(handler))
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler<S> {
+        let encode = encoder::<E, M::Owed, R::Item>();
+        PlannedHandler::new(E::versions(), batch_runner(handler, R::into_items, encode))
     }
+}
+
+/// The encoder for a handler of `E` that owes a `T` and returns an `R`.
+fn encoder<E: Received, T, R: ReplyOf<T>>() -> Encoder<R> {
+    let is_plain_ack = !E::IS_REQUEST && TypeId::of::<R>() == TypeId::of::<()>();
+    if is_plain_ack { |_| Returned::Nothing } else { R::returned }
 }
 
 /// The options of a handler unless the plan sets others.

@@ -9,6 +9,7 @@ mod error;
 pub(crate) mod inbox;
 mod pool;
 mod publish;
+pub(crate) mod stored_replies;
 mod tls;
 pub(crate) mod transaction;
 

@@ -5,6 +5,7 @@ pub use serde::{Deserialize, Serialize};
 pub use tidings_derive::Event;
 pub use uuid::Uuid;
 
+pub use crate::answers::{Answer, Answers, NoAnswer};
 pub use crate::any_event::AnyEvent;
 pub use crate::batch::{Batch, BatchCx};
 pub use crate::context::ServiceContext;
@@ -25,6 +26,7 @@ pub use crate::postgres::{Postgres, Transactional};
 pub use crate::projection::Projection;
 pub use crate::publish::{AskError, PublishError, Published, Publisher, RawEvent, Request};
 pub use crate::query::StateError;
+pub use crate::reply::{Reply, ReplyStatus, Ticket};
 pub use crate::retry::Retry;
 pub use crate::service::Service;
 pub use crate::state::{Stateful, Timer};

@@ -1,17 +1,24 @@
-//! What a handler can receive: an [`Event`], or one of the three types that nobody can publish or emit.
+//! What a handler can receive: an [`Event`], or one of the four types that nobody can publish or emit.
 //!
 //! Other crates can neither name nor implement these traits. Authors meet them only in the messages of the compiler.
 
+use std::sync::Arc;
+
 use tidings_api::payload::is_tombstone;
 use tidings_core::worker_batches::Delivery;
+use tidings_types::ask::{ANSWERS_TYPE_PREFIX, answers_type};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::records;
+use tidings_types::limits::GROUP_TYPES_MAX;
 use tidings_types::name::{TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX};
 use tidings_types::timer::TIMER_TYPE;
 
+use crate::answers::{Answers, Reader, Requests};
 use crate::any_event::AnyEvent;
 use crate::codec::{DecodeError, Json};
+use crate::cx::Cx;
 use crate::event::{Event, EventType, decode_as};
+use crate::returned::AnyReply;
 use crate::state::Timer;
 use crate::tick::Tick;
 
@@ -20,13 +27,32 @@ pub trait Received: Sized + Send + 'static {
     /// [`Ordinary`] for each [`Event`], and otherwise the type itself. The bounds of a plan test this type, because
     /// no bound can say "each type but `Tick`".
     type Kind;
+    /// The type of the reply to it.
+    type Reply;
 
+    /// As [`Event::IS_REQUEST`].
+    const IS_REQUEST: bool = false;
     /// The wire name.
     const NAME: &'static str;
 
     fn event_type() -> EventType;
 
+    /// All types that its handler gets, beginning with [`Self::event_type`].
+    fn versions() -> Vec<EventType> {
+        versions_of(Self::event_type()).collect()
+    }
+
     fn from_stored(event: &records::Event) -> Result<Self, DecodeError>;
+
+    /// Connects it with the call that gets it.
+    fn in_call(self, _: &mut Cx) -> Self {
+        self
+    }
+}
+
+/// A type and its earlier versions. The check of the plan finds a cycle, as a type that is named twice.
+fn versions_of(event_type: EventType) -> impl Iterator<Item = EventType> {
+    event_type.versions().take(GROUP_TYPES_MAX + 1)
 }
 
 /// The [kind](Received::Kind) of each [`Event`].
@@ -34,7 +60,9 @@ pub enum Ordinary {}
 
 impl<E: Event> Received for E {
     type Kind = Ordinary;
+    type Reply = <E as Event>::Reply;
 
+    const IS_REQUEST: bool = <E as Event>::IS_REQUEST;
     const NAME: &'static str = E::TYPE;
 
     fn event_type() -> EventType {
@@ -54,6 +82,7 @@ impl<E: Event> Received for E {
 
 impl Received for AnyEvent {
     type Kind = Self;
+    type Reply = AnyReply;
 
     const NAME: &'static str = ANY_TYPE;
 
@@ -69,6 +98,7 @@ impl Received for AnyEvent {
 
 impl Received for Tick {
     type Kind = Self;
+    type Reply = ();
 
     /// It stands for the types of all schedules, such as `tidings.tick.nightly.v1`.
     const NAME: &'static str = "tidings.tick";
@@ -84,6 +114,7 @@ impl Received for Tick {
 
 impl Received for Timer {
     type Kind = Self;
+    type Reply = ();
 
     const NAME: &'static str = TIMER_TYPE;
 
@@ -96,6 +127,36 @@ impl Received for Timer {
     }
 }
 
+impl<T: Requests> Received for Answers<T> {
+    type Kind = Self;
+    type Reply = ();
+
+    /// It stands for the types of all answers, such as `tidings.answers.stock.reserve.v1`.
+    const NAME: &'static str = ANSWERS_TYPE_PREFIX;
+
+    fn event_type() -> EventType {
+        *Self::versions().first().expect("answers have a type of requests")
+    }
+
+    fn versions() -> Vec<EventType> {
+        // Wire names are static, and a plan is built once for each start of a node.
+        let of_answers = |request: EventType| {
+            EventType::built_in::<Self>(TIMER_TOPIC_PREFIX, answers_type(request.name).leak())
+        };
+        T::event_types().into_iter().flat_map(versions_of).map(of_answers).collect()
+    }
+
+    fn from_stored(event: &records::Event) -> Result<Self, DecodeError> {
+        Json::decode(event.payload()).map(Self::new)
+    }
+
+    fn in_call(mut self, cx: &mut Cx) -> Self {
+        let failure = cx.emitted.read_failure();
+        self.set_reader(Reader { context: Arc::clone(&cx.context), failure });
+        self
+    }
+}
+
 /// Returns a test of whether a later event goes to the handler of `E` too. An event of an earlier version may come
 /// from another topic than `E`, so it begins no run.
 pub(crate) fn run_from<E: Received>(first: &Delivery) -> impl Fn(&Delivery) -> bool + use<E> {
@@ -105,7 +166,7 @@ pub(crate) fn run_from<E: Received>(first: &Delivery) -> impl Fn(&Delivery) -> b
 
 /// A kind of event that a handler without state can take.
 #[diagnostic::on_unimplemented(
-    message = "a handler of `Timer` must take the state of its key",
+    message = "a handler of `Timer` must take the state of its key, and so must a handler of `Answers`",
     label = "this handler takes no state",
     note = "write `async fn name(&mut self, state: &mut State, timer: Timer, cx: &mut StateCx) -> Handled`, and implement `Stateful`"
 )]
@@ -126,6 +187,7 @@ pub trait Unscheduled {}
 impl Unscheduled for Ordinary {}
 impl Unscheduled for AnyEvent {}
 impl Unscheduled for Timer {}
+impl<T> Unscheduled for Answers<T> {}
 
 /// The event of a schedule.
 #[diagnostic::on_unimplemented(

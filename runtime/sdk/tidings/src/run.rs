@@ -23,6 +23,7 @@ use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
 use crate::postgres::{Postgres, Transactional};
 use crate::received::{Received, run_from};
+use crate::returned::Encoder;
 #[cfg(feature = "postgres")]
 use crate::run_inbox;
 use crate::worker_context::WorkerContext;
@@ -84,7 +85,10 @@ pub trait EventCx<S>: Sized {
     const DATABASE: Option<FindDatabase<S>> = None;
 
     /// Erases the types of a handler.
-    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S>;
+    fn runner<E: Received, R: Send + 'static>(
+        handler: impl for<'a> Handler<'a, S, E, Self, Reply = R>,
+        encode: Encoder<R>,
+    ) -> Runner<S>;
 
     /// Erases the types of a reaction.
     fn reaction_fn<E: Received>(
@@ -93,19 +97,23 @@ pub trait EventCx<S>: Sized {
 }
 
 impl<S: Send + 'static> EventCx<S> for Cx {
-    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S> {
+    fn runner<E: Received, R: Send + 'static>(
+        handler: impl for<'a> Handler<'a, S, E, Self, Reply = R>,
+        encode: Encoder<R>,
+    ) -> Runner<S> {
         Runner::Each(Box::new(move |service, worker_context, events, first| {
             #[cfg(feature = "postgres")]
             if worker_context.database.is_some() {
                 return Box::pin(run_inbox::run_each(
                     service,
                     handler,
+                    encode,
                     worker_context,
                     events,
                     first,
                 ));
             }
-            Box::pin(run_each(service, handler, worker_context, events, first))
+            Box::pin(run_each(service, handler, encode, worker_context, events, first))
         }))
     }
 
@@ -133,9 +141,12 @@ impl<S: Send + 'static> EventCx<S> for Cx {
 impl<S: Transactional> EventCx<S> for DbCx {
     const DATABASE: Option<FindDatabase<S>> = Some(S::database);
 
-    fn runner<E: Received>(handler: impl for<'a> Handler<'a, S, E, Self>) -> Runner<S> {
+    fn runner<E: Received, R: Send + 'static>(
+        handler: impl for<'a> Handler<'a, S, E, Self, Reply = R>,
+        encode: Encoder<R>,
+    ) -> Runner<S> {
         Runner::Each(Box::new(move |service, worker_context, events, first| {
-            Box::pin(run_inbox::run_each(service, handler, worker_context, events, first))
+            Box::pin(run_inbox::run_each(service, handler, encode, worker_context, events, first))
         }))
     }
 
@@ -148,12 +159,32 @@ impl<S: Transactional> EventCx<S> for DbCx {
     }
 }
 
+/// Divides the value `V` of a handler of batches into the replies to this number of events.
+type Splitter<V, R> = fn(V, usize) -> Vec<R>;
+
 /// Erases the types of a handler of batches.
-pub(crate) fn batch_runner<S: Send + 'static, E: Received, C: PartOf<BatchCx>>(
-    handler: impl for<'a> Handler<'a, S, Batch<E>, C>,
+pub(crate) fn batch_runner<
+    S: Send + 'static,
+    E: Received,
+    C: PartOf<BatchCx>,
+    V: Send + 'static,
+    R: 'static,
+>(
+    handler: impl for<'a> Handler<'a, S, Batch<E>, C, Reply = V>,
+    split: Splitter<V, R>,
+    encode: Encoder<R>,
 ) -> Runner<S> {
     Runner::Batch(Box::new(move |service, worker_context, events, running, deliveries| {
-        Box::pin(run_batch(service, handler, worker_context, events, running, deliveries))
+        Box::pin(run_batch(
+            service,
+            handler,
+            split,
+            encode,
+            worker_context,
+            events,
+            running,
+            deliveries,
+        ))
     }))
 }
 
@@ -170,18 +201,21 @@ async fn react<E: Received, S: Send>(
         return worker_context.unfit_reaction(events, &delivery).await;
     };
     let mut cx = worker_context.new_cx(events, delivery, Emitted::for_dead_letter());
+    let event = event.in_call(&mut cx);
     let mut spans = worker_context.spans(&cx.delivery, 1);
     let reacted = {
         let call = pin!(reaction.call(service, event, &error, &mut cx));
         spans.around(call).await
     };
+    let reacted = cx.emitted.check_reads().and(reacted);
     worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
 }
 
 /// Handles single events, as long as they have the same topic and type and are not given up.
-async fn run_each<E: Received, S: Send + 'static>(
+async fn run_each<E: Received, S: Send + 'static, R: Send>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, E, Cx>,
+    handler: impl for<'a> Handler<'a, S, E, Cx, Reply = R>,
+    encode: Encoder<R>,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
@@ -195,6 +229,7 @@ async fn run_each<E: Received, S: Send + 'static>(
                 let running = worker_context.started(&cx.metadata.delivery, events);
                 let call = worker_context.prepare_call(&cx.metadata, 1);
                 let handled = call.run(handler.call(service, event, &mut cx)).await;
+                let handled = cx.conclude(handled, encode);
                 let result =
                     worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
                 running.into_iter().for_each(|running| running.end(&result));
@@ -210,9 +245,11 @@ async fn run_each<E: Received, S: Send + 'static>(
 }
 
 /// Handles a batch of events of the same type.
-async fn run_batch<E: Received, S: Send, C: PartOf<BatchCx>>(
+async fn run_batch<E: Received, S: Send, C: PartOf<BatchCx>, V: Send, R>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, Batch<E>, C>,
+    handler: impl for<'a> Handler<'a, S, Batch<E>, C, Reply = V>,
+    split: Splitter<V, R>,
+    encode: Encoder<R>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     running: &mut RunningBatch,
@@ -254,6 +291,10 @@ async fn run_batch<E: Received, S: Send, C: PartOf<BatchCx>>(
     if let Some(first) = cx.item_outcomes.first() {
         let call = worker_context.prepare_call(&first.metadata, batch.len());
         let handled = call.run(handler.call(service, batch, C::of(&mut cx))).await;
+        let n_events = cx.item_outcomes.len();
+        let handled = handled.and_then(|value| {
+            value.map_or(Ok(()), |value| cx.set_replies(split(value, n_events), encode))
+        });
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }
     let mut handled_results = handled_results.into_iter();

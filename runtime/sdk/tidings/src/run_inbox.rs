@@ -16,7 +16,9 @@ use crate::failure::{Failure, FailureExt, FinalError, Handled};
 use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction};
 use crate::postgres::inbox::{Claim, InboxRow};
+use crate::postgres::stored_replies::replay;
 use crate::received::{Received, run_from};
+use crate::returned::Encoder;
 use crate::worker_context::WorkerContext;
 
 /// How often one attempt repeats its transaction after a conflict with another transaction.
@@ -28,16 +30,17 @@ type CallFn<S> = dyn for<'a> Fn(&'a mut S, &'a WorkerContext, &'a mut DbCx) -> B
     + Sync;
 
 /// Handles single events, as long as they have the same topic and type and are not given up.
-pub(crate) async fn run_each<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
+pub(crate) async fn run_each<E: Received, S: Send + 'static, C: PartOf<DbCx>, R: Send + 'static>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, E, C>,
+    handler: impl for<'a> Handler<'a, S, E, C, Reply = R>,
+    encode: Encoder<R>,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     mut delivery: Delivery,
 ) -> Option<Delivery> {
     let is_in_run = run_from::<E>(&delivery);
     loop {
-        let result = handle(service, handler, worker_context, events, delivery).await;
+        let result = handle(service, handler, encode, worker_context, events, delivery).await;
         delivery = events.finish(result)?;
         if !is_in_run(&delivery) {
             return Some(delivery);
@@ -45,9 +48,10 @@ pub(crate) async fn run_each<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
     }
 }
 
-async fn handle<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
+async fn handle<E: Received, S: Send + 'static, C: PartOf<DbCx>, R: Send + 'static>(
     service: &mut S,
-    handler: impl for<'a> Handler<'a, S, E, C>,
+    handler: impl for<'a> Handler<'a, S, E, C, Reply = R>,
+    encode: Encoder<R>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
@@ -60,7 +64,8 @@ async fn handle<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
         Box::pin(async move {
             let event = E::from_stored(&cx.delivery.event).fatal()?;
             let call = worker_context.prepare_call(&cx.metadata, 1);
-            call.run(handler.call(service, event, C::of(cx))).await
+            let handled = call.run(handler.call(service, event, C::of(cx))).await;
+            cx.conclude(handled, encode)
         })
     });
     let running = worker_context.started(&cx.delivery, events);
@@ -96,7 +101,7 @@ pub(crate) async fn react<E: Received, S: Send + 'static, C: PartOf<DbCx>>(
     worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
 }
 
-/// Repeats the transaction after conflicts. After a success, only the reply is left in `cx.emitted`.
+/// Repeats the transaction after conflicts. After a success, only the replies are left in `cx.emitted`.
 async fn run<S: Send>(
     service: &mut S,
     call: &CallFn<S>,
@@ -134,10 +139,7 @@ async fn run_transaction<S: Send>(
     let transaction = match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
         Claim::New(transaction) => transaction,
         Claim::Known(None) => return Ok(()),
-        Claim::Known(Some(reply)) => {
-            cx.emitted.reply_with(|| Ok(reply.into_bytes()), &event, context.group());
-            return Ok(());
-        }
+        Claim::Known(Some(column)) => return replay(column, &mut cx.emitted, &event, context),
     };
     let emitted = std::mem::take(&mut cx.emitted);
     let of_call = Cx { context: Arc::clone(context), metadata: event.clone(), emitted };

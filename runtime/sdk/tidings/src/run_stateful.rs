@@ -19,19 +19,22 @@ use crate::given_cx::PartOf;
 use crate::handler::StatefulHandler;
 use crate::metadata::Metadata;
 use crate::received::{Received, run_from};
+use crate::returned::Encoder;
 use crate::run::Runner;
 use crate::state::{Loaded, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
 
 /// Erases the types of a handler.
-pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>>(
-    handler: impl for<'a> StatefulHandler<'a, S, E, C>,
+pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send + 'static>(
+    handler: impl for<'a> StatefulHandler<'a, S, E, C, Reply = R>,
+    encode: Encoder<R>,
 ) -> Runner<S> {
     Runner::Each(Box::new(move |service, worker_context, events, mut delivery| {
         Box::pin(async move {
             let is_in_run = run_from::<E>(&delivery);
             loop {
-                let result = handle(service, handler, worker_context, events, delivery).await;
+                let result =
+                    handle(service, handler, encode, worker_context, events, delivery).await;
                 delivery = events.finish(result)?;
                 if !is_in_run(&delivery) {
                     return Some(delivery);
@@ -55,9 +58,10 @@ pub(crate) fn expiry_runner<S>() -> Runner<S> {
     }))
 }
 
-async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>>(
+async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
     service: &mut S,
-    handler: impl for<'a> StatefulHandler<'a, S, E, C>,
+    handler: impl for<'a> StatefulHandler<'a, S, E, C, Reply = R>,
+    encode: Encoder<R>,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
@@ -86,8 +90,10 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>>(
     let cx = worker_context.new_cx(events, delivery, Emitted::default());
     let mut cx = StateCx { cx, edits: RowEdits::default() };
     let running = worker_context.started(&cx.metadata.delivery, events);
+    let event = event.in_call(&mut cx);
     let call = worker_context.prepare_call(&cx.metadata, 1);
     let handled = call.run(handler.call(service, &mut loaded.state, event, C::of(&mut cx))).await;
+    let handled = cx.conclude(handled, encode);
     if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
         events.change_row(row.encode_compressed());
     }

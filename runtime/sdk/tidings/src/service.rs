@@ -12,6 +12,7 @@ use tidings_actors::service::{
 use tidings_core::cron;
 use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::ask::is_answers_type;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused};
 use tidings_types::filter::ANY_TYPE;
@@ -19,7 +20,7 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX, SERVICE_TASKS_MAX,
 };
-use tidings_types::name::{BadName, GroupName, TICK_TOPIC_PREFIX, TopicName};
+use tidings_types::name::{BadName, GroupName, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TopicName};
 use tidings_types::retry::RetryClass;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::timer::TIMER_TYPE;
@@ -492,20 +493,21 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
             return Err(PlanError::Twice { group, event_type: version.name });
         }
         let name = parse(version.topic)?.name().filter(|it| {
-            version.name != TIMER_TYPE && version.topic != TICK_TOPIC_PREFIX && !topics.contains(it)
+            ![TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX].contains(&version.topic)
+                && !topics.contains(it)
         });
         topics.extend(name);
     }
     plan.ignored_in.iter().try_for_each(|&(topic, _)| parse(topic).map(drop))?;
-    let has_events = plan.types().any(|(_, kind)| kind != TIMER_TYPE);
+    let has_events = plan.types().any(|(topic, _)| topic != TIMER_TOPIC_PREFIX);
     if has_events { Ok(topics) } else { Err(PlanError::NoEvents { group }) }
 }
 
 fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
     let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
-    let topic = |(topic, kind): (&str, &str)| match kind {
-        TIMER_TYPE => group.timer_topic(),
+    let topic = |(topic, _): (&str, &str)| match topic {
+        TIMER_TOPIC_PREFIX => group.timer_topic(),
         _ => TopicName::new(topic),
     };
     pausing.flat_map(PlannedHandler::types).flat_map(topic).collect()
@@ -539,6 +541,8 @@ where
 {
     Arc::new(move |env| {
         let context = ServiceContext::new(env, probes.clone()).for_worker(&plan.propagated);
+        let kinds = plan.types().map(|(_, kind)| kind);
+        let context = context.with_answers_types(kinds.filter(|kind| is_answers_type(kind)));
         let plan = Arc::clone(&plan);
         let service = new_service(context.clone());
         Box::pin(async move {

@@ -201,7 +201,7 @@ impl WorkerContext {
         reacted: Handled,
     ) -> DeliveryResult {
         let sealed = match reacted {
-            Ok(()) => emitted.seal_reaction(self.context.publisher()).await,
+            Ok(()) => emitted.seal_reaction(self.context.publisher(), delivery).await,
             Err(failure) if failure.action() == FailureAction::Unavailable => {
                 sleep(REACTION_PAUSE.min(events.timeout(delivery) / 4)).await;
                 return self.failed(delivery, &failure, events);
@@ -361,11 +361,20 @@ pub(crate) struct PreparedCall<'a> {
 }
 
 impl PreparedCall<'_> {
-    pub(crate) async fn run(mut self, handler: impl Future<Output = Handled> + Send) -> Handled {
+    /// Runs the handler, and returns its value. There is none if the hook succeeds although the handler has not.
+    pub(crate) async fn run<R: Send>(
+        mut self,
+        handler: impl Future<Output = Handled<R>> + Send,
+    ) -> Handled<Option<R>> {
         let handler = pin!(handler);
-        match self.hook {
-            Some((hook, call)) => self.spans.around(hook(*call, Next(handler))).await,
-            None => self.spans.around(handler).await,
+        let Some((hook, call)) = self.hook else {
+            return self.spans.around(handler).await.map(Some);
+        };
+        let mut value = None;
+        {
+            let keeping = pin!(async { handler.await.map(|returned| value = Some(returned)) });
+            self.spans.around(hook(*call, Next(keeping))).await?;
         }
+        Ok(value)
     }
 }

@@ -244,6 +244,7 @@ impl Widener<'_> {
     /// The sample texts that a string without a checked format takes, unless it takes all of them.
     fn texts(&self, schema: &Value, place: &Place) -> Option<Value> {
         let is_described = unit_variants(schema).next().is_some()
+            || schema.get(SAMPLES).is_some()
             || text(schema, "format").is_some_and(formats::is_checked);
         if is_described || types(schema).all(|name| name != "string") {
             return None;

@@ -16,6 +16,13 @@ use super::Cx;
 pub trait HasState {}
 
 #[diagnostic::on_unimplemented(
+    message = "a plain `Cx` cannot ask, because answers return to a key with a state",
+    label = "this needs `cx: &mut StateCx`",
+    note = "write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`"
+)]
+pub trait CanAsk {}
+
+#[diagnostic::on_unimplemented(
     message = "a plain `Cx` has no database",
     label = "this needs `cx: &mut DbCx`",
     note = "take `cx: &mut DbCx`, and implement `Transactional`; both need the feature `postgres` of tidings"
@@ -24,6 +31,18 @@ pub trait HasDatabase {}
 
 #[doc(hidden)]
 impl Cx {
+    pub fn ask<R>(&mut self, _group: &str, _request: R, _timeout: Duration)
+    where
+        for<'a> &'a Self: CanAsk,
+    {
+    }
+
+    pub fn ask_all<R>(&mut self, _group: &str, _requests: R, _timeout: Duration)
+    where
+        for<'a> &'a Self: CanAsk,
+    {
+    }
+
     pub fn set_timer(&mut self, _name: impl Into<String>, _delay: Duration)
     where
         for<'a> &'a Self: HasState,

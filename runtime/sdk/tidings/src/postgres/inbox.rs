@@ -10,6 +10,7 @@ use tokio_postgres::{Client, Error, Row};
 use super::error::describe;
 use super::pool::Postgres;
 use super::publish::insert;
+use super::stored_replies;
 use super::transaction::Transaction;
 use crate::emit::Emitted;
 use crate::failure::{Failure, Handled};
@@ -39,7 +40,7 @@ pub(crate) struct InboxRow<'a> {
 /// The result of the insert into the inbox.
 pub(crate) enum Claim {
     New(Box<Transaction>),
-    /// An earlier transaction has committed, with this reply as JSON.
+    /// An earlier transaction has committed, with these [replies](stored_replies).
     Known(Option<String>),
 }
 
@@ -147,7 +148,8 @@ impl InboxRow<'_> {
         for row in &rows {
             insert(client, row).await.map_err(failure)?;
         }
-        if let Some(reply) = emitted.reply_json() {
+        let asked_ms = self.event.delivery.event.reply_address().map_or(0, |it| it.asked_ms);
+        if let Some(reply) = stored_replies::encode(&emitted.replies(), asked_ms)? {
             self.query(client, UPDATE_REPLY, Some(&reply)).await.map_err(failure)?;
         }
         Ok(())

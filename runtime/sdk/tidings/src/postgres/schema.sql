@@ -74,7 +74,7 @@ create table if not exists tidings.inbox (
     source text not null,
     id text not null,
     handled_at timestamptz not null default now(),
-    -- The reply of the handler, if the event is a request.
+    -- The reply of the handler, if the event is a request. An object with the one field $tidings also has tickets.
     reply json,
     primary key (consumer_group, topic, source, id)
 );

@@ -23,34 +23,39 @@ use crate::event::{Event, EventId, EventType, WithHeaders, WithId};
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An event whose handler [replies](crate::cx::Cx::reply), so that a publisher can [ask](Publisher::ask) with it.
+/// An event whose handler returns a reply, so that a [publisher](Publisher::ask) or
+/// [another handler](crate::cx::StateCx::ask) can ask with it. The option `reply` of the derive implements it.
 ///
 /// ```
 /// # use tidings::prelude::*;
 /// #[derive(Event, Serialize, Deserialize)]
-/// #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+/// #[event(topic = "rooms", type = "room.requested.v1", key = room, reply = bool)]
 /// struct RoomRequested { room: u32 }
 ///
-/// impl Request for RoomRequested {
-///     type Reply = bool;
+/// # struct Booking;
+/// # impl Booking {
+/// async fn requested(&mut self, is_booked: &mut bool, _: RoomRequested, _: &mut Cx) -> Handled<bool> {
+///     let was_free = !*is_booked;
+///     *is_booked = true;
+///     Ok(was_free)
 /// }
+/// # }
+/// # impl Stateful for Booking { type State = bool; }
+/// # fn plan(plan: Plan<Booking>) -> Plan<Booking> { plan.on(Booking::requested) }
 /// ```
+///
+/// The reply is committed together with the ack, so to refuse a request, return a value that says so. It is encoded
+/// only if somebody has asked the group of the handler. The event then becomes a dead letter if the reply cannot be
+/// encoded as JSON, or exceeds 64 KiB. A handler can also [reply later](crate::reply).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no reply type",
-    note = "add `impl Request for {Self} {{ type Reply = …; }}`"
+    note = "add `reply = Type` to its `#[event(…)]`"
 )]
-pub trait Request: Event {
-    /// The type as which the caller decodes the JSON of the reply.
-    type Reply: DeserializeOwned;
-}
+pub trait Request: Event {}
 
-impl<R: Request> Request for WithId<R> {
-    type Reply = R::Reply;
-}
+impl<R: Request> Request for WithId<R> {}
 
-impl<R: Request> Request for WithHeaders<R> {
-    type Reply = R::Reply;
-}
+impl<R: Request> Request for WithHeaders<R> {}
 
 /// Why [`Publisher::ask`] has no reply to return. If the error has an `id`, the event is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -58,7 +63,7 @@ impl<R: Request> Request for WithHeaders<R> {
 pub enum AskError {
     /// A handler has called `ask` or `wait_for_reply`. Nothing was published.
     #[error(
-        "a handler cannot ask {group}: two services that wait for each other would stop; emit an event instead"
+        "a handler cannot ask {group}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
     )]
     AskedByHandler {
         /// The group that was asked.
@@ -100,7 +105,7 @@ pub enum AskError {
         /// The time that the caller has allowed.
         timeout: Duration,
     },
-    /// The handler has not replied, or has skipped the event, or the group has no handler for its type.
+    /// The handler only watches the request, or has skipped the event, or the group has no handler for its type.
     #[error("{group} has settled the event {id} without a reply")]
     NoReply {
         /// The group that was asked.
@@ -118,6 +123,14 @@ pub enum AskError {
         /// The last error of its handler.
         message: String,
     },
+    /// The handler has taken a [ticket](crate::reply::Ticket), and nobody has answered it before its deadline.
+    #[error("{group} has put off the reply to the event {id}, and its ticket has expired")]
+    Expired {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+    },
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
         "the event {id} is stored, but its answer is no longer kept, {group} has left the topic, or the first \
@@ -129,7 +142,7 @@ pub enum AskError {
         /// Id of the stored event.
         id: EventId,
     },
-    /// The handler has succeeded, but its reply is no [`Request::Reply`].
+    /// The handler has succeeded, but its reply is no [`Event::Reply`].
     #[error("the reply of {group} to the event {id}: {source}")]
     Undecodable {
         /// The group that was asked.
@@ -142,16 +155,15 @@ pub enum AskError {
 }
 
 impl Publisher {
-    /// Publishes an event, and returns the [reply](crate::cx::Cx::reply) of the service with this
+    /// Publishes an event, and returns the [reply](Request) of the service with this
     /// [`GROUP`](crate::service::Service::GROUP). The reply is committed with the ack, the state and the emitted
     /// events of its handler.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
     /// # #[derive(Event, Serialize, Deserialize)]
-    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room, reply = bool)]
     /// # struct RoomRequested { room: u32 }
-    /// # impl Request for RoomRequested { type Reply = bool; }
     /// # async fn example(publisher: Publisher) -> Result<(), AskError> {
     /// let request = RoomRequested { room: 7 }.with_id("click-81");
     /// let is_booked = publisher.ask("booking", &request, 2.secs()).await?;
@@ -186,8 +198,8 @@ impl Publisher {
 
         let caller = self.handle.own_credential();
         let time_ms = self.wall_ms();
-        let address =
-            ReplyAddress { group: asked.as_str(), caller: caller.map(CredentialName::as_str) };
+        let caller = caller.map(CredentialName::as_str);
+        let address = ReplyAddress { group: asked.as_str(), caller, asked_ms: time_ms, ask: None };
         let mut encoded = EncodedEvent::of(request)?;
         encoded.headers = address.before(&encoded.headers);
         let id = self.id_or_new(request.chosen_id(), time_ms);
@@ -207,9 +219,8 @@ impl Publisher {
     /// ```no_run
     /// # use tidings::prelude::*;
     /// # #[derive(Event, Serialize, Deserialize)]
-    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room, reply = bool)]
     /// # struct RoomRequested { room: u32 }
-    /// # impl Request for RoomRequested { type Reply = bool; }
     /// # async fn example(publisher: Publisher) -> Result<(), AskError> {
     /// let is_booked = match publisher.ask("booking", &RoomRequested { room: 7 }, 2.secs()).await {
     ///     Err(AskError::Timeout { id, offset, .. }) => {
@@ -258,6 +269,7 @@ impl Publisher {
             Some(Answer::DeadLetter(message)) => {
                 Err(AskError::DeadLetter { group, id, message: message.to_string() })
             }
+            Some(Answer::Expired) => Err(AskError::Expired { group, id }),
             Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
             None => Err(AskError::Timeout { group, id, offset, timeout }),
         }

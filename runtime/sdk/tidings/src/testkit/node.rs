@@ -197,7 +197,7 @@ impl TestNode {
     /// Waits, in virtual time, until the group has settled all events: each is handled or a dead
     /// letter.
     ///
-    /// It does not wait for timers, or for events that are published later. Let their time come with
+    /// It does not wait for timers, for events that are published later, or for the answers to asks and tickets. Let their time come with
     /// `tokio::time::sleep(10.mins()).await`, which takes no real time.
     ///
     /// # Panics

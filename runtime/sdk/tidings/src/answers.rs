@@ -1,0 +1,349 @@
+//! The answers to an [ask](crate::cx::StateCx::ask), which return to the asking key as one event.
+//!
+//! The event has no requests and no replies. A handler reads them from the store, so an ask can have thousands.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::{Arc, OnceLock};
+
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tidings_actors::cluster::ReadStateError;
+use tidings_types::answer;
+use tidings_types::ask::{AnswerItem, AnswersPage, AnswersQuery, EndedAsk};
+use tokio::sync::OnceCell;
+
+use crate::codec::Json;
+use crate::context::ServiceContext;
+use crate::event::{Event, EventType, decode_as};
+use crate::failure::{Failure, Handled};
+use crate::publish::Request;
+
+/// The event that ends an ask: all its requests are answered, or its time is over. `T` is the type of the requests,
+/// or a tuple of up to eight types.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "stock", type = "stock.reserve.v1", key = sku, reply = bool)]
+/// # struct Reserve { sku: String }
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "stock", type = "stock.release.v1", key = sku)]
+/// # struct Release { sku: String }
+/// # struct Orders;
+/// # impl Orders {
+/// async fn reserved(&mut self, skus: &mut Vec<String>, answers: Answers<Reserve>, cx: &mut StateCx) -> Handled {
+///     for Answer { request, outcome, .. } in answers.all().await? {
+///         match outcome {
+///             Ok(true) if answers.is_late() => cx.emit(Release { sku: request.sku }),
+///             Ok(true) => skus.push(request.sku),
+///             Ok(false) | Err(_) => {}
+///         }
+///     }
+///     Ok(())
+/// }
+/// # }
+/// # impl Stateful for Orders { type State = Vec<String>; }
+/// # fn plan(plan: Plan<Orders>) -> Plan<Orders> { plan.on(Orders::reserved) }
+/// ```
+///
+/// The type of the first request of an ask chooses the handler, and each type can have one such handler in a service.
+/// It is an ordinary event of its key in the topic `tidings.timers.GROUP`, which is retried and becomes a dead letter as
+/// the plan says. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
+///
+/// An answer that comes after the timeout is delivered once more to this handler, in an event that [is late](Self::is_late).
+///
+/// # Errors of the reads
+/// If the store cannot be read, the event is retried without using an attempt, even if the handler ignores the error. If
+/// the ask no longer exists, as after a seek, the event is skipped. If a request or the context does not fit its type,
+/// the error makes the event a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts).
+pub struct Answers<T> {
+    ended: EndedAsk,
+    /// The worker sets it before a handler gets the value.
+    reader: Option<Reader>,
+    /// The first page, which has the context. Most asks have no other page.
+    first_page: OnceCell<AnswersPage>,
+    requests: PhantomData<fn() -> T>,
+}
+
+/// The way from a handler call to the store.
+pub(crate) struct Reader {
+    pub(crate) context: Arc<ServiceContext>,
+    /// The first read that has failed, which ends the call.
+    pub(crate) failure: Arc<OnceLock<Failure>>,
+}
+
+/// One request of an ask, with its outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer<R: Request> {
+    /// The place of the request in its ask, from 0.
+    pub index: usize,
+    /// The group that was asked.
+    pub group: String,
+    /// The request.
+    pub request: R,
+    /// Its reply, or why it has none.
+    pub outcome: Result<R::Reply, NoAnswer>,
+}
+
+/// Why a request of an ask has no reply.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum NoAnswer {
+    /// The handler has skipped the request or only watches it, or the group has no handler for its type.
+    #[error("the request was settled without a reply")]
+    NoReply,
+    /// The request has become a dead letter, with this last error of its handler.
+    #[error("the request has become a dead letter: {0}")]
+    DeadLetter(String),
+    /// The time of the ask was over first. The request will still be handled, and its answer follows as a late one.
+    #[error("the request was not answered in time")]
+    Timeout,
+    /// The handler has taken a ticket, and nobody has answered it before its deadline.
+    #[error("the ticket of the request has expired")]
+    Expired,
+    /// No answer will come, for example because the group has left the topic.
+    #[error("the answer to the request is unavailable")]
+    Unavailable,
+    /// The handler has succeeded, but its reply is no [`Event::Reply`] of the request.
+    #[error("the reply does not fit the reply type of the request")]
+    Undecodable,
+}
+
+impl<T> Answers<T> {
+    pub(crate) fn new(ended: EndedAsk) -> Self {
+        Self { ended, reader: None, first_page: OnceCell::new(), requests: PhantomData }
+    }
+
+    pub(crate) fn set_reader(&mut self, reader: Reader) {
+        self.reader = Some(reader);
+    }
+
+    /// The key that has asked.
+    pub fn key(&self) -> &str {
+        &self.ended.key
+    }
+
+    /// The id of the ask, as `tidings state get` shows it. Its late answers have the same id.
+    pub const fn ask_id(&self) -> u64 {
+        self.ended.ask
+    }
+
+    /// Whether it has only answers that came after the timeout. An earlier event had these requests with
+    /// [`NoAnswer::Timeout`], so the handler may have to undo what they have done.
+    pub const fn is_late(&self) -> bool {
+        self.ended.late.is_some()
+    }
+
+    /// The number of its answers, of all types and including those of erased keys.
+    pub fn len(&self) -> usize {
+        self.ended.late.as_ref().map_or(self.ended.requests as usize, ExactSizeIterator::len)
+    }
+
+    /// Whether the ask had no requests.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The value that the asker has [attached](crate::cx::Ask::with_context). Late answers have it too. Without a
+    /// context, an `Option` is `None`.
+    ///
+    /// # Errors
+    /// See [`Answers`].
+    pub async fn context<C: DeserializeOwned>(&self) -> Handled<C> {
+        let json: &[u8] = &self.first_page().await?.context;
+        Json::decode(if json.is_empty() { b"null".as_slice() } else { json }).map_err(|error| {
+            let reason = if json.is_empty() { "the ask has none" } else { error.reason.as_str() };
+            Failure::unstorable(format!("the context of the ask cannot be decoded: {reason}"))
+        })
+    }
+
+    /// The answers to the requests of the type `R`, in the order of the requests. Late answers have the order of
+    /// their arrival. A request whose key was erased is left out.
+    ///
+    /// # Errors
+    /// See [`Answers`].
+    pub async fn of<R: Request>(&self) -> Handled<Vec<Answer<R>>> {
+        let mut pages = self.pages_of::<R>();
+        let mut answers = Vec::new();
+        while let Some(page) = pages.next_page().await? {
+            answers.extend(page);
+        }
+        Ok(answers)
+    }
+
+    /// As [`of`](Self::of), in pages of up to 1,000 answers or about 256 KiB.
+    pub const fn pages_of<R: Request>(&self) -> Pages<'_, T, R> {
+        Pages { answers: self, next: Some(0), request: PhantomData }
+    }
+
+    async fn first_page(&self) -> Handled<&AnswersPage> {
+        self.first_page.get_or_try_init(|| self.read(0)).await
+    }
+
+    async fn page(&self, from: u32) -> Handled<AnswersPage> {
+        if from == 0 { self.first_page().await.cloned() } else { self.read(from).await }
+    }
+
+    async fn read(&self, from: u32) -> Handled<AnswersPage> {
+        let reader = self.reader.as_ref().expect("the worker has set the reader");
+        let group = reader.context.group.clone();
+        let query = AnswersQuery { ask: self.ended.ask, late: self.ended.late.clone(), from };
+        let page = reader.context.publisher().handle.read_answers(group, query).await;
+        page.map_err(|error| {
+            let failure = match error {
+                ReadStateError::AskGone => Failure::skip(error),
+                _ => Failure::unavailable(format!("the answers cannot be read: {error}")),
+            };
+            reader.failure.get_or_init(|| failure).copy_for_event()
+        })
+    }
+}
+
+impl<T: Requests> Answers<T> {
+    /// Whether each request has a reply. It is false after any [`NoAnswer`], and if an asked key was erased.
+    ///
+    /// # Errors
+    /// See [`Answers`].
+    pub async fn have_all_replied(&self) -> Handled<bool> {
+        let has_reply = |item: &AnswerItem| match (&item.request, &item.answer) {
+            (Some(request), Some(answer::Answer::Replied(json))) => {
+                !T::is_undecodable(&request.kind, json)
+            }
+            _ => false,
+        };
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let page = self.page(from).await?;
+            if !page.items.iter().all(has_reply) {
+                return Ok(false);
+            }
+            next = page.next;
+        }
+        Ok(true)
+    }
+}
+
+impl<R: Request> Answers<R> {
+    /// The answers, as [`of`](Self::of) returns them for its only type.
+    ///
+    /// # Errors
+    /// See [`Answers`].
+    pub async fn all(&self) -> Handled<Vec<Answer<R>>> {
+        self.of().await
+    }
+
+    /// As [`all`](Self::all), in pages of up to 1,000 answers or about 256 KiB.
+    pub const fn pages(&self) -> Pages<'_, R, R> {
+        self.pages_of()
+    }
+}
+
+impl<T> fmt::Debug for Answers<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Answers").field("ended", &self.ended).finish_non_exhaustive()
+    }
+}
+
+/// Reads the answers to the requests of the type `R`, one page at a time.
+#[derive(Debug)]
+#[must_use = "pages are read only with `next_page().await`"]
+pub struct Pages<'a, T, R> {
+    answers: &'a Answers<T>,
+    /// The start of the next page; `None` after the last page.
+    next: Option<u32>,
+    request: PhantomData<fn() -> R>,
+}
+
+impl<T, R: Request> Pages<'_, T, R> {
+    /// The next answers, of which there is at least one; `None` after the last answer.
+    ///
+    /// # Errors
+    /// See [`Answers`].
+    pub async fn next_page(&mut self) -> Handled<Option<Vec<Answer<R>>>> {
+        while let Some(from) = self.next {
+            let page = self.answers.page(from).await?;
+            let typed = page.items.into_iter().filter_map(|item| decode::<R>(item).transpose());
+            let answers = typed.collect::<Handled<Vec<_>>>()?;
+            self.next = page.next;
+            if !answers.is_empty() {
+                return Ok(Some(answers));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Decodes an item; `None` if its request is erased or has another type.
+fn decode<R: Request>(item: AnswerItem) -> Handled<Option<Answer<R>>> {
+    let Some(asked) = item.request.filter(|asked| is_version_of::<R>(&asked.kind)) else {
+        return Ok(None);
+    };
+    let index = item.idx as usize;
+    let request = decode_as::<R>(&asked.kind, &asked.payload)
+        .map_err(|error| Failure::unstorable(format!("request {index} of the ask: {error}")))?;
+    let outcome = match item.answer {
+        Some(answer::Answer::Replied(json)) => {
+            Json::decode(json.as_bytes()).map_err(|_| NoAnswer::Undecodable)
+        }
+        Some(answer::Answer::NoReply) => Err(NoAnswer::NoReply),
+        Some(answer::Answer::DeadLetter(error)) => Err(NoAnswer::DeadLetter(error.to_string())),
+        Some(answer::Answer::Expired) => Err(NoAnswer::Expired),
+        Some(answer::Answer::Unavailable) => Err(NoAnswer::Unavailable),
+        None => Err(NoAnswer::Timeout),
+    };
+    Ok(Some(Answer { index, group: asked.group, request, outcome }))
+}
+
+fn is_version_of<E: Event>(kind: &str) -> bool {
+    EventType::of::<E>().versions().any(|version| version.name == kind)
+}
+
+/// The types of the requests whose [`Answers`] one handler takes: a [`Request`], or a tuple of up to eight. Do not
+/// implement it yourself.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is neither a request nor a tuple of requests",
+    note = "an event becomes a request with `#[event(…, reply = Type)]`"
+)]
+pub trait Requests: 'static {
+    /// The types, of which there is at least one.
+    #[doc(hidden)]
+    fn event_types() -> Vec<EventType>;
+
+    /// Whether `kind` is one of the types, and `json` is no reply to that type.
+    #[doc(hidden)]
+    fn is_undecodable(kind: &str, json: &str) -> bool;
+}
+
+impl<R: Request> Requests for R {
+    fn event_types() -> Vec<EventType> {
+        vec![EventType::of::<R>()]
+    }
+
+    fn is_undecodable(kind: &str, json: &str) -> bool {
+        is_version_of::<R>(kind) && Json::decode::<R::Reply>(json.as_bytes()).is_err()
+    }
+}
+
+macro_rules! tuple_of_requests {
+    ($($request:ident),+) => {
+        impl<$($request: Request),+> Requests for ($($request,)+) {
+            fn event_types() -> Vec<EventType> {
+                vec![$(EventType::of::<$request>()),+]
+            }
+
+            fn is_undecodable(kind: &str, json: &str) -> bool {
+                $(<$request as Requests>::is_undecodable(kind, json))||+
+            }
+        }
+    };
+}
+
+tuple_of_requests!(A, B);
+tuple_of_requests!(A, B, C);
+tuple_of_requests!(A, B, C, D);
+tuple_of_requests!(A, B, C, D, E);
+tuple_of_requests!(A, B, C, D, E, F);
+tuple_of_requests!(A, B, C, D, E, F, G);
+tuple_of_requests!(A, B, C, D, E, F, G, H);

@@ -1,0 +1,81 @@
+//! The methods with which a stateful handler asks other keys.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::{Cx, StateCx};
+use crate::publish::Request;
+
+impl StateCx {
+    /// Asks the service with this [group](crate::service::Service::GROUP) if, and only if, this handler call succeeds.
+    /// No worker waits: the answer returns to this key as an event, for the handler that takes
+    /// [`Answers`](crate::answers::Answers) of `R`. Other events of the key are handled meanwhile.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "flights", type = "flight.book.v1", key = number, reply = bool)]
+    /// # struct BookFlight { number: u32 }
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "hotels", type = "hotel.book.v1", key = number, reply = bool)]
+    /// # struct BookHotel { number: u32 }
+    /// # fn example(cx: &mut StateCx, flight: BookFlight, hotel: BookHotel, ticket: Ticket<bool>) {
+    /// cx.ask("flights", flight, 1.mins()).and("hotels", hotel).with_context(ticket);
+    /// # }
+    /// ```
+    ///
+    /// Each request is [emitted](Cx::emit) like any event. After `timeout`, which is at most 90 days, the missing
+    /// answers count as timeouts. If the group does not read the topic of the request, the attempt fails.
+    ///
+    /// The handled event becomes a dead letter in the cases of `emit`, and in these:
+    /// - The plan has no handler for the answers, or one call makes more than 1,000 asks.
+    /// - A request [has an id](crate::event::Event::with_id).
+    /// - A broker stores the topic of a request, or cells share it.
+    pub fn ask<R: Request>(&mut self, group: &str, request: R, timeout: Duration) -> Ask<'_> {
+        self.ask_all(group, [request], timeout)
+    }
+
+    /// As [`ask`](Self::ask), with many requests whose answers return as one event. Without requests, that event comes
+    /// at once.
+    ///
+    /// The keys and payloads of the requests count towards the 1 MiB that one call may emit. Once the call has emitted
+    /// 128 KiB, its further requests enter their topics after the commit, and so after its other events.
+    pub fn ask_all<R: Request>(
+        &mut self,
+        group: &str,
+        requests: impl IntoIterator<Item = R>,
+        timeout: Duration,
+    ) -> Ask<'_> {
+        let cx = &mut self.cx;
+        cx.emitted.begin_ask::<R>(timeout, &cx.metadata, &cx.context);
+        Ask { cx }.and_all(group, requests)
+    }
+}
+
+/// An ask that a handler has [begun](StateCx::ask), to which it can add requests and a context.
+#[derive(Debug)]
+pub struct Ask<'a> {
+    cx: &'a mut Cx,
+}
+
+impl Ask<'_> {
+    /// Adds a request, which may have another type and go to another service.
+    pub fn and<R: Request>(self, group: &str, request: R) -> Self {
+        self.and_all(group, [request])
+    }
+
+    /// Adds many requests.
+    pub fn and_all<R: Request>(self, group: &str, requests: impl IntoIterator<Item = R>) -> Self {
+        let Cx { context, metadata, emitted, .. } = &mut *self.cx;
+        emitted.push_requests(group, requests, metadata, context);
+        self
+    }
+
+    /// Attaches a value that [returns with the answers](crate::answers::Answers::context), such as a ticket. The handled
+    /// event becomes a dead letter if it cannot be encoded as JSON, or exceeds 64 KiB.
+    pub fn with_context(self, context: impl Serialize) -> Self {
+        self.cx.emitted.set_ask_context(&context);
+        self
+    }
+}

@@ -1,0 +1,56 @@
+//! The methods of a context that reply later, and the end of a call with the value of its handler.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::Cx;
+use crate::codec::to_json;
+use crate::failure::Handled;
+use crate::reply::{ReplyStatus, Ticket};
+use crate::returned::Encoder;
+
+impl Cx {
+    /// The ticket of the handled request, which only this service may answer. If the handler returns it, the request
+    /// stays open until a handler [answers](Self::reply_to) it.
+    ///
+    /// The request expires `within` after it was sent, and at the latest after 90 days. So each attempt gets an equal
+    /// ticket. If nobody has asked this group, or in a reaction to a dead letter, the ticket is [void](Ticket::is_void).
+    pub fn ticket<T>(&mut self, within: Duration) -> Ticket<T> {
+        self.ticket_for(std::iter::empty::<&str>(), within)
+    }
+
+    /// As [`ticket`](Self::ticket), for a request that the services with these [groups](crate::service::Service::GROUP)
+    /// may answer too. See [the example](crate::reply).
+    ///
+    /// The handled event becomes a dead letter if a name is invalid, or if there are more than eight names.
+    pub fn ticket_for<T>(
+        &mut self,
+        groups: impl IntoIterator<Item: AsRef<str>>,
+        within: Duration,
+    ) -> Ticket<T> {
+        Ticket::new(self.emitted.ticket(groups, within, &self.metadata, &self.context))
+    }
+
+    /// Answers the request of a ticket if, and only if, this handler call succeeds. The reply is committed together
+    /// with the ack, or with the dead letter in a reaction. The first answer counts, and later ones do nothing.
+    ///
+    /// If the ticket does not name this service, the attempt fails. The handled event becomes a dead letter if the
+    /// reply cannot be encoded as JSON or exceeds 64 KiB, or if the ticket belongs to another cell.
+    pub fn reply_to<T: Serialize>(&mut self, ticket: Ticket<T>, reply: T) -> ReplyStatus {
+        self.emitted.reply_to(ticket.request, || to_json(&reply), &self.metadata, &self.context)
+    }
+
+    /// Takes the result of the handler. It has no value if a hook has succeeded without the handler.
+    pub(crate) fn conclude<R>(
+        &mut self,
+        handled: Handled<Option<R>>,
+        encode: Encoder<R>,
+    ) -> Handled {
+        self.emitted.check_reads()?;
+        if let Some(value) = handled? {
+            self.emitted.reply(|| encode(value), &self.metadata, &self.context);
+        }
+        Ok(())
+    }
+}

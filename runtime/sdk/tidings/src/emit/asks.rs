@@ -1,0 +1,147 @@
+//! The asks of a handler call, and the reads of the answers that it has got.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use tidings_actors::service::asks::{AskingCall, Asks, NewRequest, Route, check_topic};
+use tidings_core::worker_batches::Delivery;
+use tidings_types::ask::answers_type;
+use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::name::{GroupName, TopicName};
+
+use super::Emitted;
+use crate::codec::to_json;
+use crate::context::ServiceContext;
+use crate::event::{EventId, EventType};
+use crate::failure::{Failure, Handled};
+use crate::metadata::Metadata;
+use crate::publish::{EncodedEvent, Publisher, Request};
+
+impl Emitted {
+    /// Begins an ask whose first request has the type `R`.
+    ///
+    /// After a problem, this method and those that continue the ask do nothing, because the call has failed.
+    pub(crate) fn begin_ask<R: Request>(
+        &mut self,
+        timeout: Duration,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) {
+        self.try_asking(R::TYPE, |emitted| {
+            if !context.handles_answers(&answers_type(R::TYPE)) {
+                return Err("the plan has no handler that takes its `Answers`".to_owned());
+            }
+            let mut asks = std::mem::take(&mut emitted.conversation().asks);
+            let ids = emitted.ids(cause, context);
+            let begun = asks.begin(R::TYPE, timeout, ids, &asking_call(cause, context));
+            emitted.conversation().asks = asks;
+            begun.map_err(|error| error.to_string())
+        });
+    }
+
+    /// Adds requests to the ask that has begun last.
+    pub(crate) fn push_requests<R: Request>(
+        &mut self,
+        group: &str,
+        requests: impl IntoIterator<Item = R>,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) {
+        self.try_asking(R::TYPE, |emitted| {
+            let group = GroupName::new(group).map_err(|it| format!("group {group:?}: {it}"))?;
+            let topic = TopicName::new(R::TOPIC).map_err(|error| error.to_string())?;
+            let call = asking_call(cause, context);
+            for request in requests {
+                let mut id = [0; ID_BYTES];
+                emitted.ids(cause, context).make(R::TOPIC, R::TYPE, &mut id);
+                emitted.push_request(&request, &EventId::generated(id), &group, &topic, &call)?;
+            }
+            Ok(())
+        });
+    }
+
+    /// Sets the context of the ask that has begun last.
+    pub(crate) fn set_ask_context(&mut self, value: &impl Serialize) {
+        self.try_asking("a context", |emitted| {
+            let json = to_json(value).map_err(|error| error.to_string())?;
+            emitted.conversation().asks.set_context(json).map_err(|error| error.to_string())
+        });
+    }
+
+    /// The place for the failure of a read of answers.
+    pub(crate) fn read_failure(&mut self) -> Arc<OnceLock<Failure>> {
+        Arc::clone(self.conversation().read_failure.get_or_insert_default())
+    }
+
+    /// Fails if a read of answers has failed, whatever the handler has made of that error.
+    pub(crate) fn check_reads(&self) -> Handled {
+        let failure = self.conversation.as_ref().and_then(|it| it.read_failure.as_ref()?.get());
+        failure.map_or(Ok(()), |failure| Err(failure.copy_for_event()))
+    }
+
+    fn try_asking(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<(), String>) {
+        if self.problem.is_none()
+            && let Err(reason) = step(self).and_then(|()| self.check_size(0))
+        {
+            self.refuse(format!("asking with {what}: {reason}"));
+        }
+    }
+
+    fn push_request<R: Request>(
+        &mut self,
+        request: &R,
+        id: &EventId,
+        group: &GroupName,
+        topic: &TopicName,
+        call: &AskingCall<'_>,
+    ) -> Result<(), String> {
+        let encoded = EncodedEvent::of(request).map_err(|error| error.to_string())?;
+        let event = encoded.event::<R>(id, call.now_ms);
+        let has_chosen_id = request.chosen_id().is_some();
+        let new = NewRequest { group, topic, event, has_chosen_id, is_delayed: false };
+        let n_bytes = self.n_bytes();
+        let conversation = self.conversation();
+        if conversation.request_types.iter().all(|it| it.name != R::TYPE || it.topic != R::TOPIC) {
+            conversation.request_types.push(EventType::of::<R>());
+        }
+        match conversation.asks.push(&new, n_bytes, call).map_err(|error| error.to_string())? {
+            Route::Direct { headers } => {
+                self.try_push::<R>(NewEvent { headers: &headers, ..event }, id, false)?;
+            }
+            Route::Queued => self.check_size(0)?,
+        }
+        encoded.put_back();
+        Ok(())
+    }
+
+    /// Finishes the sections of the asks, whose requests have these types. Creates topics that do not exist.
+    pub(super) async fn seal_asks(
+        asks: Asks,
+        request_types: &[EventType],
+        publisher: &Publisher,
+        cause: &Delivery,
+    ) -> Result<Vec<Bytes>, Failure> {
+        let mut ids = BTreeMap::new();
+        for request_type in request_types {
+            ids.insert(request_type.topic, publisher.topic_of(request_type).await?);
+        }
+        // The process has learned its cell with the first topic.
+        for topic in asks.topics() {
+            check_topic(&publisher.handle, topic)
+                .map_err(|refused| Failure::unstorable(format!("asking: {refused}")))?;
+        }
+        Ok(asks.seal(cause, |topic| *ids.get(topic.as_str()).expect("each request has a type")))
+    }
+}
+
+fn asking_call<'a>(cause: &'a Metadata, context: &'a ServiceContext) -> AskingCall<'a> {
+    AskingCall {
+        group: context.group(),
+        cause: &cause.delivery,
+        propagated: context.propagated(),
+        now_ms: context.publisher().wall_ms(),
+    }
+}

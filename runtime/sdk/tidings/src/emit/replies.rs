@@ -1,0 +1,127 @@
+//! The reply of a handler call, its tickets, and its replies to tickets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_actors::service::asks::{check_cell, ticket_within, wants_reply};
+use tidings_types::layout::reply::Reply;
+use tidings_types::name::GroupName;
+use tidings_types::offset::TopicOffset;
+use tidings_types::ticket::Ticket;
+
+use super::Emitted;
+use crate::codec::EncodeError;
+use crate::context::ServiceContext;
+use crate::metadata::Metadata;
+use crate::reply::ReplyStatus;
+use crate::returned::Returned;
+
+impl Emitted {
+    /// Sets the reply to `request` or defers it, if its publisher has asked this group. Only then `returned` runs.
+    pub(crate) fn reply(
+        &mut self,
+        returned: impl FnOnce() -> Returned,
+        request: &Metadata,
+        context: &ServiceContext,
+    ) {
+        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.group()) {
+            return;
+        }
+        let position = TopicOffset::new(request.delivery.topic, request.delivery.offset);
+        let reply = match returned() {
+            Returned::Nothing => return,
+            Returned::Now(json) => text_of(json).map(|json| Reply::Now { position, json }),
+            Returned::Later(ticket) => self.deferral(ticket, request, context),
+        };
+        self.push_reply(reply, request);
+    }
+
+    /// The ticket of `request`, which these services may answer too; `None` if nobody has asked this group.
+    pub(crate) fn ticket(
+        &mut self,
+        groups: impl IntoIterator<Item: AsRef<str>>,
+        within: Duration,
+        request: &Metadata,
+        context: &ServiceContext,
+    ) -> Option<Ticket> {
+        for name in groups {
+            let name = name.as_ref();
+            match GroupName::new(name) {
+                Ok(group) if self.conversation().ticket_groups.contains(&group) => {}
+                Ok(group) => self.conversation().ticket_groups.push(group),
+                Err(error) => self.refuse(format!("the group {name:?} of a ticket: {error}")),
+            }
+        }
+        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.group()) {
+            return None;
+        }
+        ticket_within(within, &request.delivery, context.group(), self.cell(context))
+    }
+
+    /// Answers a ticket in the handler of `cause`. `encode` runs only if the reply is sent.
+    pub(crate) fn reply_to(
+        &mut self,
+        ticket: Option<Ticket>,
+        encode: impl FnOnce() -> Result<Vec<u8>, EncodeError>,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) -> ReplyStatus {
+        let Some(ticket) = ticket else { return ReplyStatus::Sent };
+        let reply = match check_cell(&ticket, self.cell(context)) {
+            Err(foreign) => Err(foreign.to_string()),
+            Ok(()) if ticket.is_expired(context.publisher().wall_ms()) => {
+                return ReplyStatus::Expired;
+            }
+            Ok(()) => text_of(encode()).map(|json| Reply::ToTicket { ticket, json }),
+        };
+        self.push_reply(reply, cause);
+        ReplyStatus::Sent
+    }
+
+    /// The replies of the call, in the order in which they take effect.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn replies(&self) -> Vec<Reply> {
+        self.conversation.iter().flat_map(|it| it.replies.iter()).collect()
+    }
+
+    /// The deferral for a ticket that the handler of `request` has returned.
+    fn deferral(
+        &mut self,
+        returned: Option<Ticket>,
+        request: &Metadata,
+        context: &ServiceContext,
+    ) -> Result<Reply, String> {
+        let cell = self.cell(context);
+        let own = ticket_within(Duration::ZERO, &request.delivery, context.group(), cell);
+        let is_own = |ticket: &Ticket| {
+            ticket.deadline_ms.is_some()
+                && own
+                    .is_some_and(|own| Ticket { deadline_ms: ticket.deadline_ms, ..own } == *ticket)
+        };
+        let ticket = returned.filter(is_own).ok_or(
+            "the handler has returned a ticket that does not belong to its request; take one with `cx.ticket`",
+        )?;
+        Ok(Reply::Later { ticket, groups: self.conversation().ticket_groups.clone() })
+    }
+
+    /// The number of this cell, which the call then relies on.
+    fn cell(&mut self, context: &ServiceContext) -> u16 {
+        *self.conversation().cell.get_or_insert_with(|| context.publisher().handle.cell_number())
+    }
+
+    fn push_reply(&mut self, reply: Result<Reply, String>, cause: &Metadata) {
+        let pushed = reply.and_then(|reply| {
+            let replies = &mut self.conversation().replies;
+            replies.push(&reply, &cause.delivery).map_err(|error| error.to_string())?;
+            self.check_size(0)
+        });
+        if let Err(reason) = pushed {
+            self.refuse(format!("replying: {reason}"));
+        }
+    }
+}
+
+fn text_of(json: Result<Vec<u8>, EncodeError>) -> Result<Arc<str>, String> {
+    let json = json.map_err(|error| error.to_string())?;
+    Ok(str::from_utf8(&json).map_err(|error| error.to_string())?.into())
+}
