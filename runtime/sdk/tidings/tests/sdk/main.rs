@@ -1,5 +1,6 @@
 //! The crate as the author of a service uses it, on whole nodes inside the test process.
 
+mod asks;
 mod authoring;
 mod cluster;
 mod examples;
@@ -10,4 +11,5 @@ mod replies;
 mod schedules;
 mod services;
 mod state;
+mod tickets;
 mod values;

@@ -12,7 +12,7 @@ use tokio::join;
 use tokio::time::{Instant, sleep};
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "draws", type = "ticket.drawn.v1", key = queue)]
+#[event(topic = "draws", type = "ticket.drawn.v1", key = queue, reply = u64)]
 struct Drawn {
     queue: u64,
     script: Script,
@@ -24,15 +24,23 @@ enum Script {
     Slow,
     Later,
     FailOnce,
-    Silent,
     Skip,
     Fatal,
-    Text(usize),
     Ask,
 }
 
-impl Request for Drawn {
-    type Reply = u64;
+/// The same event for a caller that expects another reply.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "draws", type = "ticket.drawn.v1", key = queue, reply = bool)]
+struct Misread {
+    queue: u64,
+    script: Script,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "draws", type = "ticket.printed.v1", key = n_bytes, reply = String)]
+struct Printed {
+    n_bytes: usize,
 }
 
 const fn drawn(script: Script) -> Drawn {
@@ -50,7 +58,7 @@ impl Service for Tickets {
     const GROUP: &'static str = "tickets";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::drawn)
+        plan.on(Self::drawn).on(Self::printed)
     }
 }
 
@@ -59,15 +67,11 @@ impl Stateful for Tickets {
 }
 
 impl Tickets {
-    async fn drawn(&mut self, last: &mut u64, event: Drawn, cx: &mut Cx) -> Handled {
+    async fn drawn(&mut self, last: &mut u64, event: Drawn, cx: &mut Cx) -> Handled<u64> {
         *last += 1;
-        if event.script != Script::Silent {
-            cx.reply(*last);
-        }
         match event.script {
             Script::Slow => sleep(3.secs()).await,
             Script::FailOnce if cx.attempt() == 1 => {
-                cx.reply(0);
                 return Err(Failure::retryable("not yet"));
             }
             Script::Later if cx.attempt() == 1 => {
@@ -75,13 +79,16 @@ impl Tickets {
             }
             Script::Skip => return Err(Failure::skip("closed")),
             Script::Fatal => return Err(Failure::fatal("out of paper")),
-            Script::Text(n_bytes) => cx.reply("a".repeat(n_bytes)),
             Script::Ask => {
                 _ = draw(cx.publisher(), Script::Reply, "inner").await.map_err(Failure::fatal)?
             }
             _ => {}
         }
-        Ok(())
+        Ok(*last)
+    }
+
+    async fn printed(&mut self, _: &mut u64, event: Printed, _: &mut Cx) -> Handled<String> {
+        Ok("a".repeat(event.n_bytes))
     }
 }
 
@@ -97,10 +104,9 @@ impl Service for Calls {
 }
 
 impl Calls {
-    async fn drawn(&mut self, _: Drawn, cx: &mut Cx) -> Handled {
+    async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled<u64> {
         self.0 += 1;
-        cx.reply(self.0);
-        Ok(())
+        Ok(self.0)
     }
 }
 
@@ -111,19 +117,22 @@ impl Service for Echo {
     const GROUP: &'static str = "echo";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on(Self::drawn)
+        plan.workers(1).batch(3, 1.secs()).on(Self::drawn)
     }
 }
 
 impl Echo {
-    async fn drawn(&mut self, batch: Batch<Drawn>, cx: &mut BatchCx) -> Handled {
+    async fn drawn(&mut self, batch: Batch<Drawn>, cx: &mut BatchCx) -> Handled<Vec<u64>> {
+        let mut replies = Vec::new();
         for item in &batch {
-            cx.reply(item.idx(), item.event.queue);
-            if item.event.script == Script::Fatal {
-                cx.fail(item.idx(), Failure::fatal("no"));
+            match item.event.script {
+                Script::Fatal => cx.fail(item.idx(), Failure::fatal("no")),
+                // It forgets the reply.
+                Script::Skip => {}
+                _ => replies.push(item.event.queue),
             }
         }
-        Ok(())
+        Ok(replies)
     }
 }
 
@@ -136,21 +145,25 @@ async fn concurrent_callers_of_one_key_get_their_own_replies_without_a_timer() {
     assert_eq!(join!(biased; ask("a"), ask("a"), ask("b")), (Ok(2), Ok(2), Ok(3)));
     let began = Instant::now();
     assert_eq!(ask("c").await, Ok(4));
-    assert_eq!(node.ask_state::<Tickets>(drawn(Script::Reply)).await, Some(5));
+    assert_eq!(node.state::<Tickets>(1).await, Some(4));
     assert_eq!(began.elapsed(), 0.secs());
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_end_without_a_reply_has_its_error() {
     let node = TestNode::start(|| Tickets).await;
-    let too_large = Script::Text(REPLY_BYTES_MAX);
-    assert_eq!(node.ask_state::<Tickets>(drawn(too_large)).await, Some(1), "nobody has asked");
+    let too_large = Printed { n_bytes: REPLY_BYTES_MAX };
+    node.publisher().publish(&too_large).await.unwrap();
+    node.wait_until_settled("tickets").await;
+    assert!(node.dead_letters().await.is_empty(), "nobody has asked");
+    let error = node.publisher().ask("tickets", &too_large, 1.secs()).await.unwrap_err();
+    assert!(error.to_string().contains("reply of 65538 bytes exceeds 65536 bytes"), "{error}");
+    let misread = Misread { queue: 2, script: Script::Reply };
+    let asked = node.publisher().ask("tickets", &misread, 1.secs()).await;
+    assert!(matches!(asked, Err(AskError::Undecodable { .. })), "{asked:?}");
     for (script, expected) in [
-        (Script::Silent, "without a reply"),
         (Script::Skip, "without a reply"),
         (Script::Fatal, "out of paper"),
-        (Script::Text(1), "cannot be decoded"),
-        (too_large, "reply of 65538 bytes exceeds 65536 bytes"),
         (Script::Ask, "a handler cannot ask"),
     ] {
         let asked = node.publisher().ask("tickets", &drawn(script), 100.millis()).await;
@@ -158,7 +171,7 @@ async fn every_end_without_a_reply_has_its_error() {
     }
     let asked = node.publisher().ask("nobody", &drawn(Script::Reply), 1.secs()).await;
     assert!(matches!(asked, Err(AskError::NotSubscribed { .. })), "{asked:?}");
-    assert_eq!(node.published::<Drawn>().await.len(), 7);
+    assert_eq!(node.published::<Drawn>().await.len(), 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,10 +216,9 @@ impl Service for Impatient {
 }
 
 impl Impatient {
-    async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled {
+    async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled<u64> {
         draw(self.0.get().expect("the test has set it"), Script::Reply, "inner")
             .await
-            .map(drop)
             .map_err(Failure::fatal)
     }
 }
@@ -232,6 +244,70 @@ async fn each_item_of_a_batch_has_its_own_answer() {
     };
     let answers = join!(ask(7, Script::Reply), ask(8, Script::Fatal), ask(9, Script::Reply));
     assert!(matches!(answers, (Ok(7), Err(AskError::DeadLetter { .. }), Ok(9))), "{answers:?}");
+
+    let (first, forgotten, last) =
+        join!(ask(7, Script::Reply), ask(8, Script::Skip), ask(9, Script::Reply));
+    assert_eq!((first, last), (Ok(7), Ok(9)));
+    assert!(forgotten.unwrap_err().to_string().contains("0 replies for 1 events"));
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "draws", type = "queue.opened.v1", unordered, reply = ())]
+struct Opened {
+    is_refused: bool,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "draws", type = "queue.closed.v1", unordered)]
+struct Closed;
+
+/// The same event for a caller that takes it for a request.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "draws", type = "queue.closed.v1", unordered, reply = ())]
+struct ClosedAsRequest;
+
+/// Its handlers return nothing, and its hook forgives their failures.
+struct Board;
+
+impl Service for Board {
+    const GROUP: &'static str = "board";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let plan = plan.on(Self::drawn.without_reply().timeout(1.secs()));
+        plan.on(Self::opened).on(Self::closed).around(forgive)
+    }
+}
+
+impl Board {
+    async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+
+    async fn opened(&mut self, event: Opened, _: &mut Cx) -> Handled {
+        if event.is_refused { Err(Failure::fatal("no")) } else { Ok(()) }
+    }
+
+    async fn closed(&mut self, _: Closed, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}
+
+async fn forgive(_: Call, next: Next<'_>) -> Handled {
+    next.run().await.or(Ok(()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_successful_handler_of_a_declared_request_replies_with_nothing() {
+    let node = TestNode::start(|| Board).await;
+    let publisher = node.publisher();
+    assert_eq!(publisher.ask("board", &Opened { is_refused: false }, 9.secs()).await, Ok(()));
+    for asked in [
+        publisher.ask("board", &Opened { is_refused: true }, 9.secs()).await,
+        publisher.ask("board", &ClosedAsRequest, 9.secs()).await,
+        publisher.ask("board", &drawn(Script::Reply), 9.secs()).await.map(drop),
+    ] {
+        assert!(matches!(asked, Err(AskError::NoReply { .. })), "{asked:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

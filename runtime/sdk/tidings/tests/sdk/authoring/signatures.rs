@@ -15,8 +15,22 @@ use tidings::prelude::*;
 struct Placed;
 
 impl Event for Placed {
+    type Reply = ();
     const TOPIC: &'static str = "orders";
     const TYPE: &'static str = "order.placed.v1";
+    fn key(&self) -> impl std::fmt::Display { "" }
+    fn encode(&self, _: &mut Vec<u8>) -> Result<(), EncodeError> { Ok(()) }
+    fn decode(_: &[u8]) -> Result<Self, DecodeError> { Ok(Self) }
+}
+
+struct Cancel;
+
+impl Request for Cancel {}
+
+impl Event for Cancel {
+    type Reply = bool;
+    const TOPIC: &'static str = "orders";
+    const TYPE: &'static str = "order.cancel.v1";
     fn key(&self) -> impl std::fmt::Display { "" }
     fn encode(&self, _: &mut Vec<u8>) -> Result<(), EncodeError> { Ok(()) }
     fn decode(_: &[u8]) -> Result<Self, DecodeError> { Ok(Self) }
@@ -91,6 +105,12 @@ impl Case {
         )
     }
 
+    /// The source with a method that returns `Handled<reply>`, and ends with `Ok(value)`.
+    fn returning(&self, reply: &str, value: &str) -> String {
+        let source = self.source().replace("-> Handled {", &format!("-> Handled<{reply}> {{"));
+        source.replace("        Ok(())\n", &format!("        Ok({value})\n"))
+    }
+
     #[track_caller]
     fn compiles(&self) {
         assert_eq!(errors(&LIBRARY, &self.source()), "");
@@ -136,7 +156,7 @@ fn wrong_signatures_get_readable_errors() {
     assert_fails(&PLAIN.source().replace("async fn run", "fn run"), &["is not a future"]);
     assert_fails(
         &PLAIN.source().replace("-> Handled", "-> Result<(), String>"),
-        &["Result<(), Failure>", "Result<(), String>"],
+        &["Result<_, Failure>", "Result<(), String>"],
     );
 }
 
@@ -146,6 +166,42 @@ fn an_option_does_not_hide_a_wrong_signature() {
     Case { plan, ..PLAIN }.compiles();
     Case { arguments: "_: String, _: &mut Cx", plan, ..PLAIN }
         .fails_with(&["`String` is not an event"]);
+}
+
+#[test]
+fn a_handler_returns_the_reply_of_its_request() {
+    let cancel = Case { arguments: "_: Cancel, cx: &mut Cx", ..PLAIN };
+    cancel.fails_with(&[
+        "returns `Handled<()>`, but the reply to its event is `bool`",
+        "without_reply()",
+    ]);
+    assert_fails(
+        &cancel.returning("u8", "1"),
+        &["returns `Handled<u8>`", "return `Handled<bool>`"],
+    );
+    assert_fails(&PLAIN.returning("u8", "1"), &["reply = Type"]);
+    Case { plan: "plan.on(Shop::run.timeout(1.secs()).without_reply())", ..cancel }.compiles();
+
+    let in_database =
+        Case { traits: TRANSACTIONAL, arguments: "_: Cancel, cx: &mut DbCx", ..PLAIN };
+    assert_eq!(errors(&LIBRARY, &in_database.returning("Ticket<bool>", "cx.ticket(1.secs())")), "");
+    Case { arguments: "_: Batch<Cancel>, _: &mut BatchCx", ..PLAIN }
+        .fails_with(&["the reply to each event is `bool`", "return `Handled<Vec<bool>>`"]);
+}
+
+#[test]
+fn asks_and_answers_need_a_handler_with_state() {
+    Case { body: r#"cx.ask("orders", Cancel, 1.secs());"#, ..PLAIN }
+        .fails_with(&["cannot ask", "this needs `cx: &mut StateCx`"]);
+    Case { arguments: "_: Answers<Cancel>, _: &mut Cx", ..PLAIN }
+        .fails_with(&["must take the state of its key"]);
+    Case {
+        traits: STATEFUL,
+        arguments: "_: &mut u8, _: Placed, cx: &mut StateCx",
+        body: r#"cx.ask("orders", Placed, 1.secs());"#,
+        ..PLAIN
+    }
+    .fails_with(&["`Placed` has no reply type", "reply = Type"]);
 }
 
 #[test]

@@ -44,9 +44,9 @@ enum Ending {
 }
 
 macro_rules! event {
-    ($name:ident, $topic:literal, $kind:literal) => {
+    ($name:ident, $topic:literal, $kind:literal $(, $($option:tt)+)?) => {
         #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-        #[event(topic = $topic, type = $kind, key = key)]
+        #[event(topic = $topic, type = $kind, key = key $(, $($option)+)?)]
         struct $name {
             key: String,
             task: Task,
@@ -71,7 +71,7 @@ event!(JobV2, "jobs", "job.due.v2");
 event!(NewType, "jobs", "job.checked.v1");
 event!(NewTopic, "audits", "audit.due.v1");
 event!(Misplaced, "audits", "job.due.v1");
-event!(Eu, "jobs.eu", "job.due.v1");
+event!(Eu, "jobs.eu", "job.due.v1", reply = u32);
 event!(Us, "jobs.us", "job.other.v1");
 event!(Internal, "tidings.timers.jobs", "job.due.v1");
 

@@ -96,18 +96,18 @@ impl Stateful for Counter {
     type State = u32;
 }
 
-impl Request for Eu {
-    type Reply = u32;
-}
-
 impl Counter {
-    async fn count(&mut self, count: &mut u32, event: AnyEvent, cx: &mut Cx) -> Handled {
+    async fn count(
+        &mut self,
+        count: &mut u32,
+        event: AnyEvent,
+        _: &mut Cx,
+    ) -> Handled<serde_json::Value> {
         if let sleep_ms @ 1.. = event.json::<Job>()?.task.sleep_ms {
             sleep(sleep_ms.millis()).await;
         }
         *count += 1;
-        cx.reply(*count);
-        Ok(())
+        Ok((*count).into())
     }
 }
 

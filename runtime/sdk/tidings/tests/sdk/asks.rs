@@ -1,0 +1,334 @@
+//! An ask ends with one event that has each outcome, and a late answer follows once.
+
+use std::time::Duration;
+
+use tidings::api::{EraseInfo, EraseRequest};
+use tidings::prelude::*;
+use tidings::testkit::{TestNode, TestNodeBuilder};
+use tidings_admin::NodeInternals;
+use tokio::time::sleep;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Its reply is its key.
+#[derive(Event, Serialize, Deserialize, Clone)]
+#[event(topic = "stock", type = "stock.reserve.v1", key = sku, reply = String)]
+struct Reserve {
+    sku: String,
+}
+
+/// The stock replies with a text, which is no number.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "stock", type = "stock.count.v1", unordered, reply = u32)]
+struct Count;
+
+/// The same event, as the stock knows it.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "stock", type = "stock.count.v1", unordered, reply = String)]
+struct CountInWords;
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "stock", type = "stock.weigh.v1", unordered, reply = u32)]
+struct Weigh;
+
+struct Stock;
+
+impl Service for Stock {
+    const GROUP: &'static str = "stock";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::reserve).on(Self::count)
+    }
+}
+
+impl Stock {
+    /// The key says how it ends.
+    async fn reserve(&mut self, Reserve { sku }: Reserve, cx: &mut Cx) -> Handled<Reply<String>> {
+        match sku.as_str() {
+            "skip" => Err(Failure::skip("sold out")),
+            "fatal" => Err(Failure::fatal("burnt down")),
+            "expire" => Ok(Reply::Later(cx.ticket(10.secs()))),
+            "slow" if cx.attempt() == 1 => Err(Failure::retryable_in(TIMEOUT / 2, "closed")),
+            "late" if cx.attempt() == 1 => Err(Failure::retryable_in(2 * TIMEOUT, "closed")),
+            _ => Ok(Reply::Now(sku)),
+        }
+    }
+
+    async fn count(&mut self, _: CountInWords, _: &mut Cx) -> Handled<String> {
+        Ok("many".to_owned())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "orders", type = "order.place.v1", key = order, reply = Summary)]
+struct Place {
+    order: String,
+    skus: Vec<String>,
+    script: Script,
+}
+
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq)]
+enum Script {
+    Plain,
+    /// It adds a request of a second type.
+    AlsoCount,
+    /// The handler of the answers fails.
+    Fatal,
+    UnknownGroup,
+    ChosenId,
+    WithoutHandler,
+    LargeContext,
+}
+
+#[derive(Serialize, Deserialize, Debug, PartialEq)]
+struct Summary {
+    n_answers: usize,
+    n_pages: usize,
+    have_all_replied: bool,
+    /// The outcomes that are not the expected reply.
+    others: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Context {
+    ticket: Ticket<Summary>,
+    script: Script,
+}
+
+struct Orders;
+
+impl Service for Orders {
+    const GROUP: &'static str = "orders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(1.millis()..=1.millis()).attempts(2);
+        plan.on(Self::place.retry(retry)).on(Self::answered).on_dead_letter(Self::given_up)
+    }
+}
+
+impl Stateful for Orders {
+    /// A line for each event with answers.
+    type State = Vec<String>;
+}
+
+impl Orders {
+    async fn place(
+        &mut self,
+        _: &mut Vec<String>,
+        Place { skus, script, .. }: Place,
+        cx: &mut StateCx,
+    ) -> Handled<Ticket<Summary>> {
+        let ticket = cx.ticket(10 * TIMEOUT);
+        let group = if script == Script::UnknownGroup { "stokc" } else { "stock" };
+        let requests = skus.into_iter().map(|sku| Reserve { sku });
+        let ask = cx.ask_all(group, requests, TIMEOUT).with_context(Context { ticket, script });
+        match script {
+            Script::AlsoCount => _ = ask.and("stock", Count),
+            Script::ChosenId => _ = ask.and("stock", Count.with_id("mine")),
+            Script::LargeContext => _ = ask.with_context("a".repeat(70_000)),
+            Script::WithoutHandler => _ = cx.ask("stock", Weigh, TIMEOUT),
+            _ => {}
+        }
+        Ok(ticket)
+    }
+
+    async fn answered(
+        &mut self,
+        lines: &mut Vec<String>,
+        answers: Answers<(Reserve, Count)>,
+        cx: &mut Cx,
+    ) -> Handled {
+        let Context { ticket, script } = answers.context().await?;
+        if script == Script::Fatal {
+            return Err(Failure::fatal("as told"));
+        }
+        let when = if answers.is_late() { "late" } else { "on time" };
+        let summary = summarize(&answers).await?;
+        lines.push(format!("{} {when}, others: {:?}", answers.len(), summary.others));
+        cx.reply_to(ticket, summary);
+        Ok(())
+    }
+
+    async fn given_up(
+        &mut self,
+        answers: Answers<(Reserve, Count)>,
+        error: &FinalError,
+        cx: &mut Cx,
+    ) -> Handled {
+        let Context { ticket, .. } = answers.context().await?;
+        let mut summary = summarize(&answers).await?;
+        summary.others.push(error.message.clone());
+        cx.reply_to(ticket, summary);
+        Ok(())
+    }
+}
+
+async fn summarize(answers: &Answers<(Reserve, Count)>) -> Handled<Summary> {
+    let have_all_replied = answers.have_all_replied().await?;
+    let mut summary = Summary { n_answers: 0, n_pages: 0, have_all_replied, others: Vec::new() };
+    let mut pages = answers.pages_of::<Reserve>();
+    let mut previous = None;
+    while let Some(page) = pages.next_page().await? {
+        summary.n_pages += 1;
+        for Answer { index, request, outcome, .. } in page {
+            assert!(previous.replace(index) < Some(index), "answers have the order of requests");
+            summary.n_answers += 1;
+            if outcome != Ok(request.sku) {
+                summary.others.push(format!("{index}: {outcome:?}"));
+            }
+        }
+    }
+    for Answer { index, outcome, .. } in answers.of::<Count>().await? {
+        summary.others.push(format!("{index}: {outcome:?}"));
+    }
+    Ok(summary)
+}
+
+fn shop() -> TestNodeBuilder {
+    TestNode::builder().service(|| Orders).service(|| Stock)
+}
+
+async fn start() -> TestNode {
+    let node = shop().start().await;
+    node.wait_until_settled("stock").await;
+    node
+}
+
+fn place(skus: &[&str], script: Script) -> Place {
+    Place { order: "o".to_owned(), skus: skus.iter().map(ToString::to_string).collect(), script }
+}
+
+async fn lines(node: &TestNode) -> Vec<String> {
+    node.state::<Orders>("o").await.unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_request_has_its_outcome_in_one_event() {
+    let node = start().await;
+    let skus = ["tea", "skip", "fatal", "expire", "slow"];
+    let summary = node.ask("orders", place(&skus, Script::AlsoCount)).await;
+    let others = [
+        "1: Err(NoReply)",
+        r#"2: Err(DeadLetter("burnt down"))"#,
+        "3: Err(Expired)",
+        "5: Err(Undecodable)",
+    ];
+    assert_eq!(summary.others, others);
+    assert_eq!((summary.n_answers, summary.have_all_replied), (5, false));
+    sleep(3 * TIMEOUT).await;
+    assert_eq!(lines(&node).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_have_replied_only_if_each_reply_can_be_decoded() {
+    let node = start().await;
+    assert!(node.ask("orders", place(&["tea", "tea"], Script::Plain)).await.have_all_replied);
+    assert!(!node.ask("orders", place(&["tea"], Script::AlsoCount)).await.have_all_replied);
+    let empty = Summary { n_answers: 0, n_pages: 0, have_all_replied: true, others: Vec::new() };
+    assert_eq!(node.ask("orders", place(&[], Script::Plain)).await, empty);
+}
+
+const TIMED_OUT: &str = r#"2 on time, others: ["1: Err(Timeout)"]"#;
+const LATE: &str = "1 late, others: []";
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_after_the_timeout_follows_once_and_other_events_of_the_key_go_on() {
+    let node = start().await;
+    node.publish(place(&["tea", "late"], Script::Plain)).await;
+    node.ask("orders", place(&["rice"], Script::Plain)).await;
+    assert_eq!(lines(&node).await, ["1 on time, others: []"]);
+    sleep(TIMEOUT + 10.secs()).await;
+    assert_eq!(lines(&node).await[1..], [TIMED_OUT]);
+    sleep(10 * TIMEOUT).await;
+    assert_eq!(lines(&node).await[1..], [TIMED_OUT, LATE]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ask_survives_crashes_before_its_end_and_before_its_late_answer() {
+    let mut node = start().await;
+    node.publish(place(&["tea", "late"], Script::Plain)).await;
+    for pause in [10.secs(), TIMEOUT, 3 * TIMEOUT] {
+        sleep(pause).await;
+        node = shop().start_on(node.crash().await).await;
+    }
+    node.wait_until_settled("orders").await;
+    assert_eq!(lines(&node).await, [TIMED_OUT, LATE]);
+}
+
+/// The events of these requests would not fit into one transaction.
+#[tokio::test(start_paused = true)]
+async fn an_ask_of_5000_keys_is_read_in_pages() {
+    let node = start().await;
+    let skus = (0..5_000).map(|number| format!("sku-{number}")).collect();
+    let summary = node.ask("orders", Place { skus, ..place(&[], Script::Plain) }).await;
+    assert_eq!((summary.n_answers, summary.have_all_replied), (5_000, true));
+    assert!(summary.n_pages >= 5 && summary.others.is_empty(), "{summary:?}");
+    assert_eq!(node.published::<Reserve>().await.len(), 5_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reaction_reads_the_answers_that_its_handler_has_given_up() {
+    let node = start().await;
+    let summary = node.ask("orders", place(&["tea"], Script::Fatal)).await;
+    assert_eq!((summary.n_answers, summary.others), (1, vec!["as told".to_owned()]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
+    let node = start().await;
+    for (script, expected) in [
+        (Script::UnknownGroup, "stokc"),
+        (Script::ChosenId, "cannot have a chosen id"),
+        (Script::WithoutHandler, "stock.weigh.v1: the plan has no handler"),
+        (Script::LargeContext, "context of 70002 bytes exceeds 65536 bytes"),
+    ] {
+        let asked = node.publisher().ask("orders", &place(&["tea"], script), TIMEOUT).await;
+        let is_expected = |error: &AskError| matches!(error, AskError::DeadLetter { message, .. } if message.contains(expected));
+        assert!(asked.as_ref().is_err_and(is_expected), "{asked:?}");
+    }
+    assert!(node.published::<Reserve>().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erased_key_leaves_the_answers_and_counts_as_missing() {
+    let node = start().await;
+    let erase = async {
+        sleep(TIMEOUT / 4).await;
+        let mut request = EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() };
+        while let EraseInfo { cursor: cursor @ Some(_), .. } =
+            node.admin().erase(request.clone()).await.unwrap()
+        {
+            request.cursor = cursor;
+        }
+    };
+    let (summary, ()) =
+        tokio::join!(node.ask("orders", place(&["ann", "slow"], Script::Plain)), erase);
+    assert_eq!((summary.n_answers, summary.have_all_replied), (1, false));
+    assert_eq!(lines(&node).await, ["2 on time, others: []"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_asks_and_reads_its_answers_although_the_leader_crashes() {
+    let mut cluster = TestNode::builder().service(|| Stock).start_cluster(3).await;
+    let credential = cluster.create_credential("orders", &["orders=orders"], &["stock"]).await;
+    let services = TestNode::builder().service(|| Orders);
+    let _instance = cluster.start_instance(&credential, services).await.unwrap();
+    cluster.wait_until_settled("stock").await;
+    cluster.publish(place(&["tea", "slow"], Script::Plain)).await;
+    cluster.wait_until_settled("orders").await;
+    cluster.crash(cluster.leader().await).await;
+    sleep(2 * TIMEOUT).await;
+    assert_eq!(cluster.state::<Orders>("o").await.unwrap(), ["2 on time, others: []"]);
+}
+
+/// Anybody who may publish to a topic of the service can choose the type of an event.
+#[tokio::test(start_paused = true)]
+async fn answers_from_another_topic_reach_no_handler() {
+    let node = start().await;
+    let payload = br#"{"key":"o","ask":1,"requests":0,"timed_out":false}"#;
+    let event_type = "tidings.answers.stock.reserve.v1";
+    let event = RawEvent { event_type, key: "o", payload, ..RawEvent::default() };
+    node.publisher().publish_raw("orders", &event).await.unwrap();
+    node.wait_until_settled("orders").await;
+    assert_eq!(node.attempts(), 0);
+}
