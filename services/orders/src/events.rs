@@ -21,13 +21,9 @@ pub struct Item {
 
 /// A customer wants to cancel an order.
 #[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
-#[event(topic = "orders", type = "order.cancel_requested.v1", key = order_id)]
+#[event(topic = "orders", type = "order.cancel_requested.v1", key = order_id, reply = Cancellation)]
 pub struct CancelRequested {
     pub order_id: String,
-}
-
-impl Request for CancelRequested {
-    type Reply = Cancellation;
 }
 
 /// The reply to one [`CancelRequested`]. The state of the order cannot tell which request has cancelled it.

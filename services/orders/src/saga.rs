@@ -117,9 +117,9 @@ impl Orders {
         order: &mut Order,
         event: CancelRequested,
         cx: &mut StateCx,
-    ) -> Handled {
+    ) -> Handled<Cancellation> {
         let rejected = |reason: &str| Cancellation::Rejected { reason: reason.to_owned() };
-        let reply = match order.status {
+        Ok(match order.status {
             Status::Unpaid => {
                 cx.cancel_timer(UNPAID);
                 order.cancel(event.order_id, "the customer has asked for it".to_owned(), cx);
@@ -128,9 +128,7 @@ impl Orders {
             Status::NotPlaced => rejected("there is no such order"),
             Status::Paid { .. } | Status::Shipped => rejected("the order is paid"),
             Status::Cancelled { .. } => rejected("the order was cancelled before"),
-        };
-        cx.reply(reply);
-        Ok(())
+        })
     }
 
     /// Cancels an order that was not paid in time. A payment cancels the timer, so the order is unpaid here. That holds

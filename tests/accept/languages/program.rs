@@ -65,14 +65,10 @@ struct Account {
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "accounts", type = "deposit.v1", key = key)]
+#[event(topic = "accounts", type = "deposit.v1", key = key, reply = Account)]
 struct Deposit {
     key: String,
     amount: i64,
-}
-
-impl Request for Deposit {
-    type Reply = Account;
 }
 
 #[derive(Event, Serialize, Deserialize)]
@@ -229,14 +225,18 @@ impl<const VERSION: u32> Stateful for Accounts<VERSION> {
 }
 
 impl<const VERSION: u32> Accounts<VERSION> {
-    async fn deposit(&mut self, account: &mut Account, deposit: Deposit, cx: &mut Cx) -> Handled {
+    async fn deposit(
+        &mut self,
+        account: &mut Account,
+        deposit: Deposit,
+        cx: &mut Cx,
+    ) -> Handled<Account> {
         account.balance += deposit.amount;
         work(cx).await?;
         if account.balance < 0 {
             return Err(Failure::fatal("the account is overdrawn"));
         }
-        cx.reply(account.clone());
-        Ok(())
+        Ok(account.clone())
     }
 
     async fn change(&mut self, account: &mut Account, change: Change, cx: &mut StateCx) -> Handled {
@@ -361,6 +361,8 @@ struct Copied {
 }
 
 impl Event for Copied {
+    type Reply = ();
+
     const TOPIC: &'static str = "copies";
     const TYPE: &'static str = "copied.v1";
 
@@ -414,15 +416,14 @@ impl Mirror {
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "jobs", type = "estimate.v1", key = key)]
+#[event(topic = "jobs", type = "estimate.v1", key = key, reply = f64)]
 struct Estimate {
     key: String,
 }
 
 impl Jobs {
-    async fn estimate(&mut self, _: Estimate, cx: &mut Cx) -> Handled {
-        cx.reply(f64::NAN);
-        Ok(())
+    async fn estimate(&mut self, _: Estimate, _: &mut Cx) -> Handled<f64> {
+        Ok(f64::NAN)
     }
 }
 

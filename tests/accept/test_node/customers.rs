@@ -3,7 +3,7 @@
 use tidings::prelude::*;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "customers", type = "customer.moved.v1", key = customer)]
+#[event(topic = "customers", type = "customer.moved.v1", key = customer, reply = String)]
 struct Moved {
     customer: String,
     address: String,
@@ -33,7 +33,12 @@ impl Stateful for Customers {
 }
 
 impl Customers {
-    async fn moved(&mut self, state: &mut String, moved: Moved, cx: &mut StateCx) -> Handled {
+    async fn moved(
+        &mut self,
+        state: &mut String,
+        moved: Moved,
+        cx: &mut StateCx,
+    ) -> Handled<String> {
         let Moved { customer, address, ending } = moved;
         match ending.as_str() {
             "fatal" => return Err(Failure::fatal(format!("nobody lives at {address}"))),
@@ -42,13 +47,12 @@ impl Customers {
         }
         // A state of this size is compressed.
         *state += &address.repeat(40);
-        cx.reply(&address);
         cx.set_timer("now", 0.secs());
         cx.set_timer("later", 600.mins());
-        let parcel = Sent { customer, address };
+        let parcel = Sent { customer, address: address.clone() };
         cx.emit(parcel.clone());
         cx.emit_in(600.mins(), parcel);
-        Ok(())
+        Ok(address)
     }
 
     async fn reminded(&mut self, _: &mut String, _: Timer, _: &mut Cx) -> Handled {

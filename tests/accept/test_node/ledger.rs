@@ -31,7 +31,7 @@ pub(crate) fn add_to(node: Node) -> tidings::Result<Node> {
 }
 
 #[derive(Event, Serialize, Deserialize, Default)]
-#[event(topic = "entries", type = "entry.v1", key = name)]
+#[event(topic = "entries", type = "entry.v1", key = name, reply = String)]
 #[serde(default)]
 struct Entry {
     name: String,
@@ -78,23 +78,22 @@ impl Transactional for Ledger {
 }
 
 impl Ledger {
-    async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut DbCx) -> Handled {
+    async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut DbCx) -> Handled<String> {
         cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
-        cx.reply(&name);
         cx.emit(Booked { name: name.clone() });
         let result = cx.db().batch_execute(&sql).await;
         match end.as_str() {
             "ignore" => {}
             "skip" => return Err(Failure::skip("as told")),
             "panic" => panic!("as told"),
-            "remind" => cx.emit_in(24.hours(), Booked { name }),
+            "remind" => cx.emit_in(24.hours(), Booked { name: name.clone() }),
             _ => result.fatal()?,
         }
-        Ok(())
+        Ok(name)
     }
 
     async fn hurried(&mut self, Hurried(entry): Hurried, cx: &mut DbCx) -> Handled {
-        self.entry(entry, cx).await
+        self.entry(entry, cx).await.map(drop)
     }
 
     async fn hurried_given_up(
@@ -128,7 +127,7 @@ impl Service for Plain {
 }
 
 impl Plain {
-    async fn entry(&mut self, Entry { name, .. }: Entry, cx: &mut Cx) -> Handled {
+    async fn entry(&mut self, Entry { name, .. }: Entry, cx: &mut Cx) -> Handled<String> {
         let statements: Vec<_> = self.sql.split("\n\n").collect();
         let [settings, claim, find_reply, emit, finish] = statements[..] else {
             panic!("the page has other statements: {statements:?}");
@@ -140,18 +139,17 @@ impl Plain {
         tx.batch_execute(settings).await?;
         if tx.execute(claim, &[&group, &topic, &source, &id]).await? == 0 {
             let row = tx.query_one(find_reply, &[&group, &topic, &source, &id]).await?;
-            cx.reply(serde_json::from_str::<String>(row.get(0))?);
-            return Ok(());
+            return Ok(serde_json::from_str(row.get(0))?);
         }
         tx.execute(BOOK, &[&Self::GROUP, &name]).await?;
-        cx.reply(&name);
         let reply = serde_json::to_string(&name)?;
-        cx.emit(Booked { name });
+        cx.emit(Booked { name: name.clone() });
         for row in cx.take_outbox_rows().await? {
             tx.execute(emit, &columns(&row)).await?;
         }
         tx.query_one(finish, &[&group, &topic, &source, &id, &reply]).await?;
-        Ok(tx.commit().await?)
+        tx.commit().await?;
+        Ok(name)
     }
 }
 
@@ -168,7 +166,7 @@ impl Service for Careless {
     const GROUP: &'static str = "careless";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::entry.timeout(10.mins()))
+        plan.on(Self::entry.without_reply().timeout(10.mins()))
     }
 }
 

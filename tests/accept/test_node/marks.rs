@@ -10,8 +10,9 @@ pub(crate) fn add_to(node: Node) -> tidings::Result<Node> {
     node.service(|| Marks).routes(routes).bridges()
 }
 
+/// Its reply is the number of events that its key has had.
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "marks", type = "marks.v1", key = key)]
+#[event(topic = "marks", type = "marks.v1", key = key, reply = usize)]
 struct Mark {
     key: String,
     number: u64,
@@ -24,11 +25,6 @@ impl Mark {
     fn new(key: String, number: u64) -> Self {
         Self { key, number, pass_to: Vec::new() }
     }
-}
-
-impl Request for Mark {
-    /// How many events its key has had.
-    type Reply = usize;
 }
 
 struct Marks;
@@ -46,13 +42,12 @@ impl Stateful for Marks {
 }
 
 impl Marks {
-    async fn mark(&mut self, numbers: &mut Vec<u64>, mark: Mark, cx: &mut Cx) -> Handled {
+    async fn mark(&mut self, numbers: &mut Vec<u64>, mark: Mark, cx: &mut Cx) -> Handled<usize> {
         numbers.push(mark.number);
-        cx.reply(numbers.len());
         for key in mark.pass_to {
             cx.emit(Mark::new(key, mark.number));
         }
-        Ok(())
+        Ok(numbers.len())
     }
 }
 

@@ -28,7 +28,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "orders", type = "order.placed.v1", key = id)]
+#[event(topic = "orders", type = "order.placed.v1", key = id, reply = ())]
 struct Placed {
     id: String,
 }
@@ -209,10 +209,6 @@ async fn events_do_not_overtake_a_refused_request() {
     let offsets: Vec<_> = published.iter().map(|it| it.offset.get()).collect();
     assert_eq!(offsets, [1, 2, 3]);
     running.stop().await;
-}
-
-impl Request for Placed {
-    type Reply = ();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidings::prelude::{Cx, Handled, Node, Plan, Publisher, Request, Service, Stateful};
+use tidings::prelude::{Cx, Handled, Node, Plan, Publisher, Service, Stateful};
 use tidings_command::error::CliError;
 use tokio::task::JoinSet;
 
@@ -29,16 +29,11 @@ impl Stateful for Counter {
     type State = u64;
 }
 
-impl Request for Sample {
-    /// The count of its key.
-    type Reply = u64;
-}
-
 impl Counter {
-    async fn sample(&mut self, n_events: &mut u64, sample: Sample, cx: &mut Cx) -> Handled {
+    async fn sample(&mut self, n_events: &mut u64, sample: Sample, cx: &mut Cx) -> Handled<u64> {
         *n_events += 1;
-        cx.reply(*n_events);
-        self.0.sample(sample, cx).await
+        self.0.sample(sample, cx).await?;
+        Ok(*n_events)
     }
 }
 

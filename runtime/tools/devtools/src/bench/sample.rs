@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tidings::Event;
 use tidings::codec::{DecodeError, EncodeError};
+use tidings::publish::Request;
 
 const TIME_BYTES: usize = 8;
 const FAILING_PREFIX: &str = "failing-";
@@ -59,7 +60,13 @@ impl Sample {
     }
 }
 
+impl Request for Sample {}
+
 impl Event for Sample {
+    /// The count of its key.
+    type Reply = u64;
+
+    const IS_REQUEST: bool = true;
     const TOPIC: &'static str = "bench";
     const TYPE: &'static str = "bench.sample.v1";
 

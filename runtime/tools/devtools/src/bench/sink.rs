@@ -199,7 +199,7 @@ impl Service for Sink {
         let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
         let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
         let plan = plan.from_now().workers(handlers.workers as usize);
-        plan.on(Self::sample.retry(retry).timeout(timeout))
+        plan.on(Self::sample.without_reply().retry(retry).timeout(timeout))
     }
 }
 

@@ -50,6 +50,8 @@ pub fn add_to(
 struct Probe;
 
 impl Event for Probe {
+    type Reply = ();
+
     const TOPIC: &'static str = TOPIC;
     const TYPE: &'static str = KIND;
 
