@@ -9,6 +9,7 @@ use tidings_core::error::PublishError as NodeError;
 use tidings_types::answer::Answer;
 use tidings_types::cell::ForeignKey;
 use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::effect::Refused;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
@@ -88,6 +89,13 @@ pub enum AskError {
     /// Another cell owns the key of the event, and only that cell can reply. Nothing was published.
     #[error(transparent)]
     ForeignKey(#[from] ForeignKey),
+    /// The open requests of this credential fill its share of the cluster's memory for requests. Nothing was
+    /// published, and a later try can succeed.
+    #[error("{group} cannot be asked: {}", Refused::TooManyOpenRequests)]
+    TooManyOpenRequests {
+        /// The group that was asked.
+        group: String,
+    },
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
@@ -208,6 +216,9 @@ impl Publisher {
         // A new id is remembered too, because the caller may repeat the request with it.
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
+        if matches!(stored, Err(NodeError::Refused(Refused::TooManyOpenRequests))) {
+            return Err(AskError::TooManyOpenRequests { group });
+        }
         let offset = stored.map_err(PublishError::from)?.position.offset;
         let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
         self.reply_to(request, group, id.clone(), timeout).await
