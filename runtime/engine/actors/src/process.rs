@@ -187,6 +187,16 @@ impl ProcessHandle {
         }
     }
 
+    /// The number of this cell; 0 in a cluster that is no cell.
+    pub fn cell_number(&self) -> u16 {
+        self.0.catalog.cell.borrow().as_ref().map_or(0, |settings| settings.cell.number)
+    }
+
+    /// Whether this cell shares a topic with other cells.
+    pub fn is_shared_topic(&self, topic: &str) -> bool {
+        self.0.catalog.cell.borrow().as_ref().is_some_and(|it| it.topics.contains(topic))
+    }
+
     /// Makes sure that [`Self::check_key`] knows the cell, which an instance otherwise learns with its next heartbeat.
     ///
     /// # Errors

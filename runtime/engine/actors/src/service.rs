@@ -1,5 +1,6 @@
 //! A service as its process sees it: its description, its policies, and the events that its handlers take.
 
+pub mod asks;
 mod event_source;
 pub mod headers;
 pub(crate) mod policy;

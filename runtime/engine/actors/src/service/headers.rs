@@ -42,11 +42,33 @@ pub fn of_emitted(
     group: &str,
     propagated: &[&str],
 ) -> Result<Vec<u8>, String> {
+    let counts_rounds = delay_ms < INTENDED_DELAY_MS && cause.event.header(CAUSE).is_some();
+    encode(event, counts_rounds, cause, group, propagated)
+}
+
+/// As [`of_emitted`], for a request of an ask or for the event with its answers. These have no rounds, because a key
+/// that asks again and again is no cycle of events.
+pub(super) fn of_asked(
+    event: &NewEvent<'_>,
+    cause: &Delivery,
+    group: &str,
+    propagated: &[&str],
+) -> Result<Vec<u8>, String> {
+    encode(event, false, cause, group, propagated)
+}
+
+fn encode(
+    event: &NewEvent<'_>,
+    counts_rounds: bool,
+    cause: &Delivery,
+    group: &str,
+    propagated: &[&str],
+) -> Result<Vec<u8>, String> {
     let own = headers::parse(event.headers).unwrap_or_default();
     let mut encoded = Vec::new();
     headers::put(&mut encoded, CAUSE, cause.event.id());
     headers::put(&mut encoded, SOURCE, group);
-    if delay_ms < INTENDED_DELAY_MS && cause.event.header(CAUSE).is_some() {
+    if counts_rounds {
         let before = cause.event.header(ROUNDS).unwrap_or_default();
         headers::put(&mut encoded, ROUNDS, &rounds::after_step(before, group, event.kind));
     }
