@@ -3,14 +3,14 @@
 //! A node answers them from its own replica, and an instance asks the leader. [`Cluster`] is the one place where the
 //! two differ for the code that runs services.
 
+mod reads;
+
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::cell::ForeignKey;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
@@ -18,6 +18,11 @@ use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::error::{CallError, CommandError};
+
+pub use crate::cluster::reads::{
+    EntryQuery, EntryReading, EntrySelection, KeyQuery, KeyReading, KeyState, KeysQuery,
+    KeysReading, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading,
+};
 
 /// A future whose type is erased.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -56,8 +61,9 @@ pub trait Cluster: Any + Send + Sync {
     /// deadline.
     fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>>;
 
-    /// Reads the state of a key, with everything that the cluster had committed when this was called.
-    fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>>;
+    /// Reads keyed state. Unless the query is [self-checking](StoreQuery::is_self_checking), the result has everything
+    /// that the cluster had committed when this was called.
+    fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>>;
 
     /// The position of a group as the leader has it. It is `None` without a leader, if the group does not exist, and
     /// while the cell is still reading the backlog of one of its topics from the broker.
@@ -128,54 +134,4 @@ pub struct TopicPosition {
     pub floor: Offset,
     /// The next offset of the topic.
     pub end: Offset,
-}
-
-/// A request for the state of a key.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct KeyQuery {
-    pub group: GroupName,
-    pub key: String,
-    pub event: Option<(TopicName, Offset)>,
-}
-
-/// The result of [`Cluster::read_key`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct KeyReading {
-    /// The version of the state's type, and the state as JSON. `None` if the key has no state.
-    pub state: Option<(u32, String)>,
-    /// The last error of the event, if it is a dead letter of the group.
-    pub dead_letter: Option<String>,
-}
-
-/// Why the state of a key cannot be read. Nothing was changed, so the read can be repeated.
-#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum ReadStateError {
-    /// The service has never started in this cluster, or is not stateful.
-    #[error("the cluster has no stateful group with this name")]
-    NotStateful,
-    /// An instance can read only the groups that its credential names.
-    #[error("the credential of this instance does not name the group")]
-    Forbidden,
-    /// Another cell has the state of the key.
-    #[error(transparent)]
-    ForeignKey(#[from] ForeignKey),
-    /// No leader answers, or the store cannot be read.
-    #[error("{reason}")]
-    Unavailable {
-        /// The text of the error.
-        reason: String,
-    },
-}
-
-impl ReadStateError {
-    /// A read that has failed with this error.
-    pub fn unavailable(error: impl ToString) -> Self {
-        Self::Unavailable { reason: error.to_string() }
-    }
-
-    /// A read for which no leader has answered.
-    pub fn no_leader() -> Self {
-        Self::unavailable("no leader has answered in time")
-    }
 }

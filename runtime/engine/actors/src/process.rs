@@ -1,6 +1,7 @@
 //! The handle through which services, publishers and probes use their process, whether it is a node or an instance.
 
 mod read_models;
+mod reads;
 mod schemas;
 mod service_tree;
 mod summaries;
@@ -15,13 +16,12 @@ use tidings_types::cell::{CellSettings, ForeignKey, partition_key};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, NodeId, ProcessId};
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::name::{CredentialName, GroupOwner};
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
-use crate::cluster::{Cluster, KeyQuery, KeyReading, ReadStateError};
+use crate::cluster::Cluster;
 use crate::delivery::member_lease::MemberLease;
 use crate::delivery::running_file::RunningFile;
 use crate::error::CommandError;
@@ -158,20 +158,6 @@ impl ProcessHandle {
         let reply = self.0.pubsub.run(request).await?;
         self.0.cluster.catch_up().await.map_err(|_| CommandError::Unknown)?;
         Ok(reply)
-    }
-
-    /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything
-    /// that the cluster had committed when this was called.
-    ///
-    /// # Errors
-    /// See [`ReadStateError`].
-    pub async fn read_key(
-        &self,
-        group: GroupName,
-        key: String,
-        event: Option<(TopicName, Offset)>,
-    ) -> Result<KeyReading, ReadStateError> {
-        self.0.cluster.read_key(KeyQuery { group, key, event }).await
     }
 
     /// Checks that the groups of this cluster handle the event with this key and id. It only reads memory.

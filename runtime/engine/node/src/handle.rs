@@ -9,6 +9,7 @@
 //! | [`Reports`](reports::Reports) | reads the facts that the node knows about itself |
 //! | [`Control`](control::Control) | drains the node, restarts services, changes members, and reaches other nodes |
 
+mod answers;
 mod audit;
 mod cell;
 pub mod control;

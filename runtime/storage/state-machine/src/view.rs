@@ -200,6 +200,12 @@ impl StateMachine {
         self.group_by_id(*self.group_ids.get(name)?)
     }
 
+    /// The id of a group that has keyed state. It costs less than [`StateMachine::group`].
+    pub fn stateful_group(&self, name: &GroupName) -> Option<GroupId> {
+        let id = *self.group_ids.get(name)?;
+        self.groups.get(&id)?.state.is_some().then_some(id)
+    }
+
     pub fn group_by_id(&self, id: GroupId) -> Option<GroupView> {
         self.groups.get(&id).map(|group| self.view(id, group))
     }

@@ -120,6 +120,11 @@ impl Row {
         Ok(row)
     }
 
+    /// The revision of an encoded row. Its state is not decompressed.
+    pub fn revision_in(bytes: Bytes) -> Result<Option<Revision>, Malformed> {
+        Ok(Self::parse_stored(bytes)?.0.revision)
+    }
+
     /// The timers of an encoded row. Its state is not decompressed.
     pub fn timers_in(bytes: Bytes) -> Result<Vec<RowTimer>, Malformed> {
         Ok(Self::parse_stored(bytes)?.0.timers)

@@ -5,19 +5,34 @@ use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tidings_types::codec::{decode, encode};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::limits::{
+    LEADER_WAIT_MAX, LINK_UNCONFIRMED_BYTES_MAX, STATE_BYTES_MAX, STORE_PAGE_BYTES_MAX,
+};
 use tidings_types::name::{GroupName, TopicName};
-use tokio::time::sleep;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::cluster::{
-    BoxFuture, Cluster, Goal, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd,
+    BoxFuture, Cluster, Goal, GroupPosition, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery,
+    StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
-use crate::instance::question::{ClusterView, Question, ask};
+use crate::instance::question::{ClusterView, Question, ask, request};
+use crate::messages::peer_message::PeerRequest;
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
+
+/// The reads of the store that an instance has under way. Their pages share the link with its deliveries.
+const READS_MAX: usize = 32;
+
+const _: () = assert!(
+    (READS_MAX * (STORE_PAGE_BYTES_MAX + STATE_BYTES_MAX)) as u64 <= LINK_UNCONFIRMED_BYTES_MAX / 2,
+    "the leader ends a link with too many queued bytes"
+);
 
 /// The [`Cluster`] of an instance.
 pub(crate) struct LeaderView {
@@ -25,11 +40,17 @@ pub(crate) struct LeaderView {
     catalog: Arc<Catalog>,
     /// Whether the leader has described the cluster at least once.
     has_view: AtomicBool,
+    reads: Semaphore,
 }
 
 impl LeaderView {
     pub(crate) const fn new(pubsub: PubSubClient, catalog: Arc<Catalog>) -> Self {
-        Self { pubsub, catalog, has_view: AtomicBool::new(false) }
+        Self {
+            pubsub,
+            catalog,
+            has_view: AtomicBool::new(false),
+            reads: Semaphore::const_new(READS_MAX),
+        }
     }
 
     /// Renews the ids of the topics that the instance knows, and learns the topics that its groups read. Returns the
@@ -105,11 +126,20 @@ impl Cluster for LeaderView {
         })
     }
 
-    fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>> {
-        Box::pin(async {
-            ask(&self.pubsub, &Question::Key(query))
-                .await
-                .map_err(|_| ReadStateError::no_leader())?
+    fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>> {
+        Box::pin(async move {
+            let query = encode(&query);
+            let n_bytes = query.len();
+            if n_bytes > STORE_QUERY_BYTES_MAX {
+                let reason =
+                    format!("query of {n_bytes} bytes exceeds {STORE_QUERY_BYTES_MAX} bytes");
+                return Err(ReadStateError::BadQuery { reason });
+            }
+            let turn = timeout(LEADER_WAIT_MAX, self.reads.acquire()).await;
+            let _turn = turn.map_err(|_| ReadStateError::no_leader())?;
+            let reply = request(&self.pubsub, PeerRequest::ReadStore(query.into())).await;
+            let reply = reply.map_err(|_| ReadStateError::no_leader())?;
+            decode(&reply).unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
         })
     }
 

@@ -1,9 +1,10 @@
 //! The questions that an instance asks the leader, because it has no replica to read.
 //!
-//! Questions and answers are JSON.
+//! Questions and answers are JSON. [Reads of the store](crate::cluster::StoreQuery) carry payloads, and are binary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::CellSettings;
@@ -15,7 +16,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
-use crate::cluster::{KeyQuery, Wait};
+use crate::cluster::Wait;
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
@@ -39,8 +40,6 @@ pub enum Question {
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),
-    /// The answer is as in [`Cluster::read_key`](crate::cluster::Cluster::read_key).
-    Key(KeyQuery),
 }
 
 /// The part of the replicated state that an instance needs.
@@ -121,13 +120,22 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     if question.len() > QUESTION_BYTES_MAX {
         return Err(CommandError::NotProposed);
     }
-    let request = PeerRequest::Instance(question.into());
+    let answer = request(pubsub, PeerRequest::Instance(question.into())).await?;
+    serde_json::from_slice(&answer).map_err(|_| CommandError::Unknown)
+}
+
+/// Sends a request until a leader replies to it, and returns that reply.
+///
+/// # Errors
+/// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`].
+pub(crate) async fn request(
+    pubsub: &PubSubClient,
+    request: PeerRequest,
+) -> Result<Bytes, CommandError> {
     let deadline = Instant::now() + LEADER_WAIT_MAX;
     loop {
         match pubsub.ask_leader(request.clone(), CALL_TIMEOUT).await {
-            Ok(PeerReply::Part { part, .. }) => {
-                return serde_json::from_slice(&part).map_err(|_| CommandError::Unknown);
-            }
+            Ok(PeerReply::Part { part, .. }) => return Ok(part),
             Err(error @ CommandError::Call(_)) => return Err(error),
             _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
             _ => sleep(RETRY_INTERVAL).await,

@@ -92,12 +92,14 @@ pub enum PeerRequest {
     HttpForPeer(Bytes),
     /// The shared topics whose backlog the cell has yet to read from the broker. The reply is a list of names in JSON.
     TopicsBehindBroker,
+    /// A [query](crate::cluster::StoreQuery) of an instance for the leader. Query and reply are binary.
+    ReadStore(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerReply {
     CommitIndex(LogIndex),
-    /// A part of an HTTP response, or of JSON.
+    /// A part of an HTTP response, of JSON, or of a reading of the store.
     Part {
         part: Bytes,
         is_last: bool,

@@ -1,10 +1,11 @@
 //! The replicated state as the services and publishers of a node see it: through its own replica.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::{
-    BoxFuture, Cluster, GroupPosition, KeyQuery, KeyReading, ReadStateError, Wait, WaitEnd,
+    BoxFuture, Cluster, GroupPosition, ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
@@ -21,7 +22,7 @@ use tracing::warn;
 
 use crate::handle::parts::ServerParts;
 use crate::replica::{ToReplica, group_position};
-use crate::storage::keyed_state::KeyLookup;
+use crate::storage::keyed_state::Lookup;
 use crate::storage::reader::FORGET_SEARCH_BYTES;
 
 /// How long another node may take to name the groups that it serves. A node that needs longer to name its groups cannot
@@ -79,13 +80,15 @@ impl Cluster for ServerParts {
         })
     }
 
-    fn read_key(&self, query: KeyQuery) -> BoxFuture<'_, Result<KeyReading, ReadStateError>> {
-        Box::pin(async {
+    fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>> {
+        Box::pin(async move {
+            let query = Arc::new(query);
+            if let Some(reading) = self.read_at_once(&query).await {
+                return Ok(reading);
+            }
             self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
-            let lookup = self.replica.read_state(|state| KeyLookup::resolve(query, state)).await;
-            let (_, reading) =
-                lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?;
-            Ok(reading)
+            let lookup = self.replica.read_state(|state| Lookup::resolve(query, state)).await;
+            lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?.result
         })
     }
 
@@ -123,6 +126,16 @@ impl Cluster for ServerParts {
 }
 
 impl ServerParts {
+    /// Answers the query of a handler without asking the leader or the PubSub actor. `None` for other queries, and if
+    /// this node does not have the expected data.
+    async fn read_at_once(&self, query: &Arc<StoreQuery>) -> Option<StoreReading> {
+        if !query.is_self_checking() {
+            return None;
+        }
+        let group = self.catalog.groups.id_of(query.group())?;
+        Lookup { group, query: Arc::clone(query) }.read(&self.storage).await.ok()?.result.ok()
+    }
+
     /// The shared topics whose backlog the leader has yet to read from the broker. `None` if no leader answers.
     async fn topics_behind_broker(&self) -> Option<Vec<TopicName>> {
         let own = self.bridges.topics_behind_broker();

@@ -3,10 +3,11 @@
 //! An instance learns nothing of the topics that its credential does not name.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tidings_actors::catalog::topics::VisibleTopic;
-use tidings_actors::cluster::{Goal, ReadStateError, Wait, WaitEnd};
+use tidings_actors::cluster::{Goal, ReadStateError, StoreQuery, Wait, WaitEnd};
 use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
 use tidings_api::ServiceState;
 use tidings_replica::Replica;
@@ -14,18 +15,16 @@ use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
 use tidings_types::disk_share::Holder;
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 
 use crate::bridges::Bridges;
 use crate::instances::links::InstanceLinks;
 use crate::replica::group_position;
-use crate::storage::keyed_state::KeyLookup;
+use crate::storage::keyed_state::Lookup;
 
 /// The answer to a question.
 pub(crate) enum Answer {
     Ready(Value),
-    /// It has to be read from the store.
-    Key(KeyLookup),
     /// It is known when this wait ends.
     Later(Wait),
 }
@@ -53,17 +52,6 @@ pub(crate) fn answer(
         None => &none,
     };
     Some(Answer::Ready(match question {
-        Question::Key(query) => {
-            let is_allowed = permissions.may_join(&query.group);
-            match if is_allowed {
-                KeyLookup::resolve(query, state)
-            } else {
-                Err(ReadStateError::Forbidden)
-            } {
-                Ok(lookup) => return Some(Answer::Key(lookup)),
-                Err(error) => json!(Err::<(), _>(error)),
-            }
-        }
         Question::Report(report) => json!(take_report(sources, instance, *report)),
         Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
         Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
@@ -83,6 +71,18 @@ pub(crate) fn answer(
             json!(served_elsewhere(sources.links, state, instance, &groups))
         }
     }))
+}
+
+/// The lookup for the query of an instance, which may read the groups that its credential names.
+pub(crate) fn authorize_read(
+    state: &StateMachine,
+    credential: &CredentialName,
+    query: StoreQuery,
+) -> Result<Lookup, ReadStateError> {
+    if !state.credential(credential).is_some_and(|it| it.permissions.may_join(query.group())) {
+        return Err(ReadStateError::Forbidden);
+    }
+    Lookup::resolve(Arc::new(query), state)
 }
 
 fn take_report(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::actors::pubsub::clocks::Clocks;
-use tidings_actors::cluster::Wait;
+use tidings_actors::cluster::{StoreQuery, StoreReading, Wait};
 use tidings_actors::instance::question::QUESTION_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use tidings_actors::messages::to_pubsub::CommandPort;
@@ -15,9 +15,8 @@ use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_core::{Input, Leader};
 use tidings_link::instances::End;
 use tidings_node_core::{NodeInput, NodeProcess};
-use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
-use tidings_types::codec::decode_shared;
+use tidings_types::codec::{decode, decode_shared, encode};
 use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::share::Share;
@@ -29,12 +28,12 @@ use tracing::debug;
 use crate::bridges::Bridges;
 use crate::credentials::shares::Shares;
 use crate::instances::Instances;
-use crate::instances::answers::{Answer, Sources, answer};
+use crate::instances::answers::{Answer, Sources, answer, authorize_read};
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::peers::leaving::LeavingProcesses;
 use crate::replica::waiters::Waiters;
 use crate::storage::Storage;
-use crate::storage::keyed_state::KeyLookup;
+use crate::storage::keyed_state::Found;
 
 /// How often the links are compared with the credentials. Each message is checked too.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -201,6 +200,9 @@ impl Gate {
             PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
                 self.answer(from, id, &question, cx)
             }
+            PeerMessage::Request { id, request: PeerRequest::ReadStore(query) } => {
+                self.read_store(from, id, &query, &cx)
+            }
             _ => self.transport.close_invalid(from, "only nodes may send this message"),
         }
     }
@@ -228,10 +230,7 @@ impl Gate {
             Some(Answer::Later(wait)) => {
                 self.answer_later(from, id, wait, leader.state(), cx.waiters)
             }
-            Some(Answer::Key(lookup)) if leader.has_leader_lease(cx.clocks.now()) => {
-                self.answer_from_store(from, id, lookup, leader)
-            }
-            Some(Answer::Key(_)) | None => self.transport.decline(from, id),
+            None => self.transport.decline(from, id),
         }
     }
 
@@ -265,25 +264,49 @@ impl Gate {
         });
     }
 
-    /// Answers a question with the state of a key from the store. The instance asks again if the store has not reached
-    /// the entry that is committed now, or if too many reads of its credential are under way.
-    fn answer_from_store(&self, to: NodeId, id: u64, lookup: KeyLookup, leader: &Replica) {
-        let commit = leader.status().commit;
-        let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
-        let credential = credential.expect("it has got an answer");
+    /// Answers a query from the store. The instance asks again if this node cannot be sure of the result, or if too many
+    /// reads of its credential are under way.
+    fn read_store(&self, to: NodeId, id: u64, query: &[u8], cx: &GateContext<'_>) {
+        let leader = cx.core.replica();
+        let state = leader.state();
+        // An instance without a credential is hosted, and its node reads for its client.
+        let credential = state.instance(to).and_then(|it| it.credential.as_ref());
+        // A newer instance may know more queries.
+        let query = decode::<StoreQuery>(query).ok().filter(|_| cx.core.leader() == Leader::This);
+        let (Some(credential), Some(query), Some(link)) =
+            (credential, query, self.instances.links.get(to))
+        else {
+            return self.transport.decline(to, id);
+        };
+        let is_self_checking = query.is_self_checking();
+        let lookup = match authorize_read(state, credential, query) {
+            Ok(lookup) => lookup,
+            Err(error) => {
+                return self.transport.reply(to, id, encode(&Err::<StoreReading, _>(error)).into());
+            }
+        };
+        // Without the lease, another leader may have committed more.
+        let commit = leader.has_leader_lease(cx.clocks.now()).then(|| leader.status().commit);
         let mut read = self.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
-        if read.grow(1).is_err() {
+        if (commit.is_none() && !is_self_checking) || read.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
         let storage = Arc::clone(&self.storage);
+        let instances = Arc::clone(&self.instances);
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
-            match lookup.read(&storage).await {
-                Ok((applied, _)) if applied < commit => transport.decline(to, id),
-                result => {
-                    let answer = serde_json::json!(result.map(|(_, reading)| reading));
-                    transport.reply(to, id, answer.to_string().into());
+            let result = match lookup.read(&storage).await {
+                Ok(Found { applied, result }) => {
+                    let is_current = commit.is_some_and(|commit| applied >= commit);
+                    (is_current || (is_self_checking && result.is_ok())).then_some(result)
                 }
+                Err(error) => Some(Err(error)),
+            };
+            match result {
+                // Another instance may have its id by now.
+                _ if !instances.links.is_up(&link) => {}
+                Some(result) => transport.reply(to, id, encode(&result).into()),
+                None => transport.decline(to, id),
             }
             drop(read);
         });

@@ -49,7 +49,9 @@ impl PeerAnswers {
             PeerRequest::Admin(question) => {
                 self.pass_on(from, id, question, self.peers.admin.get())
             }
-            PeerRequest::Instance(_) => self.transport.decline(from, id),
+            PeerRequest::Instance(_) | PeerRequest::ReadStore(_) => {
+                self.transport.decline(from, id)
+            }
             PeerRequest::ServedGroups => {
                 let groups = serde_json::to_vec(&self.process.served_groups());
                 self.transport.reply(from, id, groups.expect("names are strings").into());
