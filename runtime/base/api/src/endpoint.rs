@@ -103,6 +103,7 @@ macro_rules! routes {
                     $($param: &str,)* $(query: &$query,)? $(body: &$body)?
                 ) -> Request<<Self as Endpoint>::Response> {
                     Request::new(Method::$method, Self::path($($param),*))
+                        .of_read_route(Route::$name.is_read())
                         $(.with_query(query as &$query))?
                         $(.with_json(body as &$body))?
                 }

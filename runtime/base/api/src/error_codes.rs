@@ -163,8 +163,16 @@ codes! {
          nothing was erased";
     ERASURE_INTERRUPTED = "T0316" 504 Unknown "erasure was interrupted"
         "a part of the data may be left; repeat the erasure, which is harmless";
+    STALE_REVISION = "T0317" 409 Never "entries have changed"
+        "report the outcome `unavailable`; the event comes again with the new revision, and uses no attempt";
+    ASK_GONE = "T0318" 404 AfterRefresh "ask is gone"
+        "take the id from an event with answers, and read before its ack; `tidings state get` lists the asks of a key";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
+    BAD_TICKET = "T0321" 422 Never "invalid ticket"
+        "pass the `ticket` of a leased event on unchanged, and answer it in its own cell; nothing was done";
+    BAD_ASK = "T0322" 422 Never "invalid ask"
+        "correct the ask as the detail says; nothing was done";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
         "restart the process; the detail names the cause, and no event is lost";
     NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"

@@ -7,7 +7,9 @@ use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
+use crate::asks::{AnswerPage, AskRequest, ReplyLaterRequest, TicketReplyRequest};
 use crate::dead_letters::DeadLetterReason;
+use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
 use crate::fields::{null_as_default, present};
 use crate::plan::PlanRequest;
@@ -136,6 +138,17 @@ pub struct LeasedEventInfo<'a> {
     /// Whether the publisher has asked this group for a reply. Absent if it is false; a reply is then dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,
+    /// With `wants_reply`: the ticket with which a later handler answers, if the ack has `reply_later`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<String>,
+    /// With `wants_reply`: when the request was sent, in milliseconds since 1970. The deadline of its ticket counts from
+    /// here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub asked_ms: Option<u64>,
+    /// The first page of the answers for which the event stands. If an event with answers lacks it, the client reads
+    /// that page itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub answers: Option<AnswerPage>,
     #[serde(flatten)]
     pub event: EventInfo,
 }
@@ -150,6 +163,12 @@ pub struct LeasedStateInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
+    /// Identifies the entries of the key, for reads by its handlers. Absent if the key has no entries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
+    /// The number of entries in each map that has some. Absent if the key has no entries.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub maps: BTreeMap<String, u64>,
 }
 
 /// Why an event becomes a dead letter.
@@ -193,17 +212,33 @@ pub struct ReportedOutcome {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
+    /// Only with `ack`, and not with `reply`: keeps the request open for a reply to its ticket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply_later: Option<ReplyLaterRequest>,
+    /// Only with `ack`: replies to open requests. The first reply to a ticket counts.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub ticket_replies: Vec<TicketReplyRequest>,
+    /// Only with `ack`: the asks of a stateful handler.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub asks: Vec<AskRequest>,
+    /// Only with `ack`: changes the entries of the key, by the name of their map.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    pub maps: BTreeMap<String, MapChangeRequest>,
     /// Only with `ack`: the new state of the key.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub state: Option<Box<RawValue>>,
-    /// Only with `ack`: deletes the state and the earlier timers of the key.
+    /// Only with `ack`: deletes the state, and the earlier timers and entries of the key.
     #[serde(default, deserialize_with = "null_as_default")]
     pub delete_state: bool,
     /// Only with `ack`: sets timers by name, in milliseconds from now. `null` cancels a timer.
     #[serde(default, deserialize_with = "null_as_default")]
     pub timers: BTreeMap<String, Option<u64>>,
-    /// Only with `ack`: deletes the state and the timers after this time. `null` cancels the expiry.
+    /// Only with `ack`: deletes the state, the timers and the entries after this time. `null` cancels the expiry.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub expire_in_ms: Option<Option<u64>>,
@@ -222,6 +257,10 @@ impl ReportedOutcome {
             delay_ms: None,
             emit: Vec::new(),
             reply: None,
+            reply_later: None,
+            ticket_replies: Vec::new(),
+            asks: Vec::new(),
+            maps: BTreeMap::new(),
             state: None,
             delete_state: false,
             timers: BTreeMap::new(),
@@ -230,12 +269,23 @@ impl ReportedOutcome {
         }
     }
 
-    /// Whether it changes the state or the timers of its key.
+    /// Whether it changes the state, the timers or the entries of its key.
     pub fn changes_state(&self) -> bool {
         self.state.is_some()
             || self.delete_state
             || !self.timers.is_empty()
             || self.expire_in_ms.is_some()
+            || !self.maps.is_empty()
+    }
+
+    /// Whether it has a field that only an ack can have.
+    pub fn has_effects(&self) -> bool {
+        self.changes_state()
+            || !self.emit.is_empty()
+            || self.reply.is_some()
+            || self.reply_later.is_some()
+            || !self.ticket_replies.is_empty()
+            || !self.asks.is_empty()
     }
 }
 
@@ -283,7 +333,7 @@ pub struct LeaseStateInfo {
     /// The number of events without an outcome. With 0, the lease has ended.
     pub open: usize,
     pub expires_in_ms: u64,
-    /// The emitted types that no group handles. Absent if there are none.
+    /// The emitted types that no group handles, and the dropped replies to tickets. Absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,
     /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.

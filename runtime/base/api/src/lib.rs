@@ -17,6 +17,7 @@
 //!
 //! The rules for responses also hold for the JSON that nodes and instances send each other.
 
+mod asks;
 mod audit;
 mod backlog;
 mod backup;
@@ -26,6 +27,7 @@ mod cluster;
 mod credentials;
 mod dead_letters;
 mod endpoint;
+mod entries;
 mod erasures;
 pub mod error_codes;
 mod events;
@@ -53,6 +55,7 @@ mod topics;
 #[cfg(test)]
 mod versions_test;
 
+pub use asks::*;
 pub use audit::*;
 pub use backlog::*;
 pub use backup::*;
@@ -62,6 +65,7 @@ pub use cluster::*;
 pub use credentials::*;
 pub use dead_letters::*;
 pub use endpoint::{Endpoint, HasBody, Permission};
+pub use entries::*;
 pub use erasures::*;
 pub use events::*;
 pub use fields::*;

@@ -132,6 +132,11 @@ impl Document {
         merge(&mut schemas["EmittedEvent"], &event);
         schemas["EmittedEvent"]["additionalProperties"] = false.into();
         schemas["EmittedEvent"]["properties"]["id"] = json!({"type": ["string", "null"]});
+        merge(&mut schemas["AskedEvent"], &event);
+        schemas["AskedEvent"]["additionalProperties"] = false.into();
+        if let Some(fields) = schemas["AskedEvent"]["properties"].as_object_mut() {
+            fields.retain(|name, _| !["id", "deliver_at"].contains(&name.as_str()));
+        }
         for name in ["topic", "offset", "partition"] {
             schemas["NewEvent"]["properties"][name] = json!({"description": "Ignored."});
         }
@@ -262,6 +267,7 @@ impl Document {
 
 fn path_parameter(name: &str) -> Value {
     let description = match name {
+        "ask" => "The `ask` in the data of an event with answers.",
         "code" => "An error code, such as `T0122`.",
         "group" => "The name of a consumer group.",
         "id" => "The id of an event.",

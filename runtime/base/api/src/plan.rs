@@ -46,7 +46,8 @@ pub struct PlanRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HandlerRequest {
-    /// A topic, or a pattern such as `orders.*`. The handler of `tidings.timer.v1` has none.
+    /// A topic, or a pattern such as `orders.*`. The handlers of `tidings.timer.v1` and of `tidings.answers.TYPE` have
+    /// none.
     pub topic: Option<String>,
     /// The event type that the handler gets. Without a type, it gets all events of its topics that no other handler
     /// takes.

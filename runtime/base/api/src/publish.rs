@@ -92,7 +92,9 @@ open_enum! {
         NoReply = "no_reply",
         /// The group has given the event up, and `error` says why.
         DeadLetter = "dead_letter",
-        /// The event is not settled yet. Wait again by its offset and its id.
+        /// The handler has taken a ticket, and no handler has answered it before its deadline.
+        Expired = "expired",
+        /// The request has no answer yet. Wait again by its offset and its id.
         Pending = "pending",
         /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
         Unavailable = "unavailable",

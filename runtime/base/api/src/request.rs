@@ -23,13 +23,24 @@ pub struct Request<T> {
     pub path: String,
     /// The content type and the content.
     pub body: Option<(&'static str, Bytes)>,
+    /// Whether its route changes nothing, whatever its method is.
+    is_of_read_route: bool,
     response: PhantomData<fn() -> T>,
 }
 
 impl<T> Request<T> {
     /// A request to any path, such as a route of a service.
     pub const fn new(method: Method, path: String) -> Self {
-        Self { method, path, body: None, response: PhantomData }
+        Self { method, path, body: None, is_of_read_route: false, response: PhantomData }
+    }
+
+    /// Whether it changes nothing, so that it can be repeated at any node.
+    pub fn is_read(&self) -> bool {
+        self.is_of_read_route || self.method.is_safe()
+    }
+
+    pub(crate) fn of_read_route(self, is_of_read_route: bool) -> Self {
+        Self { is_of_read_route, ..self }
     }
 
     pub(crate) fn with_query(mut self, query: &impl Serialize) -> Self {

@@ -10,9 +10,10 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, erasures::*,
-    events::*, fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*,
-    schedules::*, schemas::*, services::*, state::*, test_mode::*, topics::*,
+    asks::*, backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*,
+    entries::*, erasures::*, events::*, fields::*, groups::*, instances::*, leases::*, problem::*,
+    publish::*, request::*, schedules::*, schemas::*, services::*, state::*, test_mode::*,
+    topics::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -62,6 +63,10 @@ routes! {
         Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
         /// Report outcomes, and extend the lease.
         Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
+        /// Read a page of the answers for which an event of the type `tidings.answers.TYPE` stands. 404 if the ask has not
+        /// ended, or is gone.
+        ReadAnswers(group, ask) = GET "/v1/groups/{group}/asks/{ask}/answers" for KeyReader,
+            query AnswerPageQuery => 200, json AnswerPage;
         /// Say that a client drains, or has stopped.
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
     }
@@ -112,8 +117,11 @@ routes! {
             query KeyQuery, body NewState => 200, json StateEditInfo;
         /// Remove the state and the timers of a key.
         RemoveState(group) = DELETE "/v1/groups/{group}/state" for GroupOwner, query KeyQuery => 200, json StateEditInfo;
+        /// Read entries in a map of a key. The request changes nothing, and is a POST only because its names need a body.
+        ReadEntries(group) = POST "/v1/groups/{group}/state/entries" for KeyReader,
+            body EntriesRequest => 200, json EntryPage;
         /// List keys with their states.
-        ListStates(group) = GET "/v1/groups/{group}/state/keys" for GroupReader,
+        ListStates(group) = GET "/v1/groups/{group}/state/keys" for KeyReader,
             query KeyPageQuery => 200, json KeyStatePage;
         /// List the timers that have not fired.
         ListTimers(group) = GET "/v1/groups/{group}/state/timers" for GroupReader,
@@ -266,6 +274,11 @@ impl Route {
     pub fn is_versioned(self) -> bool {
         self.pattern().starts_with("/v1/")
     }
+
+    /// Whether it changes nothing, so that it can be repeated at any node.
+    pub fn is_read(self) -> bool {
+        self.method() == Method::GET || self == Self::ReadEntries
+    }
 }
 
 impl Publish {
@@ -276,5 +289,16 @@ impl Publish {
         events: Bytes,
     ) -> Request<PublishedInfo> {
         Request::new(Route::Publish.method(), Self::path(topic)).with_body(content_type, events)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_post_is_a_read_only_if_its_route_says_so() {
+        assert!(ReadEntries::request("mail", &EntriesRequest::default()).is_read());
+        assert!(!PauseGroup::request("mail", &Empty {}).is_read());
     }
 }

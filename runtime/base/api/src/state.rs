@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::layout::row::{Row, RowTimer};
 
+use crate::asks::AskInfo;
+use crate::entries::MapInfo;
 use crate::fields::null_as_default;
 use crate::text::time_text;
 
@@ -14,9 +16,9 @@ use crate::text::time_text;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct KeyedStateInfo {
-    /// Keys with a state or a timer.
+    /// Keys with a state, a timer or an entry.
     pub keys: u64,
-    /// Bytes of these keys, their states and their timers.
+    /// Bytes of these keys, with their states, timers, entries and asks.
     pub bytes: u64,
     /// The limit that an operator has set for these bytes. The share of the disk applies in any case.
     pub bytes_max: Option<u64>,
@@ -24,6 +26,26 @@ pub struct KeyedStateInfo {
     pub timers: u64,
     /// Set while some keys have waited for seconds because the service cannot read their state.
     pub unreadable: Option<UnreadableStateInfo>,
+    /// Entries in the maps of all keys.
+    pub entries: u64,
+    /// Asks that still wait for answers, or whose answers are not handled yet.
+    pub open_asks: u64,
+    /// Requests to this group that wait for a reply to their ticket.
+    pub open_tickets: u64,
+    /// Set while the state of a key has reached half of its limit.
+    pub large: Option<LargeStateInfo>,
+}
+
+/// A key whose state nears its limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LargeStateInfo {
+    /// The key, with invalid UTF-8 replaced.
+    pub key: String,
+    /// Size of its state.
+    pub bytes: u64,
+    /// The largest size of a state.
+    pub limit: u64,
 }
 
 /// Keys that wait because the service cannot read their state, and one of them as an example.
@@ -40,13 +62,13 @@ pub struct UnreadableStateInfo {
     pub error: String,
 }
 
-/// The state and the timers of one key.
+/// The state, the timers, the maps and the asks of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStateInfo {
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
-    /// The version of the state's type. `None` if the key has only timers.
+    /// The version of the state's type. `None` if the key has no state.
     pub version: Option<u32>,
     /// The state as it is stored. `null` is a state too, so only `version` tells whether there is one.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
@@ -58,6 +80,12 @@ pub struct KeyStateInfo {
     pub bytes: u64,
     /// The timers of the key, the next timer first.
     pub timers: Vec<TimerInfo>,
+    /// The maps of the key that have entries. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maps: Vec<MapInfo>,
+    /// At most 100 open asks of the key. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub asks: Vec<AskInfo>,
 }
 
 /// A timer of a key.
@@ -189,7 +217,7 @@ pub struct ResetRequest {
 
 impl KeyStateInfo {
     /// Describes the row of a key.
-    pub fn new(key: &[u8], Row { version, mut timers, state }: Row) -> Self {
+    pub fn new(key: &[u8], Row { version, mut timers, state, maps, .. }: Row) -> Self {
         timers.sort_by_key(|timer| timer.due_ms);
         let json: Option<Box<RawValue>> = serde_json::from_slice(&state).ok();
         Self {
@@ -199,6 +227,8 @@ impl KeyStateInfo {
             state: json,
             bytes: state.len() as u64,
             timers: timers.into_iter().map(|timer| TimerInfo::new(key, timer)).collect(),
+            maps: maps.into_iter().map(MapInfo::from).collect(),
+            asks: Vec::new(),
         }
     }
 }
@@ -227,7 +257,7 @@ mod tests {
             (r#"{"b": 1.0,"a":1}"#, r#""version":2,"state":{"b": 1.0,"a":1},"bytes":16"#),
             ("1,2", r#""version":2,"state":null,"state_base64":"MSwy","bytes":3"#),
         ] {
-            let row = Row { version: 2, timers: Vec::new(), state: state.into() };
+            let row = Row { version: 2, state: state.into(), ..Row::default() };
             let shown = serde_json::to_string(&KeyStateInfo::new(b"k", row)).unwrap();
             assert_eq!(shown, format!(r#"{{"key":"k",{expected},"timers":[]}}"#));
         }

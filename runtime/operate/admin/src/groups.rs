@@ -251,7 +251,14 @@ impl Admin {
             Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
             _ => None,
         };
-        Some(KeyedStateInfo { keys, bytes, bytes_max: group.state_bytes_max, timers, unreadable })
+        Some(KeyedStateInfo {
+            keys,
+            bytes,
+            bytes_max: group.state_bytes_max,
+            timers,
+            unreadable,
+            ..KeyedStateInfo::default()
+        })
     }
 
     async fn unreadable_info(&self, summary: WaitingSummary) -> UnreadableStateInfo {

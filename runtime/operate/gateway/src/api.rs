@@ -27,12 +27,14 @@ use crate::live::Live;
 use crate::params::{demand_json, query};
 use crate::problem::Problem;
 
+pub(crate) mod answers;
 pub(crate) mod backup;
 pub(crate) mod bridges;
 pub(crate) mod chain;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 pub(crate) mod dead_letters;
+pub(crate) mod entries;
 pub(crate) mod erasures;
 pub(crate) mod events;
 pub(crate) mod files;

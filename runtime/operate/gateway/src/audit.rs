@@ -93,7 +93,7 @@ pub(crate) fn needs_record(
         Route::CreateTopic | Route::RegisterSchema | Route::CancelScheduled => {
             matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
         }
-        _ => route.method() != Method::GET,
+        _ => !route.is_read(),
     }
 }
 

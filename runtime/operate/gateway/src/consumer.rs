@@ -17,6 +17,7 @@ use tidings_core::retry::RetryPolicy;
 use tidings_node::http_consumers::{
     ClientIdentity, Consumer, LeaseError, LeaseTerms, Plan, PlannedHandler, WORKERS_MAX,
 };
+use tidings_types::ask::{ANSWERS_TYPE_PREFIX, is_answers_type};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::effect::Refused;
@@ -211,9 +212,11 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     if body.schedule.is_some() && (body.topic.is_some() || body.kind.is_some()) {
         return Err(wrong("the handler of a schedule has neither a topic nor a type"));
     }
-    if body.schedule.is_none() && body.topic.is_none() != (body.kind.as_deref() == Some(TIMER_TYPE))
-    {
-        return Err(wrong(format!("each handler has a topic, except the handler of {TIMER_TYPE}")));
+    let is_fired = body.kind.as_deref().is_some_and(Plan::is_fired);
+    if body.schedule.is_none() && body.topic.is_none() != is_fired {
+        return Err(wrong(format!(
+            "each handler has a topic, except the handler of {TIMER_TYPE} and the handlers of {ANSWERS_TYPE_PREFIX}TYPE"
+        )));
     }
     let policy = HandlerPolicy {
         retry: retry(body.retry.as_ref(), default.retry)?,
@@ -299,6 +302,8 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
     let is_stateful = plan.state_version.is_some();
     let is_batched = plan.handlers.iter().any(|handler| handler.is_batched);
     let may_stall = plan.handlers.iter().any(|handler| !handler.stall.is_zero());
+    let handles_answers =
+        plan.handlers.iter().flat_map(|it| &it.types).any(|it| is_answers_type(it));
     let mistakes = [
         (
             is_stateful && plan.is_broadcast,
@@ -306,6 +311,7 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         ),
         (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
         (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
+        (!is_stateful && handles_answers, "a handler of answers needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
         (may_stall && plan.workers.is_none(), "stall_ms needs plan.workers"),
     ];

@@ -1,97 +1,233 @@
-//! Encodes the emitted events and the reply of a consumer's ack, as a Rust handler would.
+//! Encodes the emitted events, the asks and the replies of a consumer's ack, as a Rust handler would.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_actors::publish::RawPublisher;
+use tidings_actors::service::asks::{
+    AskingCall, Asks, NewRequest, Replies, Route, check_cell, check_topic, ticket_within,
+    wants_reply,
+};
 use tidings_actors::service::headers::of_emitted;
 use tidings_actors::telemetry::spans::PublishSpans;
-use tidings_api::EmittedEvent;
 use tidings_api::error_codes;
+use tidings_api::{
+    AskRequest, AskedEvent, EmittedEvent, ReplyLaterRequest, ReportedOutcome, TicketReplyRequest,
+};
 use tidings_core::error::PublishError;
-use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::{Consumer, LeasedEvent};
 use tidings_schema::CheckedEvents;
+use tidings_types::ask::answers_type;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::layout::reply;
+use tidings_types::layout::reply::Reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
+use tidings_types::ticket::Ticket;
+use tokio::task::coop::consume_budget;
 
 use crate::caller::{Action, Caller};
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{json_problem, read_one};
 use crate::problem::Problem;
 
-/// The checked events of one ack.
+/// The handler call that an ack ends.
+#[derive(Clone, Copy)]
+pub(crate) struct HandlerCall<'a> {
+    pub(crate) node: &'a NodeHandle,
+    pub(crate) caller: &'a Caller,
+    pub(crate) consumer: &'a Consumer,
+    /// The handled event.
+    pub(crate) cause: &'a LeasedEvent,
+}
+
+/// The checked events, asks and replies of one ack.
 #[derive(Debug, Default)]
 pub(crate) struct Emitted {
     /// One section for each topic, and another one for its scheduled events.
     sections: BTreeMap<(TopicName, EventTiming), RecordsBuilder>,
-    /// The section of the reply.
-    reply: Option<Bytes>,
-    /// The source of the ids of emitted events, which the first event sets.
+    asks: Asks,
+    replies: Replies,
+    /// The topics to which the caller is known to be allowed to publish.
+    allowed_topics: BTreeSet<TopicName>,
+    /// The source of the ids of emitted events, which the first event or ask sets.
     ids: Option<DerivedIds>,
     pub(crate) warnings: BTreeSet<String>,
 }
 
-/// Whether a caller would get the reply of this group. The answer for an event that is given up is its error.
-pub(crate) fn wants_reply(delivery: &Delivery, group: &GroupName) -> bool {
-    delivery.given_up.is_none() && reply::is_wanted(&delivery.event, group.as_str())
-}
-
 impl Emitted {
-    /// Sets the reply, if it is wanted. It must come before the events, whose check of the size includes it.
-    pub(crate) fn reply(
+    /// Checks and encodes the parts of an ack. It changes nothing in the cluster.
+    pub(crate) async fn of(ack: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Self, Problem> {
+        let mut emitted = Self::default();
+        if let Some(json) = &ack.reply {
+            emitted.reply(json, call).map_err(|it| call.blame(it, "the reply"))?;
+        }
+        if let Some(later) = &ack.reply_later {
+            emitted.reply_later(later, call).map_err(|it| call.blame(it, "reply_later"))?;
+        }
+        for (number, reply) in (1..).zip(&ack.ticket_replies) {
+            // Thousands of brief checks in a row would hold up the thread.
+            consume_budget().await;
+            let replied = emitted.reply_to_ticket(reply, call);
+            replied.map_err(|it| call.blame(it, &format!("ticket reply {number}")))?;
+        }
+        // A request keeps its place among the emitted events, because both can have the same key.
+        let place = |ask: &AskRequest| ask.n_emitted_before.unwrap_or(ack.emit.len());
+        let mut asks: Vec<(usize, &AskRequest)> = (1..).zip(&ack.asks).collect();
+        asks.sort_by_key(|&(_, ask)| place(ask));
+        let mut asks = asks.into_iter().peekable();
+        for n_emitted in 0..=ack.emit.len() {
+            while let Some(&(number, ask)) = asks.peek()
+                && place(ask) <= n_emitted
+            {
+                asks.next();
+                let asked = emitted.ask(ask, call).await;
+                asked.map_err(|it| call.blame(it, &format!("ask {number}")))?;
+            }
+            if let Some(json) = ack.emit.get(n_emitted) {
+                consume_budget().await;
+                let pushed = emitted.emit(json, call).await;
+                pushed.map_err(|it| call.blame(it, &format!("emit {}", n_emitted + 1)))?;
+            }
+        }
+        if let Some((number, _)) = asks.next() {
+            let problem = bad_ask("n_emitted_before exceeds the length of emit");
+            return Err(call.blame(problem, &format!("ask {number}")));
+        }
+        Ok(emitted)
+    }
+
+    /// Sets the reply to the handled event, if it is wanted.
+    fn reply(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
+        let delivery = &call.cause.delivery;
+        if !wants_reply(delivery, call.group()) {
+            return Ok(());
+        }
+        let position = TopicOffset::new(delivery.topic, delivery.offset);
+        self.push_reply(&Reply::Now { position, json: json.get().into() }, call)
+    }
+
+    /// Keeps the handled event open, if a reply is wanted.
+    fn reply_later(
         &mut self,
-        json: &RawValue,
-        consumer: &Consumer,
-        request: &LeasedEvent,
+        later: &ReplyLaterRequest,
+        call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        let LeasedEvent { topic, delivery, .. } = request;
-        if wants_reply(delivery, &consumer.group) {
-            let position = TopicOffset::new(delivery.topic, delivery.offset);
-            let json = json.get().as_bytes();
-            self.reply =
-                Some(reply::section(&delivery.event, position, json).map_err(|error| {
-                    let detail = format!("{topic}@{}: {error}", delivery.offset);
-                    Problem::new(error_codes::BODY_TOO_LARGE, detail)
-                })?);
+        let groups = later.groups.iter().map(|name| GroupName::new(name.as_str()));
+        let groups = groups.collect::<Result<Vec<_>, _>>().map_err(bad_ticket)?;
+        let within = Duration::from_millis(later.within_ms);
+        match ticket_within(within, &call.cause.delivery, call.group(), call.node.cell_number()) {
+            Some(ticket) => self.push_reply(&Reply::Later { ticket, groups }, call),
+            None => Ok(()),
+        }
+    }
+
+    fn reply_to_ticket(
+        &mut self,
+        TicketReplyRequest { ticket, reply }: &TicketReplyRequest,
+        call: HandlerCall<'_>,
+    ) -> Result<(), Problem> {
+        let dropped = match own_ticket(ticket, call.node.cell_number()) {
+            Ok(None) => return Ok(()),
+            Ok(Some(ticket)) if !ticket.is_expired(call.node.wall_ms()) => {
+                return self
+                    .push_reply(&Reply::ToTicket { ticket, json: reply.get().into() }, call);
+            }
+            Ok(Some(_)) => "the ticket has expired".to_owned(),
+            // A reaction to a dead letter is not repeated, so its other effects would be lost.
+            Err(problem) if call.is_reaction() => problem.detail().to_owned(),
+            Err(problem) => return Err(problem),
+        };
+        self.warnings
+            .insert(format!("{} has dropped a reply to a ticket: {dropped}", call.group()));
+        Ok(())
+    }
+
+    fn push_reply(&mut self, reply: &Reply, call: HandlerCall<'_>) -> Result<(), Problem> {
+        self.replies.push(reply, &call.cause.delivery)?;
+        self.check_size(call)
+    }
+
+    async fn ask(&mut self, ask: &AskRequest, call: HandlerCall<'_>) -> Result<(), Problem> {
+        let plan = &call.consumer.plan;
+        if plan.state_version.is_none() {
+            return Err(bad_ask("only a stateful service can ask; set plan.state_version"));
+        }
+        if call.is_reaction() {
+            return Err(bad_ask("a reaction to a dead letter cannot ask"));
+        }
+        let request_type = match (&ask.kind, ask.requests.first()) {
+            (Some(kind), _) => kind.clone(),
+            (None, Some(first)) => read_asked(first)?.kind,
+            (None, None) => return Err(bad_ask("an ask without requests needs a type")),
+        };
+        let kind = answers_type(&request_type);
+        if !plan.handles(&kind) {
+            return Err(bad_ask(format!("the plan has no handler for the type {kind}")));
+        }
+        let propagated = call.propagated();
+        let ids = self.ids.get_or_insert_with(|| call.derived_ids());
+        let timeout = Duration::from_millis(ask.timeout_ms);
+        self.asks.begin(&request_type, timeout, ids, &call.asking(&propagated))?;
+        if let Some(context) = &ask.context {
+            self.asks.set_context(context.get().as_bytes().to_vec())?;
+        }
+        for (number, json) in (1..).zip(&ask.requests) {
+            consume_budget().await;
+            let pushed = self.request(json, call).await;
+            pushed.map_err(|it| it.at_part(&format!("request {number}")))?;
+        }
+        self.check_size(call)
+    }
+
+    /// Adds a request to the ask that has begun last.
+    async fn request(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
+        let parser = || Ok((read_asked(json)?, without_group(json)?));
+        let (AskedEvent { group, topic, .. }, event) =
+            call.caller.parse(call.node, json.get().len(), parser).await?;
+        self.allow(&topic, call).await?;
+        check_topic(call.node, &topic)?;
+        self.push(&event, topic, Some(&group), call).await
+    }
+
+    async fn emit(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
+        let EmittedEvent { topic } =
+            serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
+        self.allow(&topic, call).await?;
+        self.push(json.get(), topic, None, call).await
+    }
+
+    /// Checks the permission for a topic. This comes first, because the errors of a schema are only for callers that
+    /// may publish to its topic.
+    async fn allow(&mut self, topic: &TopicName, call: HandlerCall<'_>) -> Result<(), Problem> {
+        if !self.allowed_topics.contains(topic) {
+            call.caller.check(call.node, Action::Publish(topic.clone())).await?;
+            self.allowed_topics.insert(topic.clone());
         }
         Ok(())
     }
 
-    /// Adds an event that a consumer emits while it handles `cause`.
-    pub(crate) async fn push(
+    /// Adds an event to an [allowed](Self::allow) topic. With an `asked` group, the event is a request of the last ask.
+    async fn push(
         &mut self,
-        json: &RawValue,
-        consumer: &Consumer,
-        cause: &LeasedEvent,
-        node: &NodeHandle,
-        caller: &Caller,
+        json: &str,
+        topic: TopicName,
+        asked: Option<&GroupName>,
+        call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        let Consumer { group, plan, .. } = consumer;
-        let EmittedEvent { topic } =
-            serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
-        // The errors of a schema are only for callers that may publish to its topic.
-        if self.sections.keys().all(|(allowed, _)| *allowed != topic) {
-            caller.check(node, Action::Publish(topic.clone())).await?;
-        }
+        let HandlerCall { node, caller, cause, .. } = call;
         let publisher = node.publisher();
-        let request =
-            caller.parse(node, json.get().len(), || read_one(json.get().as_bytes())).await?;
+        let request = caller.parse(node, json.len(), || read_one(json.as_bytes())).await?;
         let now_ms = publisher.wall_ms();
         let mut id = [0; ID_BYTES];
         let delay_ms = request.appended_ms(now_ms)? - now_ms;
-        let first = || {
-            let ids = DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
-            if cause.delivery.given_up.is_some() { ids.for_dead_letter() } else { ids }
-        };
-        let id = self.ids.get_or_insert_with(first).make(topic.as_str(), request.kind(), &mut id);
+        let ids = self.ids.get_or_insert_with(|| call.derived_ids());
+        let id = ids.make(topic.as_str(), request.kind(), &mut id);
         let mut event = request.as_new(id, now_ms);
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
@@ -103,24 +239,38 @@ impl Emitted {
         checked.set_keys(std::slice::from_mut(&mut event));
         self.warnings.extend(warnings(&checked));
         // The inherited headers depend on the key, which may come from the schema.
-        let propagated: Vec<_> = plan.propagated.iter().map(String::as_str).collect();
-        let headers = of_emitted(&event, delay_ms, &cause.delivery, group.as_str(), &propagated)
-            .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
+        let propagated = call.propagated();
+        let is_delayed = request.deliver_at.is_some();
+        let headers = if let Some(group) = asked {
+            let has_chosen_id = request.id.is_some();
+            let new = NewRequest { group, topic: &topic, event, has_chosen_id, is_delayed };
+            let n_emitted_bytes = self.n_bytes();
+            match self.asks.push(&new, n_emitted_bytes, &call.asking(&propagated))? {
+                Route::Direct { headers } => headers,
+                Route::Queued => return self.check_size(call),
+            }
+        } else {
+            of_emitted(&event, delay_ms, &cause.delivery, call.group(), &propagated)
+                .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?
+        };
         let event = NewEvent { headers: &headers, ..event };
         event.check()?;
         let spans = PublishSpans::start(|| topic.to_string(), &[event]);
         let event = spans.traced_one(&event);
 
-        let timing = EventTiming::of(request.deliver_at.is_some());
+        let timing = EventTiming::of(is_delayed);
         let section = self.sections.entry((topic, timing));
         let section = section.or_insert_with(|| RecordsBuilder::with_capacity(0));
         if timing == EventTiming::Scheduled {
             section.mark_scheduled();
         }
         section.push_with(&event, request.duplicate_check());
+        self.check_size(call)
+    }
+
+    fn check_size(&self, call: HandlerCall<'_>) -> Result<(), Problem> {
         // A dead letter is stored in one transaction with the events of its reaction.
-        let dead_letter =
-            cause.delivery.given_up.as_ref().map(|_| cause.delivery.event.encoded_bytes());
+        let dead_letter = call.is_reaction().then(|| call.cause.delivery.event.encoded_bytes());
         let n_bytes = self.n_bytes() + dead_letter.unwrap_or_default();
         if n_bytes > TRANSACTION_BYTES_MAX {
             let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");
@@ -131,7 +281,7 @@ impl Emitted {
 
     pub(crate) fn n_bytes(&self) -> usize {
         let of_events: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
-        of_events + self.reply.as_ref().map_or(0, Bytes::len)
+        of_events + self.asks.n_bytes() + self.replies.n_bytes()
     }
 
     /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
@@ -142,9 +292,18 @@ impl Emitted {
         publisher: &RawPublisher,
         caller: &Caller,
     ) -> Result<Vec<Bytes>, Problem> {
+        // A queued request needs no room now, because the leader appends it when its topic has room.
+        let mut asked_topics = BTreeMap::new();
+        for name in self.asks.topics() {
+            let topic = publisher.topic_on_behalf_of(name, caller.credential()).await?;
+            publisher.add_publisher(topic, group.as_str());
+            asked_topics.insert(name.clone(), topic);
+        }
+        let id_of = |name: &TopicName| *asked_topics.get(name).expect("each topic was looked up");
+        let mut sealed = self.asks.seal(&cause.delivery, id_of);
+
         let n_bytes = self.sections.values().map(RecordsBuilder::n_bytes).sum();
         let emission = cause.delivery.emission(group.as_str(), n_bytes);
-        let mut sealed = Vec::new();
         for ((name, timing), section) in self.sections {
             let topic = publisher.topic_on_behalf_of(&name, caller.credential()).await?;
             // A reaction to a dead letter is not repeated, so its events would be lost.
@@ -158,7 +317,64 @@ impl Emitted {
             publisher.add_publisher(topic, group.as_str());
             sealed.push(section.finish_compressed(topic));
         }
-        sealed.extend(self.reply);
+        sealed.extend(self.replies.seal());
         Ok(sealed)
     }
+}
+
+impl<'a> HandlerCall<'a> {
+    fn group(self) -> &'a str {
+        self.consumer.group.as_str()
+    }
+
+    /// Whether the handler reacts to a dead letter.
+    fn is_reaction(self) -> bool {
+        self.cause.delivery.given_up.is_some()
+    }
+
+    fn derived_ids(self) -> DerivedIds {
+        let ids = DerivedIds::new(self.group(), &self.cause.topic, &self.cause.delivery.event);
+        if self.is_reaction() { ids.for_dead_letter() } else { ids }
+    }
+
+    fn propagated(self) -> Vec<&'a str> {
+        self.consumer.plan.propagated.iter().map(String::as_str).collect()
+    }
+
+    fn asking(self, propagated: &'a [&'a str]) -> AskingCall<'a> {
+        let now_ms = self.node.wall_ms();
+        AskingCall { group: self.group(), cause: &self.cause.delivery, propagated, now_ms }
+    }
+
+    /// Names a part of the ack as the place of a problem.
+    fn blame(self, problem: Problem, part: &str) -> Problem {
+        problem.at_part(&format!("{part} of {}@{}", self.cause.topic, self.cause.delivery.offset))
+    }
+}
+
+/// Parses a ticket that the cell with this number can answer; `None` for the void ticket.
+fn own_ticket(text: &str, cell: u16) -> Result<Option<Ticket>, Problem> {
+    let Some(ticket) = Ticket::parse(text).map_err(bad_ticket)? else { return Ok(None) };
+    check_cell(&ticket, cell).map_err(bad_ticket)?;
+    Ok(Some(ticket))
+}
+
+fn read_asked(request: &RawValue) -> Result<AskedEvent, Problem> {
+    serde_json::from_str(request.get()).map_err(|it| json_problem(&it))
+}
+
+/// The JSON of a request as that of an emitted event, whose parser refuses unknown fields. No payload changes.
+fn without_group(request: &RawValue) -> Result<String, Problem> {
+    let mut fields: BTreeMap<String, &RawValue> =
+        serde_json::from_str(request.get()).map_err(|it| json_problem(&it))?;
+    fields.remove("group");
+    Ok(serde_json::to_string(&fields).expect("it was read from JSON"))
+}
+
+fn bad_ticket(error: impl ToString) -> Problem {
+    Problem::new(error_codes::BAD_TICKET, error.to_string())
+}
+
+fn bad_ask(detail: impl Into<String>) -> Problem {
+    Problem::new(error_codes::BAD_ASK, detail)
 }

@@ -14,6 +14,8 @@ const MIB: usize = 1024 * KIB;
 pub const BODY_BYTES_MAX: usize = 3 * MIB;
 /// Largest body of a report. It has room for the most bytes that one handler may emit, in base64.
 pub const REPORT_BYTES_MAX: usize = 3 * MIB / 2;
+/// Largest body of a read of entries. It has room for a page of the longest names.
+pub const ENTRIES_REQUEST_BYTES_MAX: usize = 2 * MIB;
 /// Largest body of any other request to `/v1`.
 pub const COMMAND_BYTES_MAX: usize = MIB;
 /// Largest response that the leader sends to a client of another node.
@@ -63,13 +65,15 @@ pub const READ_EVENTS_FIRST: usize = 16;
 pub const READ_BYTES_AIM: usize = MIB;
 /// Most dead letters in one list.
 pub const DEAD_LETTERS_MAX: usize = 1_000;
-/// Keys or timers on one page by default.
+/// Keys, timers or entries on one page by default.
 pub const PAGE_KEYS_DEFAULT: usize = 100;
 /// Most keys or timers on one page.
 pub const PAGE_KEYS_MAX: usize = 1_000;
 
 /// Events that a client may ask for in one lease.
 pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
+/// The pages of answers in a lease end with the page that takes them beyond this size. The client reads the others.
+pub const LEASE_ANSWERS_BYTES_MAX: usize = MIB;
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
 /// The bytes of its credential's requests that a waiting request uses for each worker that it needs.

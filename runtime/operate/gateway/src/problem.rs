@@ -3,7 +3,9 @@
 use std::ops::Deref;
 
 use axum::response::{IntoResponse, Response};
+use tidings_actors::cluster::ReadStateError;
 use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::service::asks::BadAsk;
 use tidings_admin::error::{
     EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
     StateError,
@@ -17,6 +19,7 @@ use tidings_schema::{InvalidSchema, Refusal};
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
+use tidings_types::layout::reply::BadReply;
 use tidings_types::retry::RetryClass;
 use tidings_types::share::ShareExceeded;
 
@@ -92,6 +95,41 @@ impl From<Refusal> for Problem {
 impl From<&BadEvent> for Problem {
     fn from(error: &BadEvent) -> Self {
         Self::from(&PublishError::BadEvent(error.clone()))
+    }
+}
+
+impl From<BadReply> for Problem {
+    fn from(error: BadReply) -> Self {
+        let code = match error {
+            BadReply::TooLarge { .. } => error_codes::BODY_TOO_LARGE,
+            BadReply::TooManyGroups { .. } => error_codes::BAD_TICKET,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<BadAsk> for Problem {
+    fn from(error: BadAsk) -> Self {
+        match error {
+            BadAsk::Event(bad) => bad.into(),
+            BadAsk::Header { reason } => Self::new(error_codes::BAD_EVENT, reason),
+            error => Self::new(error_codes::BAD_ASK, error.to_string()),
+        }
+    }
+}
+
+impl From<ReadStateError> for Problem {
+    fn from(error: ReadStateError) -> Self {
+        let code = match error {
+            ReadStateError::NotStateful => error_codes::COMMAND_REFUSED,
+            ReadStateError::Forbidden => error_codes::FORBIDDEN,
+            ReadStateError::ForeignKey(_) => error_codes::FOREIGN_KEY,
+            ReadStateError::StaleRevision => error_codes::STALE_REVISION,
+            ReadStateError::AskGone => error_codes::ASK_GONE,
+            ReadStateError::BadQuery { .. } => error_codes::WRONG_SHAPE,
+            _ => error_codes::NOT_PROPOSED,
+        };
+        Self::new(code, error.to_string())
     }
 }
 

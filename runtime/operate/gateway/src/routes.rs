@@ -14,9 +14,9 @@ use tidings_http::routers::is_reserved;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
-    Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, erasures, events,
-    files, groups, leases, probes, publish, replies, reports, scheduled, schedules, schemas,
-    services, state, test_mode, topics,
+    Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
+    erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
+    schedules, schemas, services, state, test_mode, topics,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -60,6 +60,9 @@ handlers! {
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;
     Report: NodeOfLease, reports::report;
+    // The two reads of handlers catch up by themselves, and only if they must.
+    ReadAnswers: AnyNode, answers::read;
+    ReadEntries: AnyNode, entries::read;
     StopClient: AnyNode, leases::stop_client;
     ListTopics: UpToDateNode, topics::list;
     CreateTopic: UpToDateNode, topics::create;
@@ -186,8 +189,11 @@ impl Matched {
 
     /// Whether it only looks at the cluster, and is answered also without a leader.
     pub(crate) fn is_monitoring(self) -> bool {
-        self.route
-            .is_some_and(|it| it.method() == Method::GET && handler_of(it).0 == AnsweredBy::AnyNode)
+        self.route.is_some_and(|it| {
+            it.method() == Method::GET
+                && it.permission() != Permission::KeyReader
+                && handler_of(it).0 == AnsweredBy::AnyNode
+        })
     }
 
     /// The segment of the path for a parameter such as `{group}`. It is empty, and so no name, if there is none.

@@ -74,11 +74,18 @@ pub(crate) struct Call<'a> {
     pub(crate) path: &'a str,
     /// The content type and the content.
     pub(crate) body: Option<(&'a str, Bytes)>,
+    /// Whether it changes nothing, so that it can be repeated.
+    pub(crate) is_read: bool,
 }
 
 impl<'a> Call<'a> {
     pub(crate) fn of<T>(request: &'a tidings_api::Request<T>) -> Self {
-        Self { method: request.method.clone(), path: &request.path, body: request.body.clone() }
+        Self {
+            method: request.method.clone(),
+            path: &request.path,
+            body: request.body.clone(),
+            is_read: request.is_read(),
+        }
     }
 }
 
@@ -123,7 +130,7 @@ impl Connection {
 
     /// Sends a GET request, and waits up to 10 s for the response.
     pub async fn get(&mut self, path: &str) -> Result<Response, ClientError> {
-        let call = Call { method: Method::GET, path, body: None };
+        let call = Call { method: Method::GET, path, body: None, is_read: true };
         self.send(&call, RESPONSE_TIMEOUT).await
     }
 
@@ -135,7 +142,8 @@ impl Connection {
         body: impl Into<Bytes>,
     ) -> Result<Response, ClientError> {
         let body = Some((content_type, body.into()));
-        self.send(&Call { method: Method::POST, path, body }, RESPONSE_TIMEOUT).await
+        self.send(&Call { method: Method::POST, path, body, is_read: false }, RESPONSE_TIMEOUT)
+            .await
     }
 
     /// Whether the node responds and says that it is ready.

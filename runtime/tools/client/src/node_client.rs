@@ -126,17 +126,16 @@ impl NodeClient {
         for (idx, server) in in_turn.take(servers.len()) {
             let left = deadline.saturating_duration_since(Instant::now());
             // A request that may be repeated leaves time for the other nodes.
-            let wait_max = if call.method.is_safe() { left / n_left } else { left };
+            let wait_max = if call.is_read { left / n_left } else { left };
             n_left -= 1;
             // A suspended node accepts connections, and a change must not be sent twice.
-            let must_probe =
-                n_left > 0 && !call.method.is_safe() && !has_answered.load(Ordering::Relaxed);
+            let must_probe = n_left > 0 && !call.is_read && !has_answered.load(Ordering::Relaxed);
             if must_probe && let Err(error) = self.probe(server).await {
                 failed.push(error);
                 continue;
             }
             match self.send_to(server, &call, wait_max).await {
-                Err(error) if n_left > 0 && can_ask_another(&call.method, &error) => {
+                Err(error) if n_left > 0 && can_ask_another(call.is_read, &error) => {
                     failed.push(error);
                 }
                 Err(ClientError::Unreachable { reason, .. }) => {
@@ -163,7 +162,8 @@ impl NodeClient {
 
     /// Fails if the node does not answer at all.
     async fn probe(&self, server: &Server) -> Result<(), ClientError> {
-        let call = Call { method: Method::GET, path: Route::Livez.pattern(), body: None };
+        let call =
+            Call { method: Method::GET, path: Route::Livez.pattern(), body: None, is_read: true };
         match self.send_to(server, &call, PROBE_TIMEOUT).await {
             Err(error @ (ClientError::TimedOut { .. } | ClientError::Unreachable { .. })) => {
                 Err(error)
@@ -205,14 +205,14 @@ impl Server {
 }
 
 /// Whether the next node may be asked after a node has failed with this error.
-fn can_ask_another(method: &Method, error: &ClientError) -> bool {
+fn can_ask_another(is_read: bool, error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
         // The node is starting or stopping, or has no leader: nothing was changed.
         ClientError::Refused(problem) => {
             problem.status == 503 && problem.retry == RetryAdvice::Same
         }
-        ClientError::TimedOut { .. } | ClientError::Lost { .. } => method.is_safe(),
+        ClientError::TimedOut { .. } | ClientError::Lost { .. } => is_read,
         ClientError::NotUnderstood { .. } => false,
     }
 }
@@ -237,8 +237,8 @@ mod tests {
             (lost, false, true),
             (unknown, false, false),
         ] {
-            assert_eq!(can_ask_another(&Method::POST, &error), may_publish, "{error}");
-            assert_eq!(can_ask_another(&Method::GET, &error), may_read, "{error}");
+            assert_eq!(can_ask_another(false, &error), may_publish, "{error}");
+            assert_eq!(can_ask_another(true, &error), may_read, "{error}");
         }
     }
 }

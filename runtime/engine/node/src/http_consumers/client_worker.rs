@@ -150,7 +150,7 @@ impl ClientWorker {
                 Err(ending) => Step::Decided(ending),
             };
             is_blocked = match &step {
-                Step::Decided(ending) => !ending.result.is_success() || ending.row.is_some(),
+                Step::Decided(ending) => !ending.result.is_success() || ending.change.is_some(),
                 step => matches!(step, Step::Released),
             };
             position += 1;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
+use tidings_types::ask::is_answers_type;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
@@ -40,8 +41,8 @@ pub struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedHandler {
     pub topics: BTreeSet<TopicPattern>,
-    /// The event types that it takes. Without types, it takes the events that no other handler takes. Timers need their
-    /// type, but no topic.
+    /// The event types that it takes. Without types, it takes the events that no other handler takes. Timers and answers
+    /// need their type, but no topic.
     pub types: BTreeSet<String>,
     pub policy: HandlerPolicy,
     pub is_batched: bool,
@@ -51,7 +52,17 @@ pub struct PlannedHandler {
 
 impl Plan {
     pub fn handles_timers(&self) -> bool {
-        self.handlers.iter().any(|handler| handler.types.contains(TIMER_TYPE))
+        self.handles(TIMER_TYPE)
+    }
+
+    /// Whether a handler names this type.
+    pub fn handles(&self, kind: &str) -> bool {
+        self.handlers.iter().any(|handler| handler.types.contains(kind))
+    }
+
+    /// Whether the leader appends the events of this type to the timer topic of their group. Their handler has no topic.
+    pub fn is_fired(kind: &str) -> bool {
+        kind == TIMER_TYPE || is_answers_type(kind)
     }
 
     /// The topics that it names without a pattern.
@@ -102,13 +113,15 @@ impl Plan {
         };
         let reads = |handler: &&PlannedHandler| handler.topics.iter().any(matches);
         let mut of_type = self.handlers.iter().filter(|handler| handler.types.contains(kind));
-        // No publisher can forge a timer, because internal topics are closed.
+        // No publisher can forge a timer or an answer, because internal topics are closed.
+        let is_fired = Self::is_fired(kind);
         let takes =
-            |it: &&PlannedHandler| if kind == TIMER_TYPE { topic.is_internal() } else { reads(it) };
+            |it: &&PlannedHandler| if is_fired { topic.is_timer_topic() } else { reads(it) };
         if let Some(handler) = of_type.clone().find(takes) {
             return Ok(handler);
         }
-        if self.ignored.contains(kind) || kind == TIMER_TYPE {
+        let is_forged = is_fired && !topic.is_timer_topic();
+        if self.ignored.contains(kind) || kind == TIMER_TYPE || is_forged {
             return Err(DeliveryResult::Ignored);
         }
         if let Some(catch_all) = self.handlers.iter().filter(reads).find(|it| it.types.is_empty()) {
@@ -143,9 +156,11 @@ impl PlannedHandler {
     fn filters(&self) -> impl Iterator<Item = EventFilter> {
         let kinds =
             self.types.iter().map(String::as_str).chain(self.types.is_empty().then_some(ANY_TYPE));
-        kinds.flat_map(|kind| match kind {
-            TIMER_TYPE => vec![EventFilter::of_type(kind)],
-            _ => self.topics.iter().map(|topic| EventFilter::new(topic.clone(), kind)).collect(),
+        kinds.flat_map(|kind| {
+            if Plan::is_fired(kind) {
+                return vec![EventFilter::of_type(kind)];
+            }
+            self.topics.iter().map(|topic| EventFilter::new(topic.clone(), kind)).collect()
         })
     }
 }

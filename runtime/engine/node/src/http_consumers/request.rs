@@ -133,7 +133,7 @@ pub enum Outcome {
 /// The effects of a success, which are stored in one transaction with its ack.
 #[derive(Debug, Default)]
 pub struct Ack {
-    /// The emitted events, as records sections.
+    /// The asks, the emitted events and the replies, as records sections.
     pub emitted: Vec<Bytes>,
     /// The new state as JSON; `None` if it is unchanged or deleted.
     pub state: Option<Bytes>,

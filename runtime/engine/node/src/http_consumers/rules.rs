@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::ask::is_answers_type;
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
@@ -18,7 +19,7 @@ use tidings_types::name::TopicName;
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
 use crate::http_consumers::request::{Ack, Consumer, Outcome};
-use crate::http_consumers::run::Ending;
+use crate::http_consumers::run::{Ending, KeyChange};
 
 /// The rules for the events of one worker.
 #[derive(Clone, Copy)]
@@ -48,14 +49,16 @@ impl Rules<'_> {
                 Err(Ending::new(DeliveryResult::Reacted(Vec::new())))
             };
         }
-        if self.consumer.group.is_timer_topic(&topic) {
+        // No handler can cancel answers, so they need no row and can follow other events of their key.
+        if self.consumer.group.is_timer_topic(&topic) && !is_answers_type(event.kind()) {
             // An earlier handler may cancel the timer, so it waits for the next batch.
             let Some(mut row) = row.cloned() else {
                 return Err(Ending::new(DeliveryResult::NotStarted));
             };
             take_fired(&mut row, delivery).map_err(Ending::new)?;
             if event.is_kind(EXPIRY_TYPE) {
-                return Err(Ending { result: DeliveryResult::Done, row: Some(Bytes::new()) });
+                let change = Some(KeyChange::default());
+                return Err(Ending { result: DeliveryResult::Done, change });
             }
         }
         handler.and_then(|_| self.check_state(delivery, row)).map_err(Ending::new)?;
@@ -84,19 +87,14 @@ impl Rules<'_> {
         }
         let policy = || self.policy_of(delivery);
         let result = match outcome {
-            Outcome::Ack(ack) => match self.new_row(delivery, ack) {
-                Ok((emitted, row)) if emitted.is_empty() => {
-                    return Ending { result: DeliveryResult::Done, row };
-                }
-                Ok((emitted, row)) => {
-                    return Ending { result: DeliveryResult::DoneEmitting(emitted), row };
-                }
+            Outcome::Ack(ack) => match self.succeed(delivery, ack) {
+                Ok(ending) => return ending,
                 Err(error) => policy().unstorable(delivery, error),
             },
             Outcome::Skip(reason) => {
                 // A timer ends with its event.
-                let row = self.new_row(delivery, Ack::default()).ok().and_then(|(_, row)| row);
-                return Ending { result: DeliveryResult::Skipped { reason }, row };
+                let change = self.succeed(delivery, Ack::default()).ok().and_then(|it| it.change);
+                return Ending { result: DeliveryResult::Skipped { reason }, change };
             }
             Outcome::Retry(error) => policy().failed(delivery, FailureClass::Error, error),
             Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
@@ -112,12 +110,18 @@ impl Rules<'_> {
         Ending::new(result)
     }
 
-    /// The emitted events of a success, and its row if that has changed. The error says why they cannot be stored.
-    fn new_row(self, delivery: &Delivery, ack: Ack) -> Result<(Vec<Bytes>, Option<Bytes>), String> {
+    /// The ending of a success. The error says why its effects cannot be stored.
+    fn succeed(self, delivery: &Delivery, ack: Ack) -> Result<Ending, String> {
         let Ack { emitted, state, edits } = ack;
+        let n_emitted_bytes = emitted_bytes(&emitted);
+        let result = if emitted.is_empty() {
+            DeliveryResult::Done
+        } else {
+            DeliveryResult::DoneEmitting(emitted)
+        };
         let Consumer { group, plan, .. } = self.consumer;
         let Some(version) = plan.state_version.filter(|_| delivery.row.is_some()) else {
-            return Ok((emitted, None));
+            return Ok(Ending::new(result));
         };
         let seen = row_of(delivery);
         let mut row = seen.clone();
@@ -135,18 +139,19 @@ impl Rules<'_> {
                 row.state.len()
             ));
         }
-        edits.apply(&mut row, || {
+        let entries = edits.apply(&mut row, || {
             let topic = self.parts.publisher.topic_name(delivery.topic);
             let topic = topic.as_ref().map_or("", TopicName::shown);
             timer_token(group.as_str(), topic, &delivery.event)
         })?;
-        let n_bytes = row.n_bytes() + emitted_bytes(&emitted);
+        let n_bytes = row.n_bytes() + entries.n_bytes() + n_emitted_bytes;
         if n_bytes > TRANSACTION_BYTES_MAX {
+            let with_entries = if entries.is_empty() { "" } else { ", the written entries" };
             return Err(format!(
-                "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
+                "the new state{with_entries} and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
             ));
         }
-        Ok((emitted, row.replacing(&seen)))
+        Ok(Ending { result, change: row.replacing(&seen).map(|row| KeyChange { row, entries }) })
     }
 
     /// Judges a failure by the policy of the event's handler.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{BatchReport, Delivery, DeliveryResult, WorkerBatches};
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::offset::TopicOffset;
 
 /// A batch and the outcomes that wait for their turn. `O` is the outcome of a client.
@@ -33,18 +34,26 @@ pub(super) enum Step<O> {
     Released,
 }
 
-/// The result of an event, and the new row of its key.
+/// The result of an event, and the change of its key.
 #[derive(Debug)]
 pub(super) struct Ending {
     pub(super) result: DeliveryResult,
-    /// `None` if the row stays as it is.
-    pub(super) row: Option<Bytes>,
+    /// `None` if the key stays as it is.
+    pub(super) change: Option<KeyChange>,
+}
+
+/// The new row of a key, and the writes of its entries.
+#[derive(Debug, Default)]
+pub(super) struct KeyChange {
+    /// An empty row deletes the key with its entries.
+    pub(super) row: Bytes,
+    pub(super) entries: EntryWrites,
 }
 
 impl Ending {
-    /// An ending that changes no row.
+    /// An ending that leaves its key as it is.
     pub(super) const fn new(result: DeliveryResult) -> Self {
-        Self { result, row: None }
+        Self { result, change: None }
     }
 }
 
@@ -86,7 +95,7 @@ impl<O> Run<O> {
                 .is_some_and(|next| TopicOffset::new(next.topic, next.offset) == *event)
             {
                 let delivery = self.batches.next(self.clock, true).expect("it can start");
-                let Ending { result, row } = match step {
+                let Ending { result, change } = match step {
                     Step::Reported(outcome, duration) => {
                         self.clock += duration;
                         end(position, &delivery, outcome)
@@ -94,7 +103,9 @@ impl<O> Run<O> {
                     Step::Decided(ending) => ending,
                     Step::Leased | Step::Released => Ending::new(DeliveryResult::NotStarted),
                 };
-                row.into_iter().for_each(|row| self.batches.change_row(row));
+                if let Some(KeyChange { row, entries }) = change {
+                    self.batches.change_row(row, entries);
+                }
                 self.batches.finish(result, self.clock);
             }
         }

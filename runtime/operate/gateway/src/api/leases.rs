@@ -1,20 +1,24 @@
 //! Consumers in any language ask for events and stop: `POST /v1/groups/{group}/lease` and `POST /v1/clients/{client}`.
 
 use axum::http::header::USER_AGENT;
+use tidings_actors::service::asks::wants_reply;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{
-    CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo, LeasedStateInfo,
+    AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo,
+    LeasedStateInfo, revision_text,
 };
 use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
+use tidings_types::layout::reply::ticket_of;
 use tidings_types::layout::row::Row;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 use tidings_types::share::Share;
 use tokio::time::sleep;
 
+use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
 use crate::caller::{Action, Caller};
 use crate::consumer::{client_id, consumer, terms};
-use crate::emit::wants_reply;
 use crate::forward::Forwardable;
 use crate::limits::{
     BODIES_BYTES_MAX, COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, WORKER_BYTES,
@@ -45,7 +49,10 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
             wait(&api, &caller, &consumer, body.crash.as_ref(), terms, Hosting::ThisNode).await?;
     }
     let Grant { instance, is_catching_up, lease } = granted?;
-    let events = lease.iter().flat_map(|lease| &lease.events);
+    let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
+    let mut pages = FirstPages::read(api.handle(), &caller, &consumer.group, events).await;
+    let cell = api.handle().cell_number();
+    let events = events.iter().enumerate();
     let info = LeaseInfo {
         instance: instance.to_string(),
         group: consumer.group.to_string(),
@@ -53,7 +60,9 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         is_catching_up,
         lease: lease.as_ref().map(|lease| lease.id.to_string()),
         expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
-        events: events.map(|event| describe(event, &consumer)).collect(),
+        events: events
+            .map(|(idx, event)| describe(event, &consumer, cell, pages.take(idx)))
+            .collect(),
     };
     // The type in the route table cannot borrow.
     cleared(clearance, ok_cleared(clearance, &info)?)
@@ -111,15 +120,19 @@ async fn wait(
 fn describe<'a>(
     event: &'a LeasedEvent,
     Consumer { group, plan, .. }: &Consumer,
+    cell: u16,
+    answers: Option<AnswerPage>,
 ) -> LeasedEventInfo<'a> {
     let LeasedEvent { topic, delivery, row, worker, .. } = event;
-    let state = |(row, newest): (&Row, u32)| {
-        if row.state.is_empty() {
-            LeasedStateInfo { version: newest, value: None }
-        } else {
-            LeasedStateInfo { version: row.version, value: serde_json::from_slice(&row.state).ok() }
-        }
+    let state = |(row, newest): (&Row, u32)| LeasedStateInfo {
+        version: if row.state.is_empty() { newest } else { row.version },
+        value: serde_json::from_slice(&row.state).ok(),
+        revision: row.revision.map(revision_text),
+        maps: row.maps.iter().map(|map| (map.name.clone(), map.n_entries)).collect(),
     };
+    let wants_reply = wants_reply(delivery, group.as_str());
+    let position = TopicOffset::new(delivery.topic, delivery.offset);
+    let ticket = ticket_of(&delivery.event, position, group.as_str(), cell).filter(|_| wants_reply);
     LeasedEventInfo {
         topic,
         attempt: delivery.attempt,
@@ -130,7 +143,10 @@ fn describe<'a>(
             .given_up
             .as_ref()
             .map(|it| GivenUpInfo { reason: it.reason.into(), error: it.message.clone() }),
-        wants_reply: wants_reply(delivery, group),
+        wants_reply,
+        ticket: ticket.map(|(ticket, _)| ticket.to_string()),
+        asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
+        answers,
         event: EventInfo::new(delivery.offset, &delivery.event),
     }
 }

@@ -120,10 +120,12 @@ impl ReplyWait {
             let detail = format!("no group {group} reads the topic {topic}; nothing was stored");
             return Err(Problem::new(error_codes::NOT_FOUND, detail));
         }
-        let address =
-            ReplyAddress { group: group.as_str(), caller: credential.map(CredentialName::as_str) };
-        event
-            .ask(address, || api.publisher().new_id(node.wall_ms(), &mut [0; ID_BYTES]).to_owned());
+        // The deadline of a ticket counts from this time, so a wrong clock of a new node must not set it.
+        let asked_ms =
+            Box::pin(node.agreed_wall_ms()).await.map_err(|_| PublishError::Unavailable)?;
+        let caller = credential.map(CredentialName::as_str);
+        let address = ReplyAddress { group: group.as_str(), caller, asked_ms, ask: None };
+        event.ask(address, || api.publisher().new_id(asked_ms, &mut [0; ID_BYTES]).to_owned());
         Ok(Some(wait))
     }
 
@@ -178,6 +180,7 @@ impl ReplyWait {
             Some(Answer::DeadLetter(why)) => {
                 (RequestOutcome::DeadLetter, None, Some(why.to_string()))
             }
+            Some(Answer::Expired) => (RequestOutcome::Expired, None, None),
             Some(Answer::Unavailable) => unavailable(UNAVAILABLE),
             None => (RequestOutcome::Pending, None, None),
         };

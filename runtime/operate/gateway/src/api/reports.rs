@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde_json::value::RawValue;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
@@ -14,14 +15,14 @@ use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, Re
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome,
 };
+use tidings_types::layout::entries::Entry;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::seam::millis;
-use tokio::task::coop::consume_budget;
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
-use crate::emit::Emitted;
+use crate::emit::{Emitted, HandlerCall};
 use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
 use crate::problem::Problem;
 
@@ -91,7 +92,9 @@ async fn check_report<'a>(
         };
         let (idx, event) =
             unreported.remove(unreported.iter().rposition(is_it).ok_or_else(unknown)?);
-        let emitted = check_outcome(&body, api, caller, &lease.consumer, event).await;
+        let call =
+            HandlerCall { node: api.handle(), caller, consumer: &lease.consumer, cause: event };
+        let emitted = check_outcome(&body, call).await;
         match &emitted {
             Ok(emitted) => n_bytes += emitted.n_bytes(),
             Err(problem)
@@ -115,32 +118,20 @@ fn is_fault_of_handler(problem: &Problem) -> bool {
 
 /// Whether the ack breaks a fixed limit or rule. A permission or a schema may change before the next attempt.
 fn is_unstorable(problem: &Problem) -> bool {
-    [error_codes::BAD_EVENT, error_codes::BATCH_TOO_LARGE, error_codes::BODY_TOO_LARGE]
-        .contains(&problem.code())
+    [
+        error_codes::BAD_EVENT,
+        error_codes::BATCH_TOO_LARGE,
+        error_codes::BODY_TOO_LARGE,
+        error_codes::BAD_TICKET,
+        error_codes::BAD_ASK,
+    ]
+    .contains(&problem.code())
 }
 
-/// Checks one outcome, and encodes its reply and its emitted events.
-async fn check_outcome(
-    body: &ReportedOutcome,
-    api: &Api,
-    caller: &Caller,
-    consumer: &Consumer,
-    cause: &LeasedEvent,
-) -> Result<Emitted, Problem> {
-    check_fields(body, consumer, cause)?;
-    let mut emitted = Emitted::default();
-    if let Some(reply) = &body.reply {
-        emitted.reply(reply, consumer, cause)?;
-    }
-    for (number, event) in (1..).zip(&body.emit) {
-        // Thousands of brief checks in a row would hold up the thread.
-        consume_budget().await;
-        let pushed = emitted.push(event, consumer, cause, api.handle(), caller).await;
-        pushed.map_err(|it| {
-            it.at_part(&format!("emit {number} of {}@{}", body.topic, body.offset))
-        })?;
-    }
-    Ok(emitted)
+/// Checks one outcome, and encodes its emitted events, its asks and its replies.
+async fn check_outcome(body: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Emitted, Problem> {
+    check_fields(body, call.consumer, call.cause)?;
+    Emitted::of(body, call).await
 }
 
 /// Checks that the fields fit the outcome and the plan.
@@ -153,8 +144,9 @@ fn check_fields(
     within("delay_ms", body.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
     // A handler may cancel all timers and set as many new timers.
     within("the length of timers", body.timers.len() as u64, 0..=2 * KEY_TIMERS_MAX as u64)?;
-    let has_effects = !body.emit.is_empty() || body.reply.is_some() || body.changes_state();
     let sets_timer = body.timers.values().any(Option::is_some);
+    let sets_and_removes =
+        body.maps.values().any(|map| map.remove.iter().any(|name| map.set.contains_key(name)));
     let mistakes = [
         (
             body.delay_ms.is_some() && body.outcome != OutcomeKind::Retry,
@@ -165,21 +157,26 @@ fn check_fields(
             "the outcome overdue needs plan.workers",
         ),
         (
-            has_effects && body.outcome != OutcomeKind::Ack,
-            "only an ack can have emit, reply, state or timers",
+            body.has_effects() && body.outcome != OutcomeKind::Ack,
+            "only an ack can have emit, replies, asks, state, timers or maps",
         ),
         (
             body.changes_state() && plan.state_version.is_none(),
-            "state and timers need plan.state_version",
+            "state, timers and maps need plan.state_version",
         ),
         (
             body.changes_state() && event.delivery.given_up.is_some(),
-            "a reaction to a dead letter cannot change state or timers",
+            "a reaction to a dead letter cannot change state, timers or maps",
         ),
         (
             body.state.is_some() && body.delete_state,
             "an ack cannot have both state and delete_state",
         ),
+        (
+            body.reply.is_some() && body.reply_later.is_some(),
+            "an ack cannot have both reply and reply_later",
+        ),
+        (sets_and_removes, "an ack cannot both set and remove an entry"),
         (
             sets_timer && !plan.handles_timers(),
             "the handler has set a timer, but the plan has no handler of timers",
@@ -222,6 +219,21 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
     if let Some(delay_ms) = body.expire_in_ms {
         edits.push(RowEdit::SetExpiry { due_ms: delay_ms.map(due) });
     }
-    let state = body.state.map(|json| Box::<str>::from(json).into_boxed_bytes().into());
-    Ack { emitted, state, edits }
+    for (map, change) in body.maps {
+        if change.clear {
+            edits.entries.clear(&map);
+        }
+        for name in change.remove {
+            edits.entries.set(&map, name, None);
+        }
+        let version = change.version.unwrap_or(1);
+        for (name, json) in change.set {
+            edits.entries.set(&map, name, Some(Entry { version, json: into_bytes(json) }));
+        }
+    }
+    Ack { emitted, state: body.state.map(into_bytes), edits }
+}
+
+fn into_bytes(json: Box<RawValue>) -> Bytes {
+    Box::<str>::from(json).into_boxed_bytes().into()
 }

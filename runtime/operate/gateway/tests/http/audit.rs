@@ -27,7 +27,7 @@ fn every_route_that_changes_the_cluster_is_recorded_without_data() {
     let ann = Person::new(&node, "ann", "admin", None);
     let unrecorded =
         [Route::Publish, Route::Lease, Route::Report, Route::StopClient, Route::AdvanceTime];
-    let changes = Route::ALL.iter().filter(|it| it.method() != "GET" && !unrecorded.contains(it));
+    let changes = Route::ALL.iter().filter(|it| !it.is_read() && !unrecorded.contains(it));
     let body =
         r#"{"keys":["Zoe"],"data":"Zoe","state":"Zoe","reason":"Zoe","where":{"error":"Zoe"}}"#;
     for (n_before, &route) in changes.enumerate() {

@@ -215,6 +215,27 @@ fn a_timer_comes_unless_an_earlier_event_cancels_it_and_an_expiry_deletes_the_st
     });
 }
 
+/// Unlike a timer, they cannot be cancelled by that event.
+#[test]
+fn answers_follow_another_event_of_their_key_in_the_same_run() {
+    let node = served();
+    let handlers = json!([{"topic": "users", "type": "a.v1"}, {"type": "tidings.answers.b.v1"}]);
+    let client =
+        Client::new(&node, "a", json!({"workers": 1, "state_version": 1, "handlers": handlers}));
+    client.warm_up();
+    publish(&node, &["ann"]);
+    let first = client.lease();
+    assert_eq!(node.post("/v1/groups/mail/pause", "{}").status, 200);
+    publish(&node, &["ann"]);
+    let asks = json!([{"type": "b.v1", "timeout_ms": 600_000, "context": 7}]);
+    client.report_all(&first, &json!({"outcome": "ack", "asks": asks}));
+    wait_for(&node, "/v1/topics/tidings.timers.mail/events", |page| page["next"] == 1);
+    assert_eq!(node.post("/v1/groups/mail/resume", "{}").status, 200);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "type"), json!(["a.v1", "tidings.answers.b.v1"]));
+    assert_eq!(lease["events"][1]["answers"], json!({"context": 7, "items": [], "next": null}));
+}
+
 #[test]
 fn the_state_of_a_newer_version_waits_for_that_version() {
     let node = served();

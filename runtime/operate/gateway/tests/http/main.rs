@@ -1,11 +1,13 @@
 //! The gateway as its clients see it, over real sockets, in front of a real node.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
+mod asks;
 mod audit;
 mod clients;
 mod cloudevents;
 mod cluster;
 mod common;
+mod entries;
 mod expiry;
 mod ids;
 mod leases;
@@ -14,7 +16,9 @@ mod patterns;
 mod replies;
 mod roles;
 mod schedules;
+mod service;
 mod shares;
+mod tickets;
 mod times;
 mod values;
 mod versions;

@@ -71,6 +71,7 @@ impl Person {
         let (query, body) = match route {
             CreateTopic => ("", r#"{"name":"users"}"#),
             RegisterSchema => ("", "{}"),
+            ReadEntries => ("", r#"{"key":"k0","map":"m"}"#),
             CancelScheduled => ("?topic=users", ""),
             WaitForReply => ("?reply_from=mail&id=e1", ""),
             ShowChain | ShowState => ("?key=k0", ""),
@@ -88,7 +89,7 @@ pub(crate) fn request_of(route: Route) -> String {
         "{group}" if route == ShowService => "readers",
         "{group}" => "mail",
         "{topic}" => "users",
-        "{offset}" => "1",
+        "{offset}" | "{ask}" => "1",
         "{id}" => "e1",
         "{lease}" => "1.f.mail",
         "{name}" | "{client}" | "{type}" => "program",
@@ -114,8 +115,8 @@ fn allowed(route: Route) -> &'static str {
         | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
         ShowGroup => "program viewer reader owner neighbour",
-        ShowState => "program reader owner",
-        ReadEvents | ListStates | ListTimers => "reader owner",
+        ShowState | ListStates | ReadEntries | ReadAnswers => "program reader owner",
+        ReadEvents | ListTimers => "reader owner",
         ShowEventAt
         | ShowEvent
         | ShowChain
@@ -163,7 +164,7 @@ fn wait_for_text(node: &Served, path: &str, text: &str) {
     assert!((0..3_000).any(|_| node.get(path).text().contains(text) || pause()), "{path}");
 }
 
-/// Puts private data into payloads, headers, a state, a dead letter, a retry, a schedule and a panic.
+/// Puts private data into payloads, headers, a state, an entry, a dead letter, a retry, a schedule and a panic.
 fn plant_data(node: &Served, admin: &Person) {
     let change = |request: &str, body: &Value| {
         let answer = admin.ask(node, request, &body.to_string());
@@ -175,7 +176,7 @@ fn plant_data(node: &Served, admin: &Person) {
     let lease =
         json!({"client": {"id": "a"}, "plan": plan, "wait_ms": 30_000, "lease_ms": 600_000});
     let outcomes = [
-        json!({"outcome": "ack", "state": PRIVATE}),
+        json!({"outcome": "ack", "state": PRIVATE, "maps": {"m": {"set": {"a": PRIVATE}}}}),
         json!({"outcome": "dead_letter", "error": PRIVATE}),
         json!({"outcome": "retry", "error": PRIVATE, "delay_ms": 3_600_000}),
     ];
@@ -218,7 +219,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
     let people = people.map(|(name, role, own)| Person::new(node, name, role, own));
     plant_data(node, &people[0]);
     let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListGroups ShowGroup ListRetrying \
-        ShowState ListStates ListDeadLetters ListDeadLettersOfGroup ShowDeadLetter ListSchedules ShowSchedule Watch";
+        ShowState ListStates ReadEntries ListDeadLetters ListDeadLettersOfGroup ShowDeadLetter ListSchedules ShowSchedule Watch";
     let mut wrong = Vec::new();
     for (&route, person) in Route::ALL.iter().flat_map(|it| people.iter().map(move |by| (it, by))) {
         let name = person.name;
@@ -226,9 +227,9 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         let is_allowed = is_allowed(route, name);
         let is_status_right = match route {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
-            CancelScheduled => status == 404,
+            CancelScheduled | ReadAnswers => status == 404,
             ToDashboard => status == 307,
-            CreateTopic | RegisterSchema => status == 200,
+            CreateTopic | RegisterSchema | ReadEntries => status == 200,
             ExportEvents | ExportRows | ExportEntries => status == 400,
             _ => status == if route.method() == "GET" { 200 } else { 400 },
         };

@@ -68,6 +68,9 @@ pub(super) fn show(
         Some(RequestOutcome::NoReply) => {
             (1, format!("{group} has settled it without a reply"), inspect)
         }
+        Some(RequestOutcome::Expired) => {
+            (1, format!("{group} has taken a ticket, which has expired without a reply"), inspect)
+        }
         Some(RequestOutcome::DeadLetter) => {
             (1, format!("{group} has given it up: {error}"), inspect)
         }

@@ -1,0 +1,137 @@
+//! The entries in the maps of a key: their changes by an ack, and their pages.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tidings_types::layout::entries::{Entry, Revision};
+use tidings_types::layout::row::MapTotals;
+
+use crate::fields::{null_as_default, present};
+
+/// The changes of one map of the key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct MapChangeRequest {
+    /// Whether the map is emptied first.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub clear: bool,
+    /// The version of the type of the new values. The default is 1.
+    pub version: Option<u32>,
+    /// The new values by name. Each is any JSON of at most 256 KiB, also `null`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
+    pub set: BTreeMap<String, Box<RawValue>>,
+    /// The names of the entries that are removed. None of them may be in `set`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub remove: Vec<String>,
+}
+
+/// Selects entries in one map of a key: by `names`, or else by a range. Names sort by their UTF-8 bytes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EntriesRequest {
+    pub key: String,
+    pub map: String,
+    /// At most 1,000 names. The page has the entries that exist, in this order.
+    pub names: Option<Vec<String>>,
+    /// The smallest name.
+    pub from: Option<String>,
+    /// The first name after the range.
+    pub to: Option<String>,
+    /// Only names that start with this text.
+    pub prefix: Option<String>,
+    /// Whether the page begins with the largest name.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub reverse: bool,
+    /// The most entries of a range. The default is 100.
+    #[cfg_attr(feature = "openapi", schema(maximum = 1000))]
+    pub limit: Option<usize>,
+    /// For a handler: the `revision` that came with its event. 409 if the entries have changed since.
+    pub revision: Option<String>,
+    /// With `revision`: the number of acks with `maps` or `delete_state` that the client has made for this key since.
+    /// The page has the changes of any first few of them, so the client lays all of them over it.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub changes: u32,
+    /// Whether the response also has the state of the key, from the same moment as the entries.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub with_state: bool,
+}
+
+/// A page of entries, all from one moment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EntryPage {
+    pub entries: Vec<EntryInfo>,
+    /// Whether the selection goes on after the last entry.
+    pub more: bool,
+    /// The number of all entries in the map.
+    pub count: u64,
+    /// `None` if the key has no entries.
+    pub revision: Option<String>,
+    /// Absent without `with_state`, and if the key has no state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<StateValueInfo>,
+}
+
+/// An entry of a map.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EntryInfo {
+    pub name: String,
+    /// The version of the value's type.
+    pub version: u32,
+    /// The value as it is stored. Absent if it is not JSON, which only a faulty service instance stores.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub value: Option<Box<RawValue>>,
+}
+
+/// The state of a key, with the version of its type.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StateValueInfo {
+    pub version: u32,
+    /// The state as it is stored. Absent if it is not JSON, which only a faulty service instance stores.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub value: Option<Box<RawValue>>,
+}
+
+/// A map of a key that has entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MapInfo {
+    pub name: String,
+    /// The number of its entries.
+    pub entries: u64,
+    /// The size of these entries.
+    pub bytes: u64,
+}
+
+impl EntryInfo {
+    /// Describes a stored entry.
+    pub fn new(name: String, entry: &Entry) -> Self {
+        Self { name, version: entry.version, value: serde_json::from_slice(&entry.json).ok() }
+    }
+}
+
+impl From<MapTotals> for MapInfo {
+    fn from(MapTotals { name, n_entries, n_bytes }: MapTotals) -> Self {
+        Self { name, entries: n_entries, bytes: n_bytes }
+    }
+}
+
+/// The text of a revision. Clients only send it back.
+pub fn revision_text(Revision { number, digest }: Revision) -> String {
+    format!("{number:016x}{digest:016x}")
+}
+
+/// The reverse of [`revision_text`]; `None` for any other text.
+pub fn parse_revision(text: &str) -> Option<Revision> {
+    let both = u128::from_str_radix(text, 16).ok()?;
+    let revision = Revision { number: (both >> 64) as u64, digest: both as u64 };
+    (revision_text(revision) == text).then_some(revision)
+}
