@@ -138,6 +138,7 @@ impl From<&PublishError> for ErrorResponse {
         let status = match error {
             PublishError::BadEvent(BadEvent::TooLarge { .. }) => 413,
             &PublishError::Refused(Refused::ShareExceeded(exceeded)) => return exceeded.into(),
+            PublishError::Refused(Refused::TooManyOpenRequests) => code.status,
             // Decided by the retry class, so that new kinds of refusal keep the promise about
             // statuses too.
             PublishError::Refused(refused) => match refused.retry() {
@@ -177,6 +178,7 @@ mod tests {
             (PublishError::NoSuchTopic { name: TopicName::new("users").unwrap() }, 404),
             (Refused::NoSuchTopic { topic: TopicId::new(1) }.into(), 404),
             (PublishError::Busy, 429),
+            (Refused::TooManyOpenRequests.into(), 429),
             (PublishError::StorageFull, 503),
             (PublishError::Unavailable, 503),
             (PublishError::Stopping, 503),
