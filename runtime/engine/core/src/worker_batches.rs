@@ -13,6 +13,8 @@
 
 mod delivery;
 
+pub mod entry_view;
+
 mod failed_keys;
 
 mod key_run;
