@@ -44,7 +44,8 @@ pub struct SchemaInfo {
     pub is_newest: bool,
     /// Whether it is among the schemas of which one must accept an event.
     pub is_enforced: bool,
-    /// A JSON Pointer to the field of the payload that has the event's key.
+    /// A JSON Pointer to the field of the payload that has the event's key. The pointers of a key with several fields
+    /// are separated by a comma and a space.
     pub key: Option<String>,
     /// The JSON Schema; `null` if the registered text is not JSON.
     pub schema: Value,

@@ -5,7 +5,7 @@
 //!
 //! | keyword | place | meaning |
 //! |---|---|---|
-//! | `x-key` | root | a JSON Pointer to the field that has the event's key |
+//! | `x-key` | root | a JSON Pointer to the field that has the event's key, or a list of them for a key of several fields |
 //! | `x-topic`, `x-type` | root of a file | the events that the file describes |
 //! | `x-written` | root | the schema of the payloads that a Rust type writes |
 //! | `x-unchecked` | anywhere | the decoder may accept these values, but that is not certain |

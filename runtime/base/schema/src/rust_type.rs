@@ -51,12 +51,32 @@ fn document(
     }
     edit_all(&mut written, &mut |keywords| drop(keywords.remove("description")));
     let mut document = widen(&read, decoder);
-    let key = key_field(&read, &example(&document, &document), "", key_of);
+    let key = key_fields(&read, &example(&document, &document), key_of);
     if let Value::Object(keywords) = &mut document {
         keywords.insert(WRITTEN.to_owned(), written);
-        keywords.extend(key.map(|pointer| (KEY.to_owned(), pointer.into())));
+        keywords.extend(key.map(|key| (KEY.to_owned(), key)));
     }
     document.to_string()
+}
+
+/// The pointer to the field that is the key, or the pointers to the fields that are joined to the key.
+fn key_fields(
+    root: &Value,
+    payload: &Value,
+    key_of: &dyn Fn(&Value) -> Option<String>,
+) -> Option<Value> {
+    if let Some(pointer) = key_field(root, payload, "", WHOLE_KEY, key_of) {
+        return Some(pointer.into());
+    }
+    let n_parts = key_of(payload)?.split('/').count();
+    let pointers = (0..n_parts).map(|idx| {
+        let part_of = |payload: &Value| {
+            let key = key_of(payload).filter(|key| key.split('/').count() == n_parts)?;
+            key.split('/').nth(idx).map(str::to_owned)
+        };
+        key_field(root, payload, "", PART_OF_KEY, &part_of)
+    });
+    pointers.collect::<Option<Vec<_>>>().filter(|_| n_parts > 1).map(Value::from)
 }
 
 /// The pointer to a field of the object at `pointer` whose text is the key. A key that is computed, or that its
@@ -65,6 +85,7 @@ fn key_field(
     object: &Value,
     payload: &Value,
     pointer: &str,
+    marked: MarkedText,
     key_of: &dyn Fn(&Value) -> Option<String>,
 ) -> Option<String> {
     properties(object).find_map(|(name, field)| {
@@ -75,11 +96,11 @@ fn key_field(
         };
         let (value, key) = match (types(field).next()?, text(field, "format")) {
             ("object", _) => {
-                return key_field(field, payload, &pointer_to(pointer, name), key_of);
+                return key_field(field, payload, &pointer_to(pointer, name), marked, key_of);
             }
             ("integer", _) => (json!(97), "97"),
             ("string", Some("uuid")) => (json!(MARKED_UUID), MARKED_UUID),
-            ("string", _) => (json!(MARKED_TEXT), MARKED_TEXT),
+            ("string", _) => (json!(marked.in_field), marked.in_key),
             _ => return None,
         };
         (key_of(&with(value)?)? == key).then(|| pointer_to(pointer, name))
@@ -87,5 +108,13 @@ fn key_field(
 }
 
 /// The text with which a field is tried as the key. It changes if a type trims it or converts its case.
-const MARKED_TEXT: &str = " Key-97";
+#[derive(Clone, Copy)]
+struct MarkedText {
+    in_field: &'static str,
+    in_key: &'static str,
+}
+
+const WHOLE_KEY: MarkedText = MarkedText { in_field: " Key-97", in_key: " Key-97" };
+/// A key that its type joins without escaping has no such part.
+const PART_OF_KEY: MarkedText = MarkedText { in_field: " Key/97%", in_key: " Key%2F97%25" };
 const MARKED_UUID: &str = "97979797-9797-4797-9797-97979797979a";

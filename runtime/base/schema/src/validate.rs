@@ -21,6 +21,8 @@ mod metered_json;
 
 mod explanation;
 
+mod key;
+
 mod schema;
 
 mod compiled;

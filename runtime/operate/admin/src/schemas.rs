@@ -119,6 +119,12 @@ fn types_of(state: &StateMachine, topic: &str) -> Option<(String, TopicTypes)> {
     Some((topic.to_owned(), state.topic_types(id)))
 }
 
+/// The text of the keyword `x-key`, which has one pointer or a list.
+fn key_pointers(keyword: &Value) -> Option<String> {
+    let pointers = keyword.as_array().map_or(std::slice::from_ref(keyword), Vec::as_slice);
+    Some(pointers.iter().map(Value::as_str).collect::<Option<Vec<_>>>()?.join(", "))
+}
+
 fn type_info(event_type: &str, types: &TopicTypes, readers: &[&TopicReader]) -> TopicTypeInfo {
     let enforced = types.enforced(event_type);
     let mut owners = BTreeSet::new();
@@ -133,7 +139,7 @@ fn type_info(event_type: &str, types: &TopicTypes, readers: &[&TopicReader]) -> 
             owner: registered.owner.name().to_owned(),
             is_newest: owners.insert(&registered.owner),
             is_enforced: enforced.contains(&registered),
-            key: schema.get("x-key").and_then(Value::as_str).map(str::to_owned),
+            key: schema.get("x-key").and_then(key_pointers),
             schema,
         }
     });

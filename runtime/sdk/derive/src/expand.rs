@@ -12,9 +12,8 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
     let Options { topic, event_type, key, upgrades } = options;
-    // The key's span, so that a missing `Display` is reported at the key.
     let key = match key {
-        Some(path) => quote_spanned!(path.span()=> &self.#path),
+        Some(key) => key.expand(),
         None => quote!(""),
     };
     // The type's span, so that a missing `Serialize` is reported at the type.

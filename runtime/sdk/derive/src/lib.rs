@@ -3,6 +3,8 @@
 //! Reports each mistake that is visible in the type alone at its place in the source:
 //! an invalid name, a key that is not a field, or an unknown option.
 
+mod key;
+
 mod options;
 
 mod expand;
@@ -23,6 +25,7 @@ use syn::{DeriveInput, parse_macro_input};
 /// - `type = "…"`: wire name of the type. It ends in a version, such as `.v1`.
 /// - `key = field` or `key = outer.inner`: events with equal keys are handled in order. The field
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
+/// - `key = (seller, order)`: a key of two to eight fields, which are joined as `tidings::key::CompositeKey` says.
 /// - `upgrades = Previous` (optional): a handler of this type also gets the events of the type `Previous`,
 ///   and of the types that `Previous` upgrades. This type must implement `From<Previous>`.
 ///

@@ -3,23 +3,21 @@
 use proc_macro2::Span;
 use syn::meta::ParseNestedMeta;
 use syn::parse::Parse;
-use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
-use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Token, Type};
+use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Type};
+
+use crate::key::{Key, KeyPath};
 
 const EXAMPLE: &str = "#[event(topic = \"users\", type = \"user.signed_up.v1\", key = user_id)]";
 const NAME_BYTES_MAX: usize = 128;
 const TYPE_BYTES_MAX: usize = 255;
 
-/// Path from the event to its key field.
-pub(crate) type KeyPath = Punctuated<Member, Token![.]>;
-
 /// The options of one event type.
 pub(crate) struct Options {
     pub(crate) topic: LitStr,
     pub(crate) event_type: LitStr,
-    /// The path to the key field; `None` if the events are unordered.
-    pub(crate) key: Option<KeyPath>,
+    /// The fields of the key; `None` if the events are unordered.
+    pub(crate) key: Option<Key>,
     /// The previous version of the type.
     pub(crate) upgrades: Option<Type>,
 }
@@ -41,7 +39,7 @@ struct Draft {
     place: Option<Span>,
     topic: Option<LitStr>,
     event_type: Option<LitStr>,
-    key: Option<KeyPath>,
+    key: Option<Key>,
     unordered: Option<Span>,
     upgrades: Option<Type>,
 }
@@ -55,11 +53,7 @@ impl Draft {
             return once(meta, &mut self.event_type, value(meta)?);
         }
         if meta.path.is_ident("key") {
-            let path = Punctuated::parse_separated_nonempty(meta.value()?);
-            let path = path.map_err(|error| {
-                Error::new(error.span(), "`key` names a field, without quotes: `key = user_id`")
-            })?;
-            return once(meta, &mut self.key, path);
+            return once(meta, &mut self.key, value(meta)?);
         }
         if meta.path.is_ident("unordered") {
             return once(meta, &mut self.unordered, meta.path.span());
@@ -100,9 +94,11 @@ impl Draft {
                  equal values in order, or write `unordered`",
             )),
             (Some(key), Some(_)) => {
-                problems.push(Error::new(key.span(), "`key` and `unordered` exclude each other"));
+                problems.push(Error::new(key.span, "`key` and `unordered` exclude each other"));
             }
-            (Some(key), None) => problems.extend(check_key(key, input).err()),
+            (Some(key), None) => {
+                problems.extend(key.paths.iter().filter_map(|path| check_key(path, input).err()));
+            }
             (None, Some(_)) => {}
         }
         let all = problems.into_iter().reduce(|mut all, problem| {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use tidings_api::{TopicTypeInfo, TopicTypesInfo};
 
-use crate::subschemas::{DEFINITIONS, SAMPLES, edit_all, names_in, push};
+use crate::subschemas::{DEFINITIONS, KEY, SAMPLES, edit_all, names_in, push};
 use crate::validate::schema::Schema;
 
 /// The AsyncAPI document of a cluster with these topics.
@@ -78,8 +78,7 @@ impl Document {
             let Ok(Schema { accepted, .. }) = Schema::parse(&registered.schema.to_string()) else {
                 continue;
             };
-            message
-                .extend(registered.key.clone().map(|pointer| ("x-key".to_owned(), pointer.into())));
+            message.extend(registered.schema.get(KEY).map(|key| (KEY.to_owned(), key.clone())));
             if !seen.contains(&accepted) {
                 payloads
                     .push(self.add_schema(&format!("{id}.{}", registered.owner), accepted.clone()));

@@ -33,7 +33,9 @@ pub enum Flaw {
     Patterns(usize),
     #[error("has the pattern {0:.80}, whose brackets do not match")]
     Pattern(String),
-    #[error("must be a JSON Pointer to a field, such as \"/user_id\"")]
+    #[error(
+        "must be a JSON Pointer to a field, such as \"/user_id\", or a list of up to 8 of them"
+    )]
     Key,
     #[error("is {0:.80}, but the schema has no such property")]
     KeyWithoutField(String),

@@ -262,12 +262,15 @@ fn given_key(
     payload: JsonTextNode<'_>,
     key: &[u8],
 ) -> Result<Option<String>, String> {
-    match schema.key_in(payload).zip(schema.key_pointer()) {
-        Some((in_field, _)) if in_field.as_bytes() == key => Ok(None),
-        Some((in_field, _)) if schema.is_same_uuid(key, &in_field) => Ok(Some(in_field.into())),
-        Some((_, pointer)) => {
-            Err(format!("differs from #/data{pointer}; send that value, or no key"))
-        }
+    match schema.key_in(payload) {
+        Some(in_field) if in_field.as_bytes() == key => Ok(None),
+        Some(in_field) if schema.is_same_uuid(key, &in_field) => Ok(Some(in_field.into())),
+        Some(_) => Err(match schema.key_pointers().as_slice() {
+            [pointer] => format!("differs from #/data{pointer}; send that value, or no key"),
+            pointers => {
+                format!("differs from the joined #/data{}; send no key", pointers.join(", #/data"))
+            }
+        }),
         None => Ok(None),
     }
 }

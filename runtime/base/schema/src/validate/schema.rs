@@ -1,9 +1,8 @@
 //! A schema that is ready to check events.
 
 use std::borrow::Cow;
-use std::iter::successors;
 
-use jsonschema::json::{JsonText, JsonTextNode, Node, Object};
+use jsonschema::json::{JsonText, JsonTextNode};
 use jsonschema::{Draft, ValidationError, Validator};
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -11,17 +10,14 @@ use tidings_api::FieldError;
 use tidings_types::limits::SCHEMA_BYTES_MAX;
 use tidings_types::schema::SchemaOwner;
 use tidings_types::share::ShareExceeded;
-use uuid::Uuid;
 
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
-use crate::subschemas::{
-    ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, descendants, edit_all, names_in, pointer_of,
-    properties, target, text,
-};
+use crate::subschemas::{ANNOTATIONS, KEY, WRITTEN, descendants, edit_all, pointer_of};
 use crate::validate::complexity::{Complexity, TEXT_MEMORY_FACTOR};
 use crate::validate::explanation::explain;
 use crate::validate::field_errors::{TEXT_CHARS_MAX, in_payload};
 use crate::validate::flaw::Flaw;
+use crate::validate::key::Key;
 use crate::validate::meter;
 use crate::validate::metered_json::{Metered, MeteredJson};
 use crate::validate::normal_form::NormalForm;
@@ -71,7 +67,7 @@ pub struct Schema {
     pub(crate) accepted: Value,
     /// Describes the payloads that a Rust type writes.
     pub(crate) written: Option<Value>,
-    key: Option<KeyField>,
+    key: Option<Key>,
     complexity: Complexity,
     validator: Validator<MeteredJson>,
     /// An estimate of its memory.
@@ -82,16 +78,6 @@ pub struct Schema {
     pattern_warnings: Vec<String>,
     /// A warning for consumers, if it forbids unknown fields.
     closed_warning: Option<String>,
-}
-
-/// The field of a payload that has the key of its event.
-#[derive(Debug)]
-struct KeyField {
-    pointer: String,
-    /// For each step of the pointer, its name and the aliases of that name.
-    spellings: Vec<Vec<String>>,
-    /// Whether the field is a UUID. A UUID has several spellings, but must be one key.
-    is_uuid: bool,
 }
 
 impl Schema {
@@ -113,7 +99,7 @@ impl Schema {
         let written =
             written.as_ref().map(|it| normalize(it, &format!("/{WRITTEN}"))).transpose()?;
         let (form, complexity) = normalize(&document, "")?;
-        let key = key.map(|key| KeyField::new(&key, &form.root)).transpose();
+        let key = key.map(|key| Key::new(&key, &form.root)).transpose();
         let key = key.map_err(|flaw| InvalidSchema::at(&format!("/{KEY}"), flaw))?;
         let patterns = Patterns::of(&form.root)
             .map_err(|(part, flaw)| InvalidSchema::at(&form.origin_of(part), flaw))?;
@@ -153,9 +139,9 @@ impl Schema {
         if errors.is_empty() { vec![in_payload("", "does not match")] } else { errors }
     }
 
-    /// The JSON Pointer to the field with the key.
-    pub fn key_pointer(&self) -> Option<&str> {
-        self.key.as_ref().map(|field| field.pointer.as_str())
+    /// The JSON Pointers to the fields of the key; none if it names no key.
+    pub fn key_pointers(&self) -> Vec<&str> {
+        self.key.as_ref().map(Key::pointers).unwrap_or_default()
     }
 
     /// Whether the payload matches the schema. The result means nothing if the meter is exhausted afterwards.
@@ -168,62 +154,15 @@ impl Schema {
             && self.validator.is_valid(Metered(payload))
     }
 
-    /// The key that a payload has in its field. `None` unless that is a string or an integer of up to 64 bits.
+    /// The key that a payload has in its fields. `None` unless each is a string or an integer of up to 64 bits.
     pub(crate) fn key_in<'a>(&self, payload: JsonTextNode<'a>) -> Option<Cow<'a, str>> {
         self.key.as_ref()?.read(payload)
     }
 
     /// Whether a publisher's key is another spelling of the UUID in the field.
     pub(crate) fn is_same_uuid(&self, key: &[u8], in_field: &str) -> bool {
-        self.key.as_ref().is_some_and(|field| field.is_uuid)
-            && Uuid::try_parse_ascii(key).is_ok_and(|it| it.to_string() == in_field)
+        self.key.as_ref().is_some_and(|fields| fields.is_same_uuid(key, in_field))
     }
-}
-
-impl KeyField {
-    fn new(pointer: &Value, root: &Value) -> Result<Self, Flaw> {
-        let pointer = pointer.as_str().filter(|it| it.starts_with('/')).ok_or(Flaw::Key)?;
-        // A reference may have further keywords beside it.
-        let with_target = |schema| successors(Some(schema), |&it| target(it, root));
-        let mut spellings = Vec::new();
-        let mut place = root;
-        for name in names_in(pointer) {
-            let fields = || with_target(place).flat_map(properties);
-            let field = fields().find(|(found, _)| **found == name);
-            if field.is_none()
-                && fields().next().is_some()
-                && !with_target(place).any(has_further_properties)
-            {
-                return Err(Flaw::KeyWithoutField(pointer.to_owned()));
-            }
-            let aliases = fields().filter(|(_, it)| text(it, ALIAS_OF) == Some(&name));
-            spellings.push(aliases.map(|(alias, _)| alias).chain([&name]).cloned().collect());
-            place = field.map_or(&Value::Null, |(_, field)| field);
-        }
-        let is_uuid = with_target(place).any(|it| text(it, "format") == Some("uuid"));
-        Ok(Self { pointer: pointer.to_owned(), spellings, is_uuid })
-    }
-
-    fn read<'a>(&self, payload: JsonTextNode<'a>) -> Option<Cow<'a, str>> {
-        let member = |object: JsonTextNode<'a>, names: &Vec<String>| {
-            let is_named = |found: &str| names.iter().any(|name| name == found);
-            let object = object.as_object().filter(|it| meter::spend(it.len() * names.len()))?;
-            object.members().find(|(found, _)| is_named(found.as_ref())).map(|it| it.1)
-        };
-        let field = self.spellings.iter().try_fold(payload, member)?;
-        match field.as_string() {
-            Some(text) if self.is_uuid => Some(Uuid::try_parse(&text).ok()?.to_string().into()),
-            Some(text) => Some(text),
-            None => field.as_number().filter(|it| !it.is_f64()).map(|it| it.to_string().into()),
-        }
-    }
-}
-
-/// Whether a schema describes properties that its keyword `properties` does not name.
-fn has_further_properties(schema: &Value) -> bool {
-    branches(schema).next().is_some()
-        || schema.get("patternProperties").is_some()
-        || schema.get("additionalProperties").is_some_and(|others| others != false)
 }
 
 /// Whether a schema has keywords other than annotations, and none of its keywords is known. JSON Schema ignores unknown

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, Error as _, Unexpected};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tidings_schema::schema_of;
+use tidings_types::key::join_key;
 use uuid::Uuid;
 
 use crate::{Host, schema, text_of, types};
@@ -208,4 +209,10 @@ fn the_key_field_is_named_only_if_its_text_is_the_key() {
     assert_eq!(key(|order| order.email.to_lowercase()), Value::Null);
     assert_eq!(key(|order| format!("shop-{}", order.shop.number)), Value::Null);
     assert_eq!(key(|_| String::new()), Value::Null);
+    assert_eq!(
+        key(|order| join_key([order.shop.number.to_string(), order.email.clone()])),
+        json!(["/shop/number", "/email"])
+    );
+    assert_eq!(key(|order| format!("{}/{}", order.shop.number, order.email)), Value::Null);
+    assert_eq!(key(|order| join_key(["shop", order.email.as_str()])), Value::Null);
 }

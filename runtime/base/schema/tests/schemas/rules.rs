@@ -177,6 +177,24 @@ fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
 }
 
 #[test]
+fn a_key_of_several_fields_is_joined_as_the_libraries_join_it() {
+    let properties = json!({"seller": true, "n": true, "id": {"format": "uuid"}});
+    let schema = json!({"x-key": ["/seller", "/n", "/id"], "properties": properties});
+    let rules = rules(&[("shop", schema)], &[]);
+    let usual = "7d444840-9dc0-11d1-b245-5ffdce74fad2";
+    let upper = usual.to_uppercase();
+    let payload = json!({"id": upper, "n": 7, "seller": "a/b%"}).to_string();
+    let joined = format!("a%2Fb%25/7/{usual}");
+    for key in [String::new(), format!("a%2Fb%25/7/{upper}")] {
+        assert_eq!(check(&rules, BOOKED, &key, &payload).keys, [(0, joined.clone())]);
+    }
+    assert_eq!(check(&rules, BOOKED, &joined, &payload).refused, []);
+    for key in [format!("a/b%/7/{usual}"), format!("{joined}/8"), "a%2Fb%25/7".to_owned()] {
+        assert!(check(&rules, BOOKED, &key, &payload).refused[0].1.is_about_key(), "{key}");
+    }
+}
+
+#[test]
 fn a_missing_key_does_not_depend_on_the_order_of_deploys() {
     let groups: [(_, &[_]); 2] = [("billing", &[BOOKED]), ("crm", &[BOOKED])];
     let key = |schemas: &[_]| {
@@ -248,6 +266,8 @@ fn schemas_beyond_the_limits_are_refused() {
         (reused(json!({"pattern": "(a"})), "#/items has the pattern (a, whose brackets"),
         (reused(json!({"type": "text"})), "#/items/type is not valid JSON Schema"),
         (json!({"x-key": "id"}), "x-key must be"),
+        (json!({"x-key": ["/a", "b"]}), "x-key must be"),
+        (json!({"x-key": vec!["/a"; 9]}), "a list of up to 8"),
         (json!({"x-key": "/idd", "properties": {"id": true}}), "has no such property"),
         (json!({"parcel_id": "p-1", "title": "Books"}), "is it an event itself?"),
     ] {

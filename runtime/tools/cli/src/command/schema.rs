@@ -32,7 +32,7 @@ pub(crate) enum Command {
     Put {
         #[command(flatten)]
         of: TypeOnTopic,
-        /// The JSON Schema; "x-key": "/field" in it names the field with the key
+        /// The JSON Schema; "x-key": "/field" in it names the field with the key, and a list names several
         file: PathBuf,
         /// It describes the events that this group decodes, and is no contract for publishers
         #[arg(long)]

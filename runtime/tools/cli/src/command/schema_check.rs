@@ -155,11 +155,12 @@ impl Subject<'_> {
         }
     }
 
-    /// Whether new events get their key from the same field as old events.
+    /// Whether new events get their key from the same fields as old events.
     fn check_key(&mut self, writer: &Schema) {
         let current = self.info.schemas.iter().filter(|it| it.is_enforced && it.is_newest);
         let mut keys = current.filter_map(|it| it.key.as_deref());
-        if let Some(before) = keys.find(|before| Some(*before) != writer.key_pointer()) {
+        let new = writer.key_pointers().join(", ");
+        if let Some(before) = keys.find(|before| *before != new) {
             let reason =
                 format!("its field is no longer {before}, so new events may overtake old events");
             self.add(
