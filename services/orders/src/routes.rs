@@ -40,7 +40,7 @@ async fn place(
     Path(order_id): Path<String>,
     Json(Basket { cents, items }): Json<Basket>,
 ) -> Answer {
-    answer(publisher.ask_state::<Orders>(&OrderPlaced { order_id, cents, items }, 2.secs()).await)
+    write(&publisher, OrderPlaced { order_id, cents, items }).await
 }
 
 async fn pay(
@@ -48,11 +48,7 @@ async fn pay(
     Path((order_id, payment_id)): Path<(String, String)>,
     Json(Amount { cents }): Json<Amount>,
 ) -> Answer {
-    answer(
-        publisher
-            .ask_state::<Orders>(&PaymentCaptured { order_id, payment_id, cents }, 2.secs())
-            .await,
-    )
+    write(&publisher, PaymentCaptured { order_id, payment_id, cents }).await
 }
 
 /// Asks to cancel an order. Both requests of a double click have the same id, so they get the same reply.
@@ -64,20 +60,29 @@ async fn cancel(
     match publisher.ask(Orders::GROUP, &CancelRequested { order_id }.with_id(id), 2.secs()).await {
         Ok(reply) => Ok(Json(reply)),
         Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
-        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+        Err(error) => Err(unavailable(error)),
     }
 }
 
 async fn show(State(publisher): State<Publisher>, Path(order_id): Path<String>) -> Answer {
-    answer(publisher.state::<Orders>(order_id).await)
+    read(&publisher, &order_id).await
 }
 
-fn answer(read: Result<Option<Order>, StateError>) -> Answer {
-    match read {
-        Ok(Some(order)) => Ok(Json(order)),
-        Ok(None) => Err((StatusCode::NOT_FOUND, "there is no such order".to_owned())),
-        // The event is stored, and will be handled later.
-        Err(error @ StateError::Wait(_)) => Err((StatusCode::ACCEPTED, error.to_string())),
-        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
-    }
+/// Publishes an event, and reads its order once the event is handled.
+async fn write(publisher: &Publisher, event: impl Event) -> Answer {
+    let order_id = event.key().to_string();
+    let published = publisher.publish(&event).await.map_err(unavailable)?;
+    let handled = publisher.wait_for(Orders::GROUP, &published, 2.secs()).await;
+    // The event is stored, and will be handled later.
+    handled.map_err(|error| (StatusCode::ACCEPTED, error.to_string()))?;
+    read(publisher, &order_id).await
+}
+
+async fn read(publisher: &Publisher, order_id: &str) -> Answer {
+    let order = publisher.state::<Orders>(order_id).await.map_err(unavailable)?;
+    order.map(Json).ok_or_else(|| (StatusCode::NOT_FOUND, "there is no such order".to_owned()))
+}
+
+fn unavailable(error: impl ToString) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }

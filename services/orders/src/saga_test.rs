@@ -24,6 +24,13 @@ fn refund(payment_id: &str) -> RefundDue {
     RefundDue { order_id: ID.to_owned(), payment_id: payment_id.to_owned(), cents: 950 }
 }
 
+/// Publishes an event, and returns the order once the event is handled.
+async fn order_after(node: &TestNode, event: impl Event) -> Option<Order> {
+    node.publish(event).await;
+    node.wait_until_settled("orders").await;
+    node.state::<Orders>(ID).await
+}
+
 fn status(order: Option<Order>) -> Status {
     order.expect("the order exists").status
 }
@@ -40,7 +47,7 @@ async fn payment_after_the_timeout_is_refunded() {
     sleep(PAY_WITHIN + 1.secs()).await;
     assert_eq!(status(node.state::<Orders>(ID).await), cancelled("not paid in time"));
 
-    node.ask_state::<Orders>(payment("P-1")).await;
+    order_after(&node, payment("P-1")).await;
     assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
     assert_eq!(node.published::<OrderPaid>().await, []);
 }
@@ -52,7 +59,7 @@ async fn failed_parcel_is_compensated_by_a_refund() {
     node.publish(payment("P-1")).await;
     let failed = ParcelFailed { order_id: ID.to_owned(), reason: "out of stock".to_owned() };
 
-    assert_eq!(status(node.ask_state::<Orders>(failed).await), cancelled("out of stock"));
+    assert_eq!(status(order_after(&node, failed).await), cancelled("out of stock"));
     assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
 }
 
@@ -63,7 +70,7 @@ async fn repeated_report_changes_nothing_and_second_payment_is_refunded() {
     for payment_id in ["P-1", "P-1", "P-2", "P-2"] {
         node.publish(payment(payment_id)).await;
     }
-    let order = node.ask_state::<Orders>(placed()).await;
+    let order = order_after(&node, placed()).await;
 
     assert_eq!(status(order), Status::Paid { payment_id: "P-1".to_owned() });
     assert_eq!(node.published::<RefundDue>().await, [refund("P-2")]);
@@ -89,7 +96,8 @@ mod slow {
     #[ignore = "slow"]
     async fn timeout_comes_once_although_the_leader_crashes() {
         let mut cluster = TestNode::builder().service(|| Orders).start_cluster(3).await;
-        cluster.ask_state::<Orders>(placed()).await;
+        cluster.publish(placed()).await;
+        cluster.wait_until_settled("orders").await;
         let leader = cluster.leader().await;
         cluster.crash(leader).await;
         sleep(PAY_WITHIN + 1.secs()).await;
@@ -103,11 +111,11 @@ mod slow {
     #[ignore = "slow"]
     async fn paid_order_is_shipped_and_never_times_out() {
         let node = TestNode::start(|| Orders).await;
-        assert_eq!(status(node.ask_state::<Orders>(placed()).await), Status::Unpaid);
+        assert_eq!(status(order_after(&node, placed()).await), Status::Unpaid);
         sleep(PAY_WITHIN - 1.secs()).await;
         node.publish(payment("P-1")).await;
         sleep(PAY_WITHIN).await;
-        let order = node.ask_state::<Orders>(ParcelShipped { order_id: ID.to_owned() }).await;
+        let order = order_after(&node, ParcelShipped { order_id: ID.to_owned() }).await;
 
         assert_eq!(status(order), Status::Shipped);
         assert_eq!(node.published::<OrderPaid>().await.len(), 1);

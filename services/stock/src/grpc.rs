@@ -1,4 +1,4 @@
-//! The gRPC server. A write becomes an event, and a read returns the state that the handlers have left.
+//! The gRPC server. A write asks a handler, and a read returns the state that the handlers have left.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-use crate::service::{Item, ItemRestocked, Stock};
+use crate::service::{ItemRestocked, Stock};
 use proto::{GetLevelRequest, Level, RestockRequest, stock_server};
 
 /// The messages, the server and the client of `proto/stock.proto`.
@@ -42,25 +42,27 @@ impl stock_server::Stock for Api {
             return Err(Status::invalid_argument("a delivery needs an item and a count"));
         }
         let event = ItemRestocked { item, count }.with_id(delivery_id);
-        answer(self.0.ask_state::<Stock>(&event, 5.secs()).await)
+        match self.0.ask(Stock::GROUP, &event, 5.secs()).await {
+            Ok(count) => Ok(Response::new(Level { count })),
+            Err(AskError::Publish(error)) if error.retry() == RetryClass::Never => {
+                Err(Status::invalid_argument(error.to_string()))
+            }
+            // Clients repeat a call with this status. That is safe, because the event has an id.
+            Err(
+                error @ (AskError::Publish(_)
+                | AskError::Timeout { .. }
+                | AskError::NotSubscribed { .. }),
+            ) => Err(Status::unavailable(error.to_string())),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
     }
 
     async fn get_level(&self, request: Request<GetLevelRequest>) -> Answer {
-        answer(self.0.state::<Stock>(request.into_inner().item).await)
-    }
-}
-
-fn answer(read: Result<Option<Item>, StateError>) -> Answer {
-    match read {
-        Ok(Some(item)) => Ok(Response::new(Level { count: item.delivered - item.sold })),
-        Ok(None) => Err(Status::not_found("there is no such item")),
-        Err(StateError::Publish(error)) if error.retry() == RetryClass::Never => {
-            Err(Status::invalid_argument(error.to_string()))
+        match self.0.state::<Stock>(request.into_inner().item).await {
+            Ok(Some(item)) => Ok(Response::new(Level { count: item.level() })),
+            Ok(None) => Err(Status::not_found("there is no such item")),
+            Err(error @ StateError::Read { .. }) => Err(Status::unavailable(error.to_string())),
+            Err(error) => Err(Status::internal(error.to_string())),
         }
-        // Clients repeat a call with this status. That is safe, because the event has an id.
-        Err(error @ (StateError::Publish(_) | StateError::Wait(_) | StateError::Read { .. })) => {
-            Err(Status::unavailable(error.to_string()))
-        }
-        Err(error) => Err(Status::internal(error.to_string())),
     }
 }

@@ -2,9 +2,9 @@
 
 use tidings::prelude::*;
 
-/// A delivery has arrived.
+/// A delivery has arrived. The reply is the level of the item after it.
 #[derive(Event, Serialize, Deserialize, Debug)]
-#[event(topic = "stock", type = "item.restocked.v1", key = item)]
+#[event(topic = "stock", type = "item.restocked.v1", key = item, reply = i64)]
 pub struct ItemRestocked {
     pub item: String,
     pub count: u32,
@@ -25,6 +25,13 @@ pub struct Item {
     pub sold: i64,
 }
 
+impl Item {
+    /// The number of items in stock.
+    pub const fn level(&self) -> i64 {
+        self.delivered - self.sold
+    }
+}
+
 /// Counts each item.
 #[derive(Debug)]
 pub struct Stock;
@@ -42,9 +49,14 @@ impl Service for Stock {
 }
 
 impl Stock {
-    async fn restocked(&mut self, item: &mut Item, event: ItemRestocked, _: &mut Cx) -> Handled {
+    async fn restocked(
+        &mut self,
+        item: &mut Item,
+        event: ItemRestocked,
+        _: &mut Cx,
+    ) -> Handled<i64> {
         item.delivered += i64::from(event.count);
-        Ok(())
+        Ok(item.level())
     }
 
     async fn sold(&mut self, item: &mut Item, event: ItemSold, _: &mut Cx) -> Handled {

@@ -32,7 +32,8 @@ async fn calls_and_events_change_the_same_state() {
         assert_eq!(client.restock(wrong).await.unwrap_err().code(), Code::InvalidArgument);
     }
     let sold = ItemSold { item: "tea".to_owned(), count: 3 };
-    node.publisher().ask_state::<Stock>(&sold, 30.secs()).await.unwrap();
+    let published = node.publisher().publish(&sold).await.unwrap();
+    node.publisher().wait_for(Stock::GROUP, &published, 30.secs()).await.unwrap();
 
     let level = |item: &str| GetLevelRequest { item: item.to_owned() };
     assert_eq!(client.get_level(level("tea")).await.unwrap().into_inner().count, 17);

@@ -377,7 +377,12 @@ async fn visit(
     extract::State(publisher): extract::State<Publisher>,
     extract::Path(user): extract::Path<u64>,
 ) -> Result<String, (StatusCode, String)> {
-    match publisher.ask_state::<Profiles>(&ProfileVisited { user }, 8.secs()).await {
+    let visited = async {
+        let published = publisher.publish(&ProfileVisited { user }).await?;
+        publisher.wait_for(Profiles::GROUP, &published, 8.secs()).await?;
+        Ok::<_, Failure>(publisher.state::<Profiles>(user).await?)
+    };
+    match visited.await {
         Ok(profile) => Ok(profile.unwrap_or_default().n_visits.to_string()),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
     }

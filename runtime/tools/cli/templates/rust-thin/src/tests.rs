@@ -8,9 +8,9 @@ use super::*;
 async fn orders_add_up() {
     let node = TestServer::start(|| Totals).await;
     for cents in [950, 50] {
-        // This publishes the event, and waits for its handler.
-        node.ask_state::<Totals>(OrderPlaced { customer: "ada".to_owned(), cents }).await;
+        node.publish(OrderPlaced { customer: "ada".to_owned(), cents }).await;
     }
+    node.wait_until_settled(Totals::GROUP).await;
 
     let totals = node.published::<TotalChanged>().await;
     assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);
