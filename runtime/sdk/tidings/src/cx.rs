@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use serde::Serialize;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::seam::millis;
@@ -18,6 +19,8 @@ use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
+use crate::map::call::CallEntries;
+use crate::map::{Map, MapHandle};
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
 #[cfg(feature = "postgres")]
@@ -152,15 +155,27 @@ impl Deref for Cx {
     }
 }
 
-/// Context of a handler that takes [the state of its key](crate::state::Stateful): a [`Cx`] that also sets timers and
-/// deletes the state.
+/// Context of a handler that takes [the state of its key](crate::state::Stateful): a [`Cx`] that also has the maps of
+/// the key, sets timers and deletes the state.
 #[derive(Debug)]
 pub struct StateCx {
     pub(crate) cx: Cx,
     pub(crate) edits: RowEdits,
+    pub(crate) entries: CallEntries,
 }
 
 impl StateCx {
+    /// Opens a map of this key, without reading anything. The result does not borrow the context, so a handler can
+    /// hold several maps and emit meanwhile. It serves only this handler call.
+    pub fn map<K, V>(&self, map: Map<K, V>) -> MapHandle<K, V> {
+        MapHandle {
+            map,
+            key: Bytes::copy_from_slice(self.cx.metadata.delivery.event.key()),
+            context: Arc::clone(&self.cx.context),
+            entries: self.entries.clone(),
+        }
+    }
+
     /// Sets a timer of this key, if this handler call succeeds.
     /// After `delay`, the service's handler for [`Timer`](crate::state::Timer) gets it with the key's state.
     ///
@@ -186,7 +201,7 @@ impl StateCx {
         self.edits.push(RowEdit::CancelTimer { name: name.into() });
     }
 
-    /// Deletes the state and the timers of this key after `delay`, if this handler call succeeds. It replaces an
+    /// Deletes the state, the entries and the timers of this key after `delay`, if this handler call succeeds. It replaces an
     /// earlier expiry; later changes of the state do not postpone it. No handler of yours runs for it.
     pub fn expire_in(&mut self, delay: Duration) {
         self.edits.push(RowEdit::SetExpiry { due_ms: Some(self.due_ms(delay)) });
@@ -197,10 +212,11 @@ impl StateCx {
         self.edits.push(RowEdit::SetExpiry { due_ms: None });
     }
 
-    /// Deletes the state of this key, whatever the handler does with it, and cancels the timers that are set so
-    /// far, if this handler call succeeds. The next event of the key starts from `Default`.
+    /// Deletes the state of this key, whatever the handler does with it, if this handler call succeeds. It also
+    /// removes the entries and the timers that the key has so far. The next event of the key starts from `Default`.
     pub fn delete_state(&mut self) {
         self.edits.push(RowEdit::Delete);
+        self.entries.clear_all();
     }
 }
 

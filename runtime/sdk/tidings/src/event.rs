@@ -29,7 +29,8 @@ use crate::codec::{DecodeError, EncodeError};
 /// assert_eq!(order.key().to_string(), "ada");
 /// ```
 ///
-/// An event may take 1 MiB, and its key 1 KiB.
+/// With `key = (seller, order)`, the key has [several fields](crate::key::CompositeKey). An event may take 1 MiB, and
+/// its key 1 KiB.
 ///
 /// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
 /// such as NaN: see [`Json::encode`](crate::codec::Json::encode). They also refuse an event that its

@@ -76,7 +76,7 @@
 //! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
 //! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
-//!   ack, so each event changes the state exactly once.
+//!   ack, so each event changes the state exactly once. Collections that grow belong into a [`Map`](map::Map) of the key.
 //! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
 //!   process, for read models.
 //!
@@ -117,6 +117,8 @@ extern crate self as tidings;
 // Each module uses only those above it.
 pub mod codec;
 
+pub mod key;
+
 pub mod event;
 
 pub mod any_event;
@@ -127,6 +129,8 @@ pub mod tick;
 pub mod schema_probe;
 
 pub mod failure;
+
+mod stored;
 
 pub mod units;
 
@@ -143,11 +147,15 @@ mod emit;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 
+pub mod map;
+
 pub mod cx;
 
 pub mod batch;
 
 pub mod hook;
+
+mod kept_row;
 
 mod worker_context;
 
@@ -243,6 +251,11 @@ struct Connections;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/concepts/events.md")]
 struct Events;
+
+/// Makes the tests run the chapter on collections.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/collections.md")]
+struct Collections;
 
 /// Makes the tests run the page on replies.
 #[cfg(doctest)]

@@ -1,25 +1,29 @@
-//! Reads the state of a key, so that a route can answer from a stateful service.
+//! Reads the states and the entries of a stateful service, so that a route or another service can answer from them.
+
+mod entries;
+mod keys;
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use thiserror::Error;
+use tidings_actors::cluster::KeyQuery;
 use tidings_types::name::GroupName;
-use tidings_types::offset::Offset;
 
-use crate::event::{Event, EventType};
-use crate::publish::{PublishError, Published, Publisher, WaitError};
+use crate::map::UnreadableEntry;
+use crate::publish::Publisher;
 use crate::service::Service;
-use crate::state::{Loaded, Stateful, UnreadableState};
+use crate::state::{Stateful, UnreadableState, format_of};
 
+pub use entries::{KeyReader, MapReader};
+pub use keys::StateList;
 pub use tidings_actors::cluster::ReadStateError;
 pub use tidings_types::cell::ForeignKey;
 
-/// Why [`Publisher::state`] or [`Publisher::ask_state`] has no state to return.
+/// Why a query of a [`Publisher`] has no result.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// The node cannot read the state now, or the credential of this instance does not name the group.
+    /// No leader has answered for 5 s, the group is not stateful, or the credential of this instance does not name it.
     #[error("the state of {group} cannot be read: {source}")]
     Read {
         /// The group of the service.
@@ -37,41 +41,36 @@ pub enum StateError {
         /// Why it does not fit.
         source: UnreadableState,
     },
-    /// `ask_state` could not publish its event. [`PublishError::retry`] tells whether it may have been stored.
-    #[error(transparent)]
-    Publish(#[from] PublishError),
-    /// The event of `ask_state` is stored, and was not handled in time. It may still change the state.
-    #[error(transparent)]
-    Wait(#[from] WaitError),
-    /// The event of `ask_state` has become a dead letter, and has not changed the state.
-    #[error("{group} has given up {topic}@{offset}: {message}")]
-    DeadLetter {
+    /// A stored entry does not fit the types of its map in this process.
+    #[error("key {key:?} of {group}: {source}")]
+    UnreadableEntry {
         /// The group of the service.
         group: &'static str,
-        /// Topic of the event.
-        topic: &'static str,
-        /// Offset of the event.
-        offset: Offset,
-        /// The last error of its handler.
-        message: String,
+        /// The key that was read.
+        key: String,
+        /// The entry, and why it does not fit.
+        source: UnreadableEntry,
     },
-    /// A handler has called `ask_state`. Nothing was published.
+    /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key have
+    /// changed between them, again and again.
     #[error(
-        "a handler cannot ask {group}: two services that wait for each other would stop; emit an event, and \
-         handle the reply"
+        "the entries of key {key:?} of {group} keep changing while they are read; ask for at most 1,000 \
+         entries and 256 KiB together with the state"
     )]
-    AskedByHandler {
-        /// The group of the service that was asked.
+    Changing {
+        /// The group of the service.
         group: &'static str,
+        /// The key that was read.
+        key: String,
     },
 }
 
 impl Publisher {
     /// The state of a key in a stateful service, or `None` if the key has none. It includes every change that
-    /// was committed before the call, whichever node or instance is asked.
+    /// was committed before the call, whichever node or instance is asked. A handler may call it too.
     ///
-    /// An event that is published is not handled yet. To read your own writes, use [`ask_state`](Self::ask_state), or first
-    /// [wait for](Self::wait_for) the event.
+    /// An event that is published is not handled yet. To read your own writes, first [wait for](Self::wait_for) the
+    /// event, or let its handler reply to [`ask`](Self::ask).
     ///
     /// # Errors
     /// - [`StateError::Read`] if no leader answers for 5 s, if the group is not stateful, or if the credential of
@@ -81,79 +80,29 @@ impl Publisher {
         &self,
         key: impl Display,
     ) -> Result<Option<S::State>, StateError> {
-        self.read_state::<S>(key.to_string(), None).await
+        let key = key.to_string();
+        let query = KeyQuery { group: group_of::<S>()?, key: key.clone() };
+        let reading = self.handle.read_key(query).await.map_err(read_failed::<S>)?;
+        decode_state::<S>(&key, reading.state)
     }
+}
 
-    /// Publishes an event, waits until the service `S` has handled it, and returns the state of the event's key.
-    /// Later events of the key may have changed that state too. For the result of this very event, use [`ask`](Self::ask).
-    ///
-    /// ```no_run
-    /// # use tidings::prelude::*;
-    /// # #[derive(Event, Serialize, Deserialize)]
-    /// # #[event(topic = "pages", type = "page.viewed.v1", key = page)]
-    /// # struct PageViewed { page: String }
-    /// # struct Views;
-    /// # impl Service for Views {
-    /// #     const GROUP: &'static str = "views";
-    /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan }
-    /// # }
-    /// # impl Stateful for Views { type State = u64; }
-    /// # async fn example(publisher: Publisher, page: String) -> anyhow::Result<()> {
-    /// let n_views: Option<u64> = publisher.ask_state::<Views>(&PageViewed { page }, 2.secs()).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// - [`StateError::AskedByHandler`] for the publisher of a handler.
-    /// - [`StateError::Publish`] as [`publish`](Self::publish).
-    /// - [`StateError::Wait`] if the event is not handled within `timeout` after it was stored. It stays stored.
-    /// - [`StateError::DeadLetter`] if the service has given the event up.
-    /// - The errors of [`state`](Self::state), after the event was handled.
-    pub async fn ask_state<S: Service + Stateful>(
-        &self,
-        event: &impl Event,
-        timeout: Duration,
-    ) -> Result<Option<S::State>, StateError> {
-        if self.is_used_by_handler() {
-            return Err(StateError::AskedByHandler { group: S::GROUP });
-        }
-        let key = event.key().to_string();
-        self.check_owner(S::GROUP, event, &key).await?;
-        let published = self.publish(event).await?;
-        self.wait_for(S::GROUP, &published, timeout).await?;
-        self.read_state::<S>(key, Some(published)).await
-    }
+fn group_of<S: Service>() -> Result<GroupName, StateError> {
+    GroupName::new(S::GROUP).map_err(|_| read_failed::<S>(ReadStateError::NotStateful))
+}
 
-    /// Fails if another cell owns the key of this event.
-    async fn check_owner<E: Event>(
-        &self,
-        group: &'static str,
-        _: &E,
-        key: &str,
-    ) -> Result<(), StateError> {
-        self.topic_of(&EventType::of::<E>()).await?;
-        let owned = self.handle.check_key(E::TOPIC, key.as_bytes(), "");
-        owned.map_err(|foreign| StateError::Read { group, source: foreign.into() })
-    }
+const fn read_failed<S: Service>(source: ReadStateError) -> StateError {
+    StateError::Read { group: S::GROUP, source }
+}
 
-    async fn read_state<S: Service + Stateful>(
-        &self,
-        key: String,
-        after: Option<Published>,
-    ) -> Result<Option<S::State>, StateError> {
-        let group = S::GROUP;
-        let failed = |source| StateError::Read { group, source };
-        let name = GroupName::new(group).map_err(|_| failed(ReadStateError::NotStateful))?;
-        let event =
-            after.as_ref().and_then(|it| Some((it.topic.to_owned().try_into().ok()?, it.offset)));
-        let found = self.handle.read_key(name, key.clone(), event).await.map_err(failed)?;
-        if let Some((Published { topic, offset, .. }, message)) = after.zip(found.dead_letter) {
-            return Err(StateError::DeadLetter { group, topic, offset, message });
-        }
-        let decoded = found.state.map(|(version, json)| {
-            Loaded::<S>::of_stored(version, json.as_bytes()).map(|loaded| loaded.state)
-        });
-        decoded.transpose().map_err(|source| StateError::Unreadable { group, key, source })
+/// Decodes the version and the JSON that a read has found.
+fn decode_state<S: Service + Stateful>(
+    key: &str,
+    stored: Option<(u32, String)>,
+) -> Result<Option<S::State>, StateError> {
+    let Some((version, json)) = stored else { return Ok(None) };
+    match format_of::<S>().load(version, &json.into()) {
+        Ok(loaded) => Ok(Some(loaded.value)),
+        Err(source) => Err(StateError::Unreadable { group: S::GROUP, key: key.to_owned(), source }),
     }
 }

@@ -1,12 +1,15 @@
 //! Runs the handlers of a stateful service: from the row that an event brings to the row that it leaves.
 //!
-//! A worker keeps no state between events, so a failed call has nothing to roll back.
+//! A call works on copies, and only a success changes the [`KeptRow`]. So a failed call has nothing to roll back.
+
+use std::mem;
 
 use bytes::Bytes;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::service::row_edits::{RowEdits, row_of, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::timer_token;
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -14,13 +17,16 @@ use tidings_types::timer::TIMER_TYPE;
 
 use crate::cx::StateCx;
 use crate::emit::Emitted;
-use crate::failure::{Failure, FailureAction, Handled};
+use crate::failure::{Failure, FailureAction};
 use crate::given_cx::PartOf;
 use crate::handler::StatefulHandler;
+use crate::kept_row::KeptRow;
+use crate::map::UnreadableEntry;
+use crate::map::call::{CallEntries, EntryWork};
 use crate::metadata::Metadata;
 use crate::received::{Received, run_from};
 use crate::run::Runner;
-use crate::state::{Loaded, Stateful, UnreadableState};
+use crate::state::{Stateful, UnreadableState, format_of};
 use crate::worker_context::WorkerContext;
 
 /// Erases the types of a handler.
@@ -31,7 +37,10 @@ pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>>(
         Box::pin(async move {
             let is_in_run = run_from::<E>(&delivery);
             loop {
-                let result = handle(service, handler, worker_context, events, delivery).await;
+                let mut kept = worker_context.kept_row.take_for(&delivery);
+                let result =
+                    handle(service, handler, worker_context, events, delivery, &mut kept).await;
+                worker_context.kept_row.put(kept);
                 delivery = events.finish(result)?;
                 if !is_in_run(&delivery) {
                     return Some(delivery);
@@ -44,9 +53,13 @@ pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>>(
 /// The handler that every stateful service has for the expiry of a key. It needs no decoded state.
 pub(crate) fn expiry_runner<S>() -> Runner<S> {
     Runner::Each(Box::new(|_, _, events, delivery| {
-        let result = match take_fired(&mut row_of(&delivery), &delivery) {
+        let mut row = row_of(&delivery);
+        let result = match take_fired(&mut row, &delivery) {
             Ok(()) => {
-                events.change_row(Bytes::new());
+                // A later event of the run may give the key a row again, which must not have the old entries.
+                let writes =
+                    EntryWrites { clears_all: row.revision.is_some(), ..EntryWrites::default() };
+                events.change_row(Bytes::new(), writes);
                 DeliveryResult::Done
             }
             Err(skipped) => skipped,
@@ -61,6 +74,7 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>>(
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
+    kept: &mut KeptRow,
 ) -> DeliveryResult {
     let event = match E::from_stored(&delivery.event) {
         Ok(event) => event,
@@ -70,51 +84,74 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>>(
         let failure = Failure::fatal("the event has no key, and a stateful service needs one");
         return worker_context.failed(&delivery, &failure, events);
     }
-    let seen = row_of(&delivery);
-    let mut row = seen.clone();
+    let mut row = kept.row.clone();
     let is_timer = E::NAME == TIMER_TYPE;
     if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
         return skipped;
     }
-    let mut loaded = match Loaded::<S>::of_row(&row) {
+    let mut loaded = match kept.take_state().map_or_else(|| format_of::<S>().load_row(&row), Ok) {
         Ok(loaded) => loaded,
         Err(error) => return unreadable(worker_context, &delivery, &error),
     };
-    for name in loaded.kept_fields() {
+    for name in loaded.unknown.names_with_values() {
         worker_context.warn_of_kept_field(name);
     }
     let cx = worker_context.new_cx(events, delivery, Emitted::default());
-    let mut cx = StateCx { cx, edits: RowEdits::default() };
+    let entries = CallEntries::begin(mem::take(&mut kept.entries));
+    let mut cx = StateCx { cx, edits: RowEdits::default(), entries };
     let running = worker_context.started(&cx.metadata.delivery, events);
     let call = worker_context.prepare_call(&cx.metadata, 1);
-    let handled = call.run(handler.call(service, &mut loaded.state, event, C::of(&mut cx))).await;
-    if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
-        events.change_row(row.encode_compressed());
+    let handled = call.run(handler.call(service, &mut loaded.value, event, C::of(&mut cx))).await;
+    let EntryWork { view, kept_fields, problems, .. } = cx.entries.end();
+    kept.entries = view;
+    cx.edits.entries = kept.entries.take_writes();
+    for name in &kept_fields {
+        worker_context.warn_of_kept_field(name);
     }
+    if let Some(error) = &problems.unreadable {
+        let result = unreadable_entry(worker_context, &cx.metadata.delivery, error);
+        running.into_iter().for_each(|running| running.end(&result));
+        return result;
+    }
+    let handled = problems.overrule(handled);
+    if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
+        kept.leave(row.clone(), EntryWrites::default(), events);
+    }
+    let mut next_state = None;
     let changed = handled.and_then(|()| {
         if cx.edits.deletes() {
             row.state = Bytes::new();
-        } else if let Some(json) = loaded.encode_change().map_err(Failure::unstorable)? {
+        } else if let Some(encoded) = loaded.encode_change().map_err(Failure::unstorable)? {
             row.version = S::VERSION;
-            row.state = json;
+            row.state = encoded.json;
+            next_state = encoded.loaded;
         }
-        edit_timers(&mut row, &mut cx, worker_context)
+        apply_edits(&mut row, &mut cx, worker_context)
     });
     let StateCx { cx, .. } = cx;
     let result = match changed {
-        Ok(()) => {
-            commit(&row, &seen, cx.emitted, &cx.metadata.delivery, worker_context, events).await
+        Ok(writes) => {
+            let delivery = &cx.metadata.delivery;
+            commit(row, writes, kept, cx.emitted, delivery, worker_context, events).await
         }
         Err(failure) => Err(failure),
     };
+    if let Some(loaded) = next_state.filter(|_| result.is_ok()) {
+        kept.keep_state(loaded);
+    }
     let result =
         result.unwrap_or_else(|it| worker_context.failed(&cx.metadata.delivery, &it, events));
     running.into_iter().for_each(|running| running.end(&result));
     result
 }
 
-fn edit_timers(row: &mut Row, cx: &mut StateCx, worker_context: &WorkerContext) -> Handled {
-    let StateCx { cx, edits } = cx;
+/// Gives the row its new timers and its new revision, and returns the writes of entries.
+fn apply_edits(
+    row: &mut Row,
+    cx: &mut StateCx,
+    worker_context: &WorkerContext,
+) -> Result<EntryWrites, Failure> {
+    let StateCx { cx, edits, .. } = cx;
     if edits.sets_timer() && !worker_context.handles_timers {
         return Err(Failure::unstorable(
             "the handler has set a timer, but the plan has no handler that takes a `Timer`",
@@ -122,28 +159,28 @@ fn edit_timers(row: &mut Row, cx: &mut StateCx, worker_context: &WorkerContext) 
     }
     let Metadata { topic, delivery } = &cx.metadata;
     let token = || timer_token(cx.context.group(), topic, &delivery.event);
-    std::mem::take(edits).apply(row, token).map_err(Failure::unstorable)
+    mem::take(edits).apply(row, token).map_err(Failure::unstorable)
 }
 
-/// The result of a success that leaves this row in place of the row that it has seen.
+/// The result of a success that leaves this row in place of the kept row.
 async fn commit(
-    row: &Row,
-    seen: &Row,
+    row: Row,
+    writes: EntryWrites,
+    kept: &mut KeptRow,
     emitted: Emitted,
     delivery: &Delivery,
     worker_context: &WorkerContext,
     events: &WorkerEvents,
 ) -> Result<DeliveryResult, Failure> {
     let sections = emitted.seal(&worker_context.context, delivery).await?;
-    let n_bytes = row.n_bytes() + emitted_bytes(&sections);
+    let n_bytes = row.n_bytes() + writes.n_bytes() + emitted_bytes(&sections);
     if n_bytes > TRANSACTION_BYTES_MAX {
+        let entries = if writes.is_empty() { "" } else { ", the written entries" };
         return Err(Failure::unstorable(format!(
-            "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
+            "the new state{entries} and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
         )));
     }
-    if let Some(row) = row.replacing(seen) {
-        events.change_row(row);
-    }
+    kept.leave(row, writes, events);
     Ok(if sections.is_empty() {
         DeliveryResult::Done
     } else {
@@ -162,5 +199,17 @@ fn unreadable(
         "the state of the key cannot be decoded; see `tidings group show` for the reason",
     );
     worker_context.log(delivery, &result, shown);
+    result
+}
+
+fn unreadable_entry(
+    worker_context: &WorkerContext,
+    delivery: &Delivery,
+    error: &UnreadableEntry,
+) -> DeliveryResult {
+    let result = unreadable_state(delivery, &error.to_string());
+    // The error text has the name of the entry, and may quote its value.
+    let shown = "an entry of the key cannot be read; see `tidings group show` for the reason";
+    worker_context.log(delivery, &result, Some(shown));
     result
 }

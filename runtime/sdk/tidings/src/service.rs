@@ -606,6 +606,7 @@ impl<S: Service> ServiceHandler<S> {
                 }
             };
         }
+        self.worker_context.kept_row.clear_after_batch(events);
     }
 
     /// Lets the service react to an event that is given up, if its plan has a reaction.

@@ -4,25 +4,16 @@
 //! stored event changes the state exactly once, whichever process is killed. Handlers and their external
 //! effects still run *at least* once.
 
-mod unknown_fields;
-
-use std::panic::catch_unwind;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use thiserror::Error;
-use tidings_types::layout::row::Row;
-use tidings_types::limits::STATE_BYTES_MAX;
 use tidings_types::timer::FiredTimer;
 
-use crate::codec::tree::is_reordering;
-use crate::codec::{
-    DecodeError, EncodeError, Json, check_unchanged, to_json, to_json_with_capacity,
-};
 use crate::failure::Failure;
-use crate::state::unknown_fields::UnknownFields;
+use crate::stored::{Format, Kind, decode_all_fields};
+
+pub use crate::stored::UnreadableState;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
 ///
@@ -63,7 +54,8 @@ use crate::state::unknown_fields::UnknownFields;
 ///
 /// let node = tidings::testkit::TestNode::start(|| Views).await;
 /// node.publish(PageViewed { page: "home".to_owned() }).await;
-/// assert_eq!(node.ask_state::<Views>(PageViewed { page: "home".to_owned() }).await, Some(2));
+/// node.wait_until_settled("views").await;
+/// assert_eq!(node.state::<Views>("home").await, Some(1));
 /// # }
 /// ```
 ///
@@ -75,9 +67,10 @@ use crate::state::unknown_fields::UnknownFields;
 ///   Otherwise the event becomes a dead letter or [pauses its key](crate::handler::HandlerExt::on_max_attempts), and the state
 ///   stays as it was. The same happens if the type decodes its own JSON as another value, or not at all. A field with
 ///   `#[serde(skip)]` is no part of the state: each call finds its default.
+/// - **Collections.** Keep whatever grows in a [`Map`](crate::map::Map), whose entries are read when they are needed.
 /// - **Timers.** See [`StateCx::set_timer`](crate::cx::StateCx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
-///   [`Publisher::ask_state`](crate::publish::Publisher::ask_state).
+///   [`Publisher::states`](crate::publish::Publisher::states).
 ///
 /// A group is stateful from its first start or never: to add state to an existing service, give it a new
 /// [`GROUP`](crate::service::Service::GROUP). A stateful service can neither take batches nor
@@ -88,7 +81,7 @@ use crate::state::unknown_fields::UnknownFields;
     note = "add `impl Stateful for {Self} {{ type State = …; }}`"
 )]
 pub trait Stateful: Sized + Send + 'static {
-    /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`].
+    /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`](crate::codec::Json::encode).
     type State: Default + Serialize + DeserializeOwned + Send + 'static;
 
     /// The version of [`Self::State`], which is stored with each state. Raise it when you rename, remove or
@@ -141,117 +134,9 @@ pub trait Stateful: Sized + Send + 'static {
     }
 }
 
-/// Decodes a state, and fails if one of its fields would be lost. Serde ignores unknown fields, so a renamed field
-/// would silently get its default.
-fn decode_all_fields<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    let state = Json::decode(json).map_err(|error| error.reason)?;
-    match UnknownFields::find(json, &state)?.first() {
-        Some(field) => Err(format!("the field {field} would be lost")),
-        None => Ok(state),
-    }
-}
-
-/// Why a stored state is not a value of its service's type.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
-pub enum UnreadableState {
-    /// A newer version of the service has stored it.
-    #[error("the state has version {stored}, and this process knows only versions up to {known}")]
-    Newer {
-        /// The version of the stored state.
-        stored: u32,
-        /// The [`Stateful::VERSION`] of this process.
-        known: u32,
-    },
-    /// Its JSON does not fit the type, a field of it would be lost, or [`Stateful::upgrade`] has failed.
-    #[error("the state has version {version} and cannot be decoded: {reason}")]
-    Undecodable {
-        /// The version of the stored state.
-        version: u32,
-        /// Error text of the codec.
-        reason: String,
-    },
-}
-
-/// The state of a key for one handler call.
-pub(crate) struct Loaded<S: Stateful> {
-    pub(crate) state: S::State,
-    /// The JSON that need not be stored, because the next call would get the same value anyway.
-    unchanged: Option<Vec<u8>>,
-    unknown: UnknownFields,
-}
-
-impl<S: Stateful> Loaded<S> {
-    /// The state in a row, or the default if the row has none.
-    pub(crate) fn of_row(row: &Row) -> Result<Self, UnreadableState> {
-        if !row.state.is_empty() {
-            return Self::of_stored(row.version, &row.state);
-        }
-        let state = S::State::default();
-        // A default need not be the same each time, so this very value is compared with the new state.
-        let unchanged = to_json(&state).ok();
-        Ok(Self { state, unchanged, unknown: UnknownFields::default() })
-    }
-
-    /// Decodes a stored state.
-    pub(crate) fn of_stored(version: u32, stored: &[u8]) -> Result<Self, UnreadableState> {
-        let state = decode::<S>(version, stored)?;
-        let mut unchanged = to_json_with_capacity(&state, stored.len()).ok();
-        let mut unknown = UnknownFields::default();
-        // The two texts differ only if another version or an operator has written the state.
-        if let Some(json) = unchanged.as_deref().filter(|json| !is_reordering(json, stored)) {
-            if version == S::VERSION {
-                unknown = UnknownFields::find_keepable(stored, &state)
-                    .map_err(|reason| UnreadableState::Undecodable { version, reason })?;
-            }
-            // A default or an upgrade may make up a value, such as an id, which the next call must see too.
-            let again = to_json(&decode::<S>(version, stored)?).unwrap_or_default();
-            if !is_reordering(json, &again) {
-                unchanged = None;
-            }
-        }
-        Ok(Self { state, unchanged, unknown })
-    }
-
-    /// The names of the stored fields with a value that the handler cannot see, and that are written back.
-    pub(crate) fn kept_fields(&self) -> impl Iterator<Item = &str> {
-        self.unknown.names_with_values()
-    }
-
-    /// The JSON to store, or `None` if the handler has not changed the state. The error says why it cannot be stored.
-    pub(crate) fn encode_change(self) -> Result<Option<Bytes>, String> {
-        let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
-        let mut json = Vec::with_capacity(self.unchanged.as_ref().map_or(0, Vec::len));
-        Json::encode(&self.state, &mut json).map_err(refused)?;
-        if self.unchanged.as_ref() == Some(&json) {
-            return Ok(None);
-        }
-        let stored = if self.unknown.is_empty() { None } else { Some(self.unknown.add_to(&json)?) };
-        let n_bytes = stored.as_ref().unwrap_or(&json).len();
-        if n_bytes > STATE_BYTES_MAX {
-            return Err(format!(
-                "the new state has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}"
-            ));
-        }
-        let read_back: S::State = Json::decode(stored.as_ref().unwrap_or(&json))
-            .map_err(|error| refused(EncodeError::undecodable(error)))?;
-        let again = to_json_with_capacity(&read_back, json.len()).map_err(refused)?;
-        check_unchanged(&json, &again).map_err(refused)?;
-        Ok(Some(stored.unwrap_or(json).into()))
-    }
-}
-
-fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State, UnreadableState> {
-    if version > S::VERSION {
-        return Err(UnreadableState::Newer { stored: version, known: S::VERSION });
-    }
-    let decoded = if version < S::VERSION {
-        catch_unwind(|| S::upgrade(version, json).map_err(|failure| failure.to_string()))
-            .unwrap_or_else(|_| Err("`Stateful::upgrade` has panicked".to_owned()))
-    } else {
-        Json::decode(json).map_err(|DecodeError { reason }| reason)
-    };
-    decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
+/// How the states of a service are stored.
+pub(crate) fn format_of<S: Stateful>() -> Format<S::State> {
+    Format { kind: Kind::State, version: S::VERSION, upgrade: S::upgrade }
 }
 
 /// The event of a timer that is due. A stateful service that [sets timers](crate::cx::StateCx::set_timer) has one

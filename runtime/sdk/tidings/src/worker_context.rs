@@ -25,6 +25,7 @@ use crate::cx::Cx;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
+use crate::kept_row::RowSlot;
 use crate::logging::call_span::{CallFields, CallSpan};
 use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
@@ -49,6 +50,8 @@ pub struct WorkerContext {
     pub(crate) handles_timers: bool,
     /// The unknown fields of states of which this worker has warned.
     kept_fields: BTreeSet<String>,
+    /// The row that the last event of a stateful service has left.
+    pub(crate) kept_row: RowSlot,
     #[cfg(feature = "postgres")]
     pub(crate) database: Option<Postgres>,
 }
@@ -64,6 +67,7 @@ impl WorkerContext {
             hook,
             handles_timers,
             kept_fields: BTreeSet::new(),
+            kept_row: RowSlot::default(),
             #[cfg(feature = "postgres")]
             database: None,
         }
@@ -137,7 +141,7 @@ impl WorkerContext {
         name
     }
 
-    /// Warns once that a state has a field which its type does not read.
+    /// Warns once that a state or an entry has a field which its type does not read.
     pub(crate) fn warn_of_kept_field(&mut self, name: &str) {
         if self.kept_fields.len() < KEPT_FIELDS_MAX && self.kept_fields.insert(name.to_owned()) {
             warn!(
@@ -145,7 +149,7 @@ impl WorkerContext {
                 field = name,
                 "a state has a field which this version does not know and keeps; that is expected \
                  after a rollback; if the field was renamed, raise `Stateful::VERSION` and convert it \
-                 in `Stateful::upgrade`"
+                 in `Stateful::upgrade`, or use `Map::version` for an entry"
             );
         }
     }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::Cx;
+use crate::map::{Map, MapHandle};
 
 #[diagnostic::on_unimplemented(
     message = "a plain `Cx` has no timers and no state",
@@ -52,6 +53,13 @@ impl Cx {
     where
         for<'a> &'a Self: HasState,
     {
+    }
+
+    pub fn map<K, V>(&self, _map: Map<K, V>) -> MapHandle<K, V>
+    where
+        for<'a> &'a Self: HasState,
+    {
+        unreachable!("nothing implements `HasState`")
     }
 
     /// It has the result of the real method if it can, so that the use of that result is no second error.

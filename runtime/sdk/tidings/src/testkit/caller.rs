@@ -6,7 +6,6 @@ use std::time::Duration;
 use tidings_api::GroupInfo;
 
 use crate::event::Event;
-use crate::plan::Plan;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
@@ -36,16 +35,6 @@ impl Caller {
         key: impl fmt::Display,
     ) -> Option<S::State> {
         self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
-    }
-
-    pub(super) async fn ask_state<S: Service + Stateful, E: Event>(
-        &self,
-        event: E,
-    ) -> Option<S::State> {
-        let has_handler = S::plan(Plan::new()).declaration().handles(E::TOPIC, E::TYPE);
-        assert!(has_handler, "{} has no handler for {}", S::GROUP, E::TYPE);
-        let asked = self.publisher.ask_state::<S>(&event, self.timeout).await;
-        asked.unwrap_or_else(|error| panic!("{error}"))
     }
 
     pub(super) async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {

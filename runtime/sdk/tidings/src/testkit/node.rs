@@ -229,15 +229,6 @@ impl TestNode {
         self.caller.state::<S>(key).await
     }
 
-    /// Publishes an event, waits in virtual time until the service `S` has handled it, and returns the state of
-    /// its key.
-    ///
-    /// # Panics
-    /// If the service has no handler for the event, or the event becomes a dead letter or is not handled after an hour.
-    pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
-        self.caller.ask_state::<S, _>(event).await
-    }
-
     /// Publishes a request, and waits in virtual time for the reply of `group`.
     ///
     /// # Panics

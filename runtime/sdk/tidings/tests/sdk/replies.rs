@@ -136,7 +136,9 @@ async fn concurrent_callers_of_one_key_get_their_own_replies_without_a_timer() {
     assert_eq!(join!(biased; ask("a"), ask("a"), ask("b")), (Ok(2), Ok(2), Ok(3)));
     let began = Instant::now();
     assert_eq!(ask("c").await, Ok(4));
-    assert_eq!(node.ask_state::<Tickets>(drawn(Script::Reply)).await, Some(5));
+    let published = node.publish(drawn(Script::Reply)).await;
+    node.publisher().wait_for("tickets", &published, 1.secs()).await.unwrap();
+    assert_eq!(node.state::<Tickets>(1).await, Some(5));
     assert_eq!(began.elapsed(), 0.secs());
 }
 
@@ -144,7 +146,9 @@ async fn concurrent_callers_of_one_key_get_their_own_replies_without_a_timer() {
 async fn every_end_without_a_reply_has_its_error() {
     let node = TestNode::start(|| Tickets).await;
     let too_large = Script::Text(REPLY_BYTES_MAX);
-    assert_eq!(node.ask_state::<Tickets>(drawn(too_large)).await, Some(1), "nobody has asked");
+    node.publish(drawn(too_large)).await;
+    node.wait_until_settled("tickets").await;
+    assert_eq!(node.state::<Tickets>(1).await, Some(1), "nobody has asked");
     for (script, expected) in [
         (Script::Silent, "without a reply"),
         (Script::Skip, "without a reply"),

@@ -3,7 +3,10 @@
 mod emitting;
 mod erasing;
 mod faults;
+mod keys;
+mod maps;
 mod outages;
+mod passes;
 mod rules;
 mod timers;
 mod versions;
@@ -45,8 +48,6 @@ enum Step {
     PanicBefore(u32),
     Fatal,
     Skip,
-    /// Notes the error of `ask`.
-    Ask,
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -102,11 +103,6 @@ impl Accounts {
                 Step::FailBefore(_) => {}
                 Step::Fatal => return Err(Failure::fatal("never")),
                 Step::Skip => return Err(Failure::skip("not needed")),
-                Step::Ask => {
-                    let asked =
-                        cx.publisher().ask_state::<Self>(&told("other", []), 1.secs()).await;
-                    lines.extend(asked.err().map(|error| error.to_string()));
-                }
             }
         }
         Ok(())
@@ -129,6 +125,16 @@ impl Accounts {
 
 fn accounts() -> TestNodeBuilder {
     TestNode::builder().service(|| Accounts)
+}
+
+/// Publishes an event, waits until the service `S` has settled it, and returns the state of its key.
+async fn state_after<S: Service + Stateful>(
+    publisher: &Publisher,
+    event: impl Event,
+) -> Option<S::State> {
+    let published = publisher.publish(&event).await.expect("the event is stored");
+    publisher.wait_for(S::GROUP, &published, 1.hours()).await.expect("the event is settled");
+    publisher.state::<S>(event.key()).await.expect("the state can be read")
 }
 
 fn group() -> GroupName {

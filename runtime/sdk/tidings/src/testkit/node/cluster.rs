@@ -142,14 +142,6 @@ impl TestCluster {
         self.any().state::<S>(key).await
     }
 
-    /// As [`TestNode::ask_state`], at any running node.
-    ///
-    /// # Panics
-    /// If the event becomes a dead letter, or is not handled after an hour.
-    pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
-        self.any().ask_state::<S>(event).await
-    }
-
     /// As [`TestNode::ask`], at any running node.
     ///
     /// # Panics

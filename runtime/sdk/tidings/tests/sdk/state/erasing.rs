@@ -11,7 +11,9 @@ use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::layout::command::Command;
 use tokio::time::sleep;
 
-use super::{Accounts, Counted, Step, Told, accounts, group, lines, note, told, totals};
+use super::{
+    Accounts, Counted, Step, Told, accounts, group, lines, note, state_after, told, totals,
+};
 
 fn of_ann() -> EraseRequest {
     EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() }
@@ -86,7 +88,10 @@ async fn only_the_chosen_key_is_erased_in_the_chosen_places() {
     assert_eq!(erased.unwrap().searched, 4, "it reads the rows of both keys, and no settled event");
     assert_eq!(found(&node, "ann").await, ["1 events counts"]);
     assert_eq!((totals(&node).await.n_timers, node.dead_letters().await.len()), (1, 1));
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [note("new")])).await, lines(&["new"]));
+    assert_eq!(
+        state_after::<Accounts>(node.publisher(), told("ann", [note("new")])).await,
+        lines(&["new"])
+    );
 
     erase(node.admin(), EraseRequest { topics: Some(vec!["cou*".into()]), ..of_ann() })
         .await
@@ -137,7 +142,10 @@ async fn unhandled_events_need_the_flag_and_bring_nothing_back() {
         assert_eq!(found(&node, "ann").await, before);
 
         erase(node.admin(), discarding()).await.unwrap();
-        assert_eq!(node.ask_state::<Accounts>(told("ann", [note("new")])).await, lines(&["new"]));
+        assert_eq!(
+            state_after::<Accounts>(node.publisher(), told("ann", [note("new")])).await,
+            lines(&["new"])
+        );
         assert_eq!(found(&node, "ann").await, ["1 events commands", "1 states accounts"]);
     }
 }
@@ -147,7 +155,7 @@ async fn a_hold_stops_the_events_and_timers_of_its_key_only() {
     let node = accounts().start().await;
     for key in ["ann", "bob"] {
         let steps = [Step::SetTimer("timer".to_owned(), 1.secs()), Step::TellIn(1.secs())];
-        node.ask_state::<Accounts>(told(key, steps)).await;
+        state_after::<Accounts>(node.publisher(), told(key, steps)).await;
     }
     let hold = node.handle().control().hold_keys(scope());
     node.publish(told("ann", [note("new")])).await;
@@ -279,7 +287,8 @@ mod slow {
                 }
                 shown.contains("not yet")
             };
-            cluster.ask_state::<Accounts>(told("ann", [Step::PanicBefore(2)])).await;
+            cluster.publish(told("ann", [Step::PanicBefore(2)])).await;
+            cluster.wait_until_settled("accounts").await;
             sleep(2.secs()).await;
             if !is_instance {
                 let of_bob = EraseRequest { keys: vec!["bob".to_owned()], ..of_ann() };

@@ -5,7 +5,7 @@ use tidings::query::ReadStateError;
 use tidings::testkit::{TestCluster, TestNode};
 use tokio::time::sleep;
 
-use super::{Accounts, Counted, Step, accounts, lines, note, told};
+use super::{Accounts, Counted, Step, accounts, lines, note, state_after, told};
 
 const N_KEYS: usize = 10;
 
@@ -97,16 +97,10 @@ async fn instance_reads_only_the_groups_of_its_credential() {
     let own = cluster.create_credential("accounts", &["accounts=commands"], &["commands"]).await;
     let instance = cluster.start_instance(&own, accounts()).await.unwrap();
     let timer = Step::SetTimer("due".to_owned(), 1.secs());
-    let asked = instance
-        .publisher()
-        .ask_state::<Accounts>(&told("ann", [note("a"), timer]), 9.secs())
-        .await;
-    assert_eq!(asked, Ok(lines(&["a"])));
+    let event = told("ann", [note("a"), timer]);
+    assert_eq!(state_after::<Accounts>(instance.publisher(), event).await, lines(&["a"]));
     sleep(2.secs()).await;
     assert_eq!(instance.publisher().state::<Accounts>("ann").await, Ok(lines(&["a", "due"])));
-    let asked =
-        instance.publisher().ask_state::<Accounts>(&told("ann", [Step::Fatal]), 9.secs()).await;
-    assert!(matches!(asked, Err(StateError::DeadLetter { .. })), "{asked:?}");
 
     let foreign = cluster.create_credential("mail", &["mail=commands"], &[]).await;
     let other = cluster.start_instance(&foreign, TestNode::builder()).await.unwrap();

@@ -10,7 +10,9 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::TopicName;
 use tokio::time::sleep;
 
-use super::{Accounts, Counted, Step, Told, accounts, edit, group, lines, note, told, totals};
+use super::{
+    Accounts, Counted, Step, Told, accounts, edit, group, lines, note, state_after, told, totals,
+};
 
 /// The events of a hot key share batches. Each must see its predecessor's state, and every kind of failure
 /// in the middle of a batch must leave nothing behind.
@@ -42,16 +44,25 @@ async fn only_successes_change_the_state() {
 #[tokio::test(start_paused = true)]
 async fn key_has_a_row_only_while_it_needs_one() {
     let node = accounts().start().await;
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [Step::Emit])).await, None);
+    assert_eq!(state_after::<Accounts>(node.publisher(), told("ann", [Step::Emit])).await, None);
     assert_eq!(totals(&node).await, StateTotals::default());
     let timer = Step::SetTimer("later".to_owned(), 1.mins());
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [note("a"), timer])).await, lines(&["a"]));
+    assert_eq!(
+        state_after::<Accounts>(node.publisher(), told("ann", [note("a"), timer])).await,
+        lines(&["a"])
+    );
     assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 35 }));
 
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [Step::Delete, note("b")])).await, None);
+    assert_eq!(
+        state_after::<Accounts>(node.publisher(), told("ann", [Step::Delete, note("b")])).await,
+        None
+    );
     assert_eq!(totals(&node).await, StateTotals::default());
     sleep(2.mins()).await;
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [note("c")])).await, lines(&["c"]));
+    assert_eq!(
+        state_after::<Accounts>(node.publisher(), told("ann", [note("c")])).await,
+        lines(&["c"])
+    );
 }
 
 /// Each limit must make a dead letter that names it, and leave the state as it was.
@@ -67,8 +78,10 @@ async fn event_beyond_a_limit_becomes_a_dead_letter() {
         (told("", [note("keyless")]), "has no key"),
     ];
     for (event, limit) in cases {
-        let asked = node.publisher().ask_state::<Accounts>(&event, 1.mins()).await;
-        let Err(StateError::DeadLetter { message, .. }) = asked else { panic!("{asked:?}") };
+        let offset = node.publish(event).await.offset.get();
+        node.wait_until_settled("accounts").await;
+        let dead_letters = node.dead_letters().await;
+        let message = &dead_letters.iter().find(|it| it.event.offset == offset).unwrap().message;
         assert!(message.contains(limit), "{message}");
     }
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["kept"]));
@@ -92,18 +105,11 @@ async fn large_rows_and_many_emitted_events_are_committed() {
     assert_eq!(node.attempts(), 20);
 }
 
-#[tokio::test(start_paused = true)]
-async fn handler_cannot_ask() {
-    let node = accounts().start().await;
-    let lines = node.ask_state::<Accounts>(told("ann", [Step::Ask])).await.unwrap();
-    assert!(lines.concat().starts_with("a handler cannot ask accounts"), "{lines:?}");
-}
-
 /// The result of a handler that has seen the old state must not overwrite an operator's change.
 #[tokio::test(start_paused = true)]
 async fn handler_runs_again_after_an_edit() {
     let node = accounts().start().await;
-    node.ask_state::<Accounts>(told("ann", [note("old")])).await;
+    state_after::<Accounts>(node.publisher(), told("ann", [note("old")])).await;
     node.publish(told("ann", [Step::Sleep(10.secs()), note("slow"), Step::Emit])).await;
     sleep(1.secs()).await;
     assert!(edit(&node, "ann", Some((1, r#"["edited"]"#))).await);
@@ -137,7 +143,7 @@ async fn reset_replays_into_an_empty_state() {
 #[tokio::test(start_paused = true)]
 async fn group_is_stateful_from_its_start_or_never() {
     let node = accounts().start().await;
-    node.ask_state::<Accounts>(told("ann", [])).await;
+    state_after::<Accounts>(node.publisher(), told("ann", [])).await;
     let create = |name: &str, topic: &str| Command::CreateGroup {
         name: name.to_owned().try_into().unwrap(),
         topics: vec![TopicName::new(topic).unwrap()],
@@ -200,13 +206,6 @@ async fn timer_that_could_never_fire_is_an_error() {
     node.publish(told("ann", [])).await;
     node.wait_until_settled("planned").await;
     assert!(format!("{:?}", node.dead_letters().await).contains("no handler that takes a `Timer`"));
-}
-
-#[tokio::test(start_paused = true)]
-#[should_panic(expected = "accounts has no handler for account.counted.v1")]
-async fn test_that_asks_the_wrong_service_fails_at_once() {
-    let event = Counted { account: "ann".to_owned(), n_lines: 0 };
-    accounts().start().await.ask_state::<Accounts>(event).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use tidings_types::store::Table;
 use tidings_types::timer::FiredTimer;
 use tokio::time::sleep;
 
-use super::{Accounts, Step, accounts, group, lines, note, told, totals};
+use super::{Accounts, Step, accounts, group, lines, note, state_after, told, totals};
 
 fn timer(name: &str, delay: Duration) -> Step {
     Step::SetTimer(name.to_owned(), delay)
@@ -26,12 +26,16 @@ fn cancel(name: &str) -> Step {
 async fn timers_fire_once_at_their_time_despite_a_crash() {
     let node = accounts().start().await;
     let timers = [timer("late", 2.mins()), timer("early", 1.mins()), timer("never", 90.secs())];
-    node.ask_state::<Accounts>(told("ann", timers)).await;
+    state_after::<Accounts>(node.publisher(), told("ann", timers)).await;
     sleep(1.mins() - 100.millis()).await;
     assert_eq!(node.state::<Accounts>("ann").await, None);
     sleep(150.millis()).await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["early"]));
-    node.ask_state::<Accounts>(told("ann", [cancel("never"), timer("late", 3.mins())])).await;
+    state_after::<Accounts>(
+        node.publisher(),
+        told("ann", [cancel("never"), timer("late", 3.mins())]),
+    )
+    .await;
 
     let node = accounts().start_on(node.crash().await).await;
     sleep(170.secs()).await;
@@ -57,7 +61,7 @@ async fn timer_that_has_fired_can_be_cancelled_and_replaced() {
         Step::CancelExpiry,
         note("kept"),
     ];
-    node.ask_state::<Accounts>(told("ann", undo)).await;
+    state_after::<Accounts>(node.publisher(), told("ann", undo)).await;
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["kept"]));
     sleep(2.mins()).await;
@@ -114,10 +118,10 @@ async fn many_timers_with_the_same_time_all_fire() {
 #[tokio::test(start_paused = true)]
 async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
     let node = accounts().start().await;
-    node.ask_state::<Accounts>(told(
-        "ann",
-        [note("a"), timer("b", 1.mins()), Step::ExpireIn(2.mins())],
-    ))
+    state_after::<Accounts>(
+        node.publisher(),
+        told("ann", [note("a"), timer("b", 1.mins()), Step::ExpireIn(2.mins())]),
+    )
     .await;
     let id = node.handle().read_state(|state| state.group(&group()).map(|it| it.id)).await.unwrap();
     let rows = node.handle().store().get(Table::State(id.unwrap()), &["ann".into()]).unwrap().value;
@@ -128,6 +132,6 @@ async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
         let event = RawEvent { id: None, event_type, key: "ann", headers: &[], payload };
         node.publisher().publish_raw("commands", &event).await.unwrap();
     }
-    assert_eq!(node.ask_state::<Accounts>(told("ann", [])).await, lines(&["a"]));
+    assert_eq!(state_after::<Accounts>(node.publisher(), told("ann", [])).await, lines(&["a"]));
     assert_eq!(totals(&node).await.n_timers, 2);
 }

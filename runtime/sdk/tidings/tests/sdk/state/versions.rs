@@ -8,7 +8,7 @@ use tidings::state::UnreadableState;
 use tidings::testkit::TestNode;
 use tokio::time::sleep;
 
-use super::{Accounts, Told, accounts, edit, lines, note, told};
+use super::{Accounts, Told, accounts, edit, lines, note, state_after, told};
 
 /// The next version of [`Accounts`], which only counts.
 struct Counting;
@@ -69,15 +69,18 @@ async fn every_event_counts_once_during_a_deploy() {
 #[ignore = "takes seconds"]
 async fn unreadable_state_is_never_overwritten() {
     let node = TestNode::start(|| Counting).await;
-    node.ask_state::<Counting>(told("new", [])).await;
+    state_after::<Counting>(node.publisher(), told("new", [])).await;
     let node = accounts().start_on(node.stop().await).await;
-    node.ask_state::<Accounts>(told("healthy", [])).await;
+    state_after::<Accounts>(node.publisher(), told("healthy", [])).await;
     edit(&node, "wrong", Some((1, "7"))).await;
     for key in ["new", "wrong"] {
         node.publish(told(key, [note("waits")])).await;
     }
     sleep(5.mins()).await;
-    assert_eq!(node.ask_state::<Accounts>(told("healthy", [note("a")])).await, lines(&["a"]));
+    assert_eq!(
+        state_after::<Accounts>(node.publisher(), told("healthy", [note("a")])).await,
+        lines(&["a"])
+    );
     assert_eq!((node.attempts(), node.dead_letters().await.len()), (2, 0));
     let error = async |key| match node.publisher().state::<Accounts>(key).await {
         Err(StateError::Unreadable { source, .. }) => source,
@@ -97,7 +100,7 @@ async fn unreadable_state_is_never_overwritten() {
 #[tokio::test(start_paused = true)]
 async fn upgrade_that_panics_gives_no_event_up() {
     let node = TestNode::start(|| Counting).await;
-    node.ask_state::<Counting>(told("healthy", [])).await;
+    state_after::<Counting>(node.publisher(), told("healthy", [])).await;
     edit(&node, "ann", Some((1, "null"))).await;
     node.publish(told("ann", [])).await;
     sleep(10.secs()).await;
@@ -143,7 +146,7 @@ impl Carts {
 #[tokio::test(start_paused = true)]
 async fn a_state_that_its_writer_cannot_read_is_not_stored() {
     let node = TestNode::start(|| Carts).await;
-    let empty = node.ask_state::<Carts>(told("ann", [])).await;
+    let empty = state_after::<Carts>(node.publisher(), told("ann", [])).await;
     node.publish(told("ann", [note("book")])).await;
     node.wait_until_settled("carts").await;
     assert!(node.dead_letters().await[0].message.starts_with("the new state cannot be encoded"));
@@ -219,10 +222,10 @@ impl Parcels {
 #[tokio::test(start_paused = true)]
 async fn alias_keeps_a_renamed_field_and_nothing_else_does() {
     let node = TestNode::start(|| Parcels).await;
-    node.ask_state::<Parcels>(told("new", [])).await;
+    state_after::<Parcels>(node.publisher(), told("new", [])).await;
     edit(&node, "aliased", Some((1, r#"{"phase":"Booked","weight":7,"label":1}"#))).await;
     edit(&node, "renamed", Some((1, r#"{"phase":"Booked","mass":7,"label":1}"#))).await;
-    let aliased = node.ask_state::<Parcels>(told("aliased", [])).await;
+    let aliased = state_after::<Parcels>(node.publisher(), told("aliased", [])).await;
     assert_eq!(aliased, Some(Parcel::Booked { grams: 7, label: 1 }));
     let error = node.publisher().state::<Parcels>("renamed").await.unwrap_err().to_string();
     assert!(error.contains("the field mass would be lost, and grams is missing"), "{error}");
@@ -232,8 +235,8 @@ async fn alias_keeps_a_renamed_field_and_nothing_else_does() {
 #[tokio::test(start_paused = true)]
 async fn default_that_is_made_up_is_stored() {
     let node = TestNode::start(|| Parcels).await;
-    node.ask_state::<Parcels>(told("new", [])).await;
+    state_after::<Parcels>(node.publisher(), told("new", [])).await;
     edit(&node, "ann", Some((1, r#"{"phase":"Booked","grams":7}"#))).await;
-    let first = node.ask_state::<Parcels>(told("ann", [])).await;
+    let first = state_after::<Parcels>(node.publisher(), told("ann", [])).await;
     assert_eq!(node.state::<Parcels>("ann").await, first);
 }

@@ -1,4 +1,4 @@
-//! The fields of a stored state that its type does not read. serde ignores them, so the next change would lose them.
+//! The fields of a state or an entry that its type does not read, which the next change would lose.
 //!
 //! Such a field has either been renamed, or a later release has added it. If a field of the type has got its default,
 //! that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
@@ -16,13 +16,13 @@ use crate::codec::tree::{Path, Tree};
 /// A text that no state has.
 const PROBE: &str = "tidings probes this field";
 
-/// The unknown fields of one state, with their values.
-#[derive(Debug, Default)]
-pub(super) struct UnknownFields(Vec<(Path, Tree)>);
+/// The unknown fields of one state or entry, with their values.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UnknownFields(Vec<(Path, Tree)>);
 
 impl UnknownFields {
     /// Finds the fields of `stored` that were ignored when it was decoded as `state`.
-    pub(super) fn find<T: Serialize + DeserializeOwned>(
+    pub(crate) fn find<T: Serialize + DeserializeOwned>(
         stored: &[u8],
         state: &T,
     ) -> Result<Self, String> {
@@ -43,9 +43,10 @@ impl UnknownFields {
     }
 
     /// As [`UnknownFields::find`], but fails unless a handler may run and the fields can be written back.
-    pub(super) fn find_keepable<T: Serialize + DeserializeOwned>(
+    pub(crate) fn find_keepable<T: Serialize + DeserializeOwned>(
         stored: &[u8],
         state: &T,
+        rename_advice: &str,
     ) -> Result<Self, String> {
         let mut unknown = Self::find(stored, state)?;
         let Some(old) = unknown.first() else { return Ok(unknown) };
@@ -53,9 +54,8 @@ impl UnknownFields {
         let defaulted = known.fields_not_in(&Tree::parse(stored)?);
         if let Some(new) = defaulted.first() {
             return Err(format!(
-                "the field {old} would be lost, and {new} is missing; to rename a field, raise \
-                 `Stateful::VERSION` and convert it in `Stateful::upgrade`; after a rollback, deploy \
-                 the later release again"
+                "the field {old} would be lost, and {new} is missing; to rename a field, {rename_advice}; \
+                 after a rollback, deploy the later release again"
             ));
         }
         // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.
@@ -69,20 +69,20 @@ impl UnknownFields {
     }
 
     /// The names of the fields that are not `null`.
-    pub(super) fn names_with_values(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names_with_values(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|(_, value)| !value.is_null()).map(|(path, _)| path.name())
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn first(&self) -> Option<&Path> {
+    pub(crate) fn first(&self) -> Option<&Path> {
         self.0.first().map(|(path, _)| path)
     }
 
     /// Adds the fields to the JSON of a new state. A field ends with its object.
-    pub(super) fn add_to(self, json: &[u8]) -> Result<Vec<u8>, String> {
+    pub(crate) fn add_to(self, json: &[u8]) -> Result<Vec<u8>, String> {
         let mut state = Tree::parse(json)?;
         for (path, value) in self.0 {
             state.add(&path, value);

@@ -1,0 +1,73 @@
+//! The entries of a key during one handler call, which all maps that it has opened share.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tidings_core::worker_batches::entry_view::EntryView;
+
+use crate::failure::{Failure, Handled};
+use crate::map::UnreadableEntry;
+use crate::stored::UnknownFields;
+
+/// The entries of the running call; empty once it has ended. A map shares them instead of borrowing the context, so
+/// that a handler can hold several maps and emit meanwhile. The lock is never held during a read.
+#[derive(Clone, Debug)]
+pub(crate) struct CallEntries(Arc<Mutex<Option<EntryWork>>>);
+
+/// What a call has done with entries.
+#[derive(Debug, Default)]
+pub(crate) struct EntryWork {
+    pub(crate) view: EntryView,
+    /// The unknown fields of the entries that the call has read, by map and name.
+    pub(super) unknown: BTreeMap<&'static str, BTreeMap<String, UnknownFields>>,
+    /// The names of those fields that have a value.
+    pub(crate) kept_fields: BTreeSet<String>,
+    pub(crate) problems: EntryProblems,
+}
+
+/// The first problem of each kind. Each fails the call, even if the handler has swallowed its error.
+#[derive(Debug, Default)]
+pub(crate) struct EntryProblems {
+    pub(crate) unreadable: Option<UnreadableEntry>,
+    pub(super) failed_read: Option<String>,
+    pub(super) unstorable: Option<String>,
+}
+
+impl CallEntries {
+    pub(crate) fn begin(view: EntryView) -> Self {
+        Self(Arc::new(Mutex::new(Some(EntryWork { view, ..EntryWork::default() }))))
+    }
+
+    /// Ends the call. A map that has outlived it panics from now on, because its writes would be lost.
+    pub(crate) fn end(&self) -> EntryWork {
+        self.lock().take().expect("a call ends once")
+    }
+
+    /// Empties all maps of the key.
+    pub(crate) fn clear_all(&self) {
+        self.with(|work| {
+            work.view.writes().clear_all();
+            work.unknown.clear();
+        });
+    }
+
+    pub(super) fn with<T>(&self, action: impl FnOnce(&mut EntryWork) -> T) -> T {
+        action(self.lock().as_mut().expect("a map serves only the handler call that has opened it"))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<EntryWork>> {
+        // A panic ends the call, so nobody relies on what it has left.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl EntryProblems {
+    /// The result of a call whose entries were all readable, and whose handler has returned `handled`.
+    pub(crate) fn overrule(self, handled: Handled) -> Handled {
+        if let Some(reason) = self.failed_read {
+            return Err(Failure::unavailable(reason));
+        }
+        handled?;
+        self.unstorable.map_or(Ok(()), |reason| Err(Failure::unstorable(reason)))
+    }
+}

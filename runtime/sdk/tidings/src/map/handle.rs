@@ -1,0 +1,213 @@
+//! A map as a handler reads and changes it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tidings_actors::cluster::{BoxFuture, EntryQuery, EntrySelection};
+use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Scan, StoredPage};
+use tidings_types::layout::entries::Entry;
+use tidings_types::name::GroupName;
+
+use crate::context::ServiceContext;
+use crate::failure::Failure;
+use crate::map::call::CallEntries;
+use crate::map::name::{AsName, Name, NamePrefix};
+use crate::map::range::{MapRange, NameBounds};
+use crate::map::reading::{selection_of, take_page};
+use crate::map::{Map, UnreadableEntry};
+use crate::stored::{Encoded, Loaded};
+
+/// One map of the handled key, from [`StateCx::map`](crate::cx::StateCx::map).
+///
+/// Its writes need no read, and are committed with the state if, and only if, the handler call succeeds. Its reads see
+/// these writes, and those of all earlier events of the key.
+///
+/// # Errors
+/// A read fails in two cases. Both end the call without using an attempt, whatever the handler does with the error:
+/// - The entries cannot be read now, or an operator has removed them meanwhile. The event is retried.
+/// - An entry has a newer version or cannot be decoded. The key waits for a deploy that can read it.
+///
+/// # Panics
+/// Each method panics once the handler call that has opened the map has ended.
+#[derive(Debug)]
+pub struct MapHandle<K, V> {
+    pub(crate) map: Map<K, V>,
+    pub(crate) key: Bytes,
+    pub(crate) context: Arc<ServiceContext>,
+    pub(crate) entries: CallEntries,
+}
+
+impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> {
+    /// Sets the value of a name. If this call has read the entry, the fields that `V` does not know are kept.
+    ///
+    /// The handled event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts), in
+    /// these cases:
+    /// - The value exceeds 256 KiB as JSON, or its type decodes that JSON as another value or not at all.
+    /// - The name exceeds 1 KiB, or the key would have more than 16 maps.
+    /// - The state, the written entries and the emitted events of the call exceed 1 MiB together.
+    pub fn insert(&mut self, name: impl AsName<K>, value: &V) {
+        let map = self.map.name;
+        let name = name.to_name();
+        let unknown = self.entries.with(|work| work.unknown.get(map)?.get(&name).cloned());
+        let encoded = Encoded::of(
+            value,
+            unknown.unwrap_or_default(),
+            format_args!("the entry {name:?} of the map {map}"),
+        );
+        self.entries.with(|work| match encoded {
+            Ok(Encoded { json, .. }) => {
+                let entry = Entry { version: self.map.format.version, json };
+                work.view.writes().set(map, name, Some(entry));
+            }
+            Err(reason) => {
+                work.problems.unstorable.get_or_insert(reason);
+            }
+        });
+    }
+
+    /// Removes the entry with this name, if there is one.
+    pub fn remove(&mut self, name: impl AsName<K>) {
+        let name = name.to_name();
+        self.entries.with(|work| {
+            if let Some(unknown) = work.unknown.get_mut(self.map.name) {
+                unknown.remove(&name);
+            }
+            work.view.writes().set(self.map.name, name, None);
+        });
+    }
+
+    /// Removes all entries, however many they are.
+    pub fn clear(&mut self) {
+        self.entries.with(|work| {
+            work.unknown.remove(self.map.name);
+            work.view.writes().clear(self.map.name);
+        });
+    }
+
+    /// The value of a name. To change it, [`insert`](Self::insert) it again.
+    ///
+    /// # Errors
+    /// See [`MapHandle`].
+    pub async fn get(&self, name: impl AsName<K>) -> Result<Option<V>, Failure> {
+        let name = name.to_name();
+        let entry = match self.view(|view| view.get(self.map.name, &name)) {
+            Lookup::Known(entry) => entry,
+            Lookup::Stored => {
+                let mut page = self.read(EntrySelection::Names(vec![name.clone()])).await?;
+                page.entries.pop().map(|(_, entry)| entry)
+            }
+        };
+        entry.map(|entry| self.load(name, &entry)).transpose()
+    }
+
+    /// The number of entries. It reads at most the entries that the running batch has written.
+    ///
+    /// # Errors
+    /// See [`MapHandle`].
+    pub async fn len(&self) -> Result<u64, Failure> {
+        let mut count = self.view(|view| view.count(self.map.name));
+        while let Some(names) = count.next_names() {
+            let page = self.read(EntrySelection::Names(names.to_vec())).await?;
+            count.add_page(&page);
+        }
+        Ok(count.total())
+    }
+
+    /// Whether it has no entries.
+    ///
+    /// # Errors
+    /// See [`MapHandle`].
+    pub async fn is_empty(&self) -> Result<bool, Failure> {
+        Ok(self.len().await? == 0)
+    }
+
+    /// The entries whose names are in a range: `open.range(..).limit(10).await?`.
+    pub fn range(&self, names: impl NameBounds<K>) -> MapRange<Self, K> {
+        MapRange::between(self.clone(), &names)
+    }
+
+    /// The entries whose names begin with a text, or with the first parts of a tuple.
+    pub fn prefix(&self, prefix: impl NamePrefix<K>) -> MapRange<Self, K> {
+        MapRange::with_prefix(self.clone(), &prefix)
+    }
+
+    async fn scan(self, range: NameRange) -> Result<Vec<(K, V)>, Failure> {
+        let map = self.map.name;
+        let mut scan = Scan::new(range);
+        while let Some(wanted) = self.view(|view| view.next_page(map, &mut scan)) {
+            let page = self.read(selection_of(wanted)).await?;
+            self.view(|view| view.add_page(map, &mut scan, &page));
+        }
+        let decode = |(name, entry): (String, Entry)| {
+            let parsed = self.map.parse_name(&name).map_err(|error| self.unreadable(error))?;
+            Ok((parsed, self.load(name, &entry)?))
+        };
+        scan.into_entries().into_iter().map(decode).collect()
+    }
+
+    fn view<T>(&self, look: impl FnOnce(&EntryView) -> T) -> T {
+        self.entries.with(|work| look(&work.view))
+    }
+
+    async fn read(&self, selection: EntrySelection) -> Result<StoredPage, Failure> {
+        let query = EntryQuery {
+            group: GroupName::new(self.context.group()).expect("the group has started"),
+            key: self.key.clone(),
+            map: self.map.name.to_owned(),
+            selection,
+            expected: self.view(EntryView::expected),
+            with_state: false,
+        };
+        match self.context.publisher().handle.read_entries(query).await {
+            Ok(mut reading) => Ok(take_page(&mut reading)),
+            Err(error) => {
+                let reason = format!("the map {} cannot be read: {error}", self.map.name);
+                self.entries.with(|work| {
+                    work.problems.failed_read.get_or_insert_with(|| reason.clone());
+                });
+                Err(Failure::unavailable(reason))
+            }
+        }
+    }
+
+    /// Decodes an entry, and notes its unknown fields for [`insert`](Self::insert).
+    fn load(&self, name: String, entry: &Entry) -> Result<V, Failure> {
+        let Loaded { value, unknown, .. } =
+            self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
+        if !unknown.is_empty() {
+            self.entries.with(|work| {
+                work.kept_fields.extend(unknown.names_with_values().map(str::to_owned));
+                work.unknown.entry(self.map.name).or_default().insert(name, unknown);
+            });
+        }
+        Ok(value)
+    }
+
+    fn unreadable(&self, error: UnreadableEntry) -> Failure {
+        let failure = Failure::unavailable(error.to_string());
+        self.entries.with(|work| {
+            work.problems.unreadable.get_or_insert(error);
+        });
+        failure
+    }
+}
+
+impl<K, V> Clone for MapHandle<K, V> {
+    fn clone(&self) -> Self {
+        let Self { map, key, context, entries } = self;
+        Self { map: *map, key: key.clone(), context: Arc::clone(context), entries: entries.clone() }
+    }
+}
+
+impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> IntoFuture
+    for MapRange<MapHandle<K, V>, K>
+{
+    type Output = Result<Vec<(K, V)>, Failure>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.map.scan(self.range))
+    }
+}

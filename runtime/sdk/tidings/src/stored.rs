@@ -1,0 +1,245 @@
+//! The values that a key stores, which are its state and its entries: their versions, and their way to and from JSON.
+//!
+//! | step | passes over the value |
+//! |---|---|
+//! | loading | one decoding; one encoding to find unknown fields, unless this process knows the text |
+//! | after a call | one encoding, which tells whether the value has changed |
+//! | storing a change | one decoding and one encoding, to refuse a value that JSON would change |
+//!
+//! The value that the last step decodes is what loading would give, so the next call of the key can start with it.
+
+mod exact_texts;
+mod unknown_fields;
+
+use std::fmt::Display;
+use std::panic::catch_unwind;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tidings_types::layout::row::Row;
+use tidings_types::limits::STATE_BYTES_MAX;
+
+use crate::codec::tree::is_reordering;
+use crate::codec::{
+    DecodeError, EncodeError, Json, check_unchanged, to_json, to_json_with_capacity,
+};
+use crate::failure::Failure;
+use crate::stored::exact_texts::TextHash;
+pub(crate) use crate::stored::unknown_fields::UnknownFields;
+
+/// The bytes by which a value can grow in one call before its buffer has to be moved.
+const GROWTH_BYTES: usize = 128;
+
+/// Why a stored state is not a value of its service's type.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum UnreadableState {
+    /// A newer version of the service has stored it.
+    #[error("the state has version {stored}, and this process knows only versions up to {known}")]
+    Newer {
+        /// The version of the stored state.
+        stored: u32,
+        /// The [`VERSION`](crate::state::Stateful::VERSION) of this process.
+        known: u32,
+    },
+    /// Its JSON does not fit the type, a field of it would be lost, or
+    /// [`upgrade`](crate::state::Stateful::upgrade) has failed.
+    #[error("the state has version {version} and cannot be decoded: {reason}")]
+    Undecodable {
+        /// The version of the stored state.
+        version: u32,
+        /// Error text of the codec.
+        reason: String,
+    },
+}
+
+/// Whether a value is a state or an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    State,
+    Entry,
+}
+
+/// How the values of one service or of one map are stored.
+#[derive(Debug)]
+pub(crate) struct Format<T> {
+    pub(crate) kind: Kind,
+    pub(crate) version: u32,
+    pub(crate) upgrade: fn(u32, &[u8]) -> Result<T, Failure>,
+}
+
+/// A stored value for one handler call.
+pub(crate) struct Loaded<T> {
+    pub(crate) value: T,
+    /// The JSON that need not be stored, because the next call would get the same value anyway.
+    unchanged: Option<Bytes>,
+    pub(crate) unknown: UnknownFields,
+}
+
+/// A value that may be stored.
+pub(crate) struct Encoded<T> {
+    pub(crate) json: Bytes,
+    /// What loading that JSON gives, if it has no unknown fields.
+    pub(crate) loaded: Option<Loaded<T>>,
+}
+
+impl Kind {
+    /// Where an author converts the values of earlier versions.
+    const fn upgrade_name(self) -> &'static str {
+        match self {
+            Self::State => "`Stateful::upgrade`",
+            Self::Entry => "the upgrade of `Map::version`",
+        }
+    }
+
+    fn rename_advice(self) -> String {
+        let version = match self {
+            Self::State => "`Stateful::VERSION`",
+            Self::Entry => "the version of the map",
+        };
+        format!("raise {version} and convert it in {}", self.upgrade_name())
+    }
+}
+
+impl<T> Clone for Format<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Format<T> {}
+
+impl<T: Serialize + DeserializeOwned + 'static> Format<T> {
+    /// The state in a row, or the default if the row has none.
+    pub(crate) fn load_row(self, row: &Row) -> Result<Loaded<T>, UnreadableState>
+    where
+        T: Default,
+    {
+        if !row.state.is_empty() {
+            return self.load(row.version, &row.state);
+        }
+        let value = T::default();
+        // A default need not be the same each time, so this very value is compared with the new state.
+        let unchanged = to_json(&value).ok().map(Bytes::from);
+        Ok(Loaded { value, unchanged, unknown: UnknownFields::default() })
+    }
+
+    /// Decodes a stored value.
+    pub(crate) fn load(self, version: u32, stored: &Bytes) -> Result<Loaded<T>, UnreadableState> {
+        let value = self.decode(version, stored)?;
+        let mut unknown = UnknownFields::default();
+        let is_current = version == self.version;
+        let hash = TextHash::of::<T>(stored);
+        if is_current && hash.is_exact() {
+            return Ok(Loaded { value, unchanged: Some(stored.clone()), unknown });
+        }
+        let mut unchanged = to_json_with_capacity(&value, stored.len()).ok().map(Bytes::from);
+        if is_current && unchanged.as_ref() == Some(stored) {
+            hash.mark_exact();
+        }
+        // The two texts differ only if another version or an operator has written the value.
+        if let Some(json) = unchanged.as_deref().filter(|json| !is_reordering(json, stored)) {
+            if is_current {
+                unknown = UnknownFields::find_keepable(stored, &value, &self.kind.rename_advice())
+                    .map_err(|reason| UnreadableState::Undecodable { version, reason })?;
+            }
+            // A default or an upgrade may make up a value, such as an id, which the next call must see too.
+            if self.kind == Kind::State {
+                let again = to_json(&self.decode(version, stored)?).unwrap_or_default();
+                if !is_reordering(json, &again) {
+                    unchanged = None;
+                }
+            }
+        }
+        Ok(Loaded { value, unchanged, unknown })
+    }
+
+    fn decode(self, version: u32, json: &[u8]) -> Result<T, UnreadableState> {
+        if version > self.version {
+            return Err(UnreadableState::Newer { stored: version, known: self.version });
+        }
+        let decoded = if version < self.version {
+            let upgrade = self.upgrade;
+            catch_unwind(|| upgrade(version, json).map_err(|failure| failure.to_string()))
+                .unwrap_or_else(|_| Err(format!("{} has panicked", self.kind.upgrade_name())))
+        } else {
+            Json::decode(json).map_err(|DecodeError { reason }| reason)
+        };
+        decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
+    }
+}
+
+impl<T: Serialize + DeserializeOwned + 'static> Loaded<T> {
+    /// The state to store, or `None` if the handler has not changed it. The error says why it cannot be stored.
+    pub(crate) fn encode_change(self) -> Result<Option<Encoded<T>>, String> {
+        let subject = "the new state";
+        let n_bytes = self.unchanged.as_ref().map_or(0, Bytes::len);
+        let json = write(&self.value, n_bytes, subject)?;
+        if self.unchanged.is_some_and(|unchanged| unchanged == json) {
+            return Ok(None);
+        }
+        Encoded::check(json, self.unknown, subject).map(Some)
+    }
+}
+
+impl<T: Serialize + DeserializeOwned + 'static> Encoded<T> {
+    /// Encodes a value with the unknown fields of the value that it replaces. The error begins with `subject`, and says
+    /// why it cannot be stored.
+    pub(crate) fn of(
+        value: &T,
+        unknown: UnknownFields,
+        subject: impl Display,
+    ) -> Result<Self, String> {
+        Self::check(write(value, 0, &subject)?, unknown, subject)
+    }
+
+    fn check(json: Vec<u8>, unknown: UnknownFields, subject: impl Display) -> Result<Self, String> {
+        let refused = |error| refusal(&subject, &error);
+        let with_unknown = if unknown.is_empty() { None } else { Some(unknown.add_to(&json)?) };
+        let stored = with_unknown.as_ref().unwrap_or(&json);
+        let n_bytes = stored.len();
+        if n_bytes > STATE_BYTES_MAX {
+            return Err(format!("{subject} has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}"));
+        }
+        let value: T =
+            Json::decode(stored).map_err(|error| refused(EncodeError::undecodable(error)))?;
+        let again = to_json_with_capacity(&value, json.len()).map_err(refused)?;
+        check_unchanged(&json, &again).map_err(refused)?;
+        if let Some(stored) = with_unknown {
+            return Ok(Self { json: stored.into(), loaded: None });
+        }
+        if again == json {
+            TextHash::of::<T>(&json).mark_exact();
+        }
+        let unchanged = Some(again.into());
+        let loaded = Loaded { value, unchanged, unknown: UnknownFields::default() };
+        Ok(Self { json: json.into(), loaded: Some(loaded) })
+    }
+}
+
+/// Encodes a value whose last JSON had `n_bytes`.
+fn write<T: Serialize + DeserializeOwned>(
+    value: &T,
+    n_bytes: usize,
+    subject: impl Display,
+) -> Result<Vec<u8>, String> {
+    let mut json = Vec::with_capacity(n_bytes + GROWTH_BYTES);
+    Json::encode(value, &mut json).map_err(|error| refusal(subject, &error))?;
+    Ok(json)
+}
+
+fn refusal(subject: impl Display, error: &EncodeError) -> String {
+    format!("{subject} cannot be encoded: {}", error.reason)
+}
+
+/// Decodes a value, and fails if one of its fields would be lost. Serde ignores unknown fields, so a renamed field
+/// would silently get its default.
+pub(crate) fn decode_all_fields<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
+    let value = Json::decode(json).map_err(|error| error.reason)?;
+    match UnknownFields::find(json, &value)?.first() {
+        Some(field) => Err(format!("the field {field} would be lost")),
+        None => Ok(value),
+    }
+}
