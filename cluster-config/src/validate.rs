@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES, TOKEN_BYTES_MIN, STORE_MEMORY_BYTES_MIN};
+use tidings_types::limits::{
+    EVENT_BYTES_MAX, SEGMENT_BYTES, STORE_MEMORY_BYTES_MIN, TOKEN_BYTES_MIN,
+};
 
 use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;

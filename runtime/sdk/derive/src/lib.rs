@@ -3,6 +3,8 @@
 //! Reports each mistake that is visible in the type alone at its place in the source:
 //! an invalid name, a key that is not a field, or an unknown option.
 
+mod key;
+
 mod options;
 
 mod expand;
@@ -25,6 +27,7 @@ use syn::{DeriveInput, parse_macro_input};
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
 /// - `reply = Type` (optional): the event is a request, and its handler returns `Handled<Type>`. The type must
 ///   implement `Serialize` and `Deserialize`.
+/// - `key = (seller, order)`: a key of two to eight fields, which are joined as `tidings::key::CompositeKey` says.
 /// - `upgrades = Previous` (optional): a handler of this type also gets the events of the type `Previous`,
 ///   and of the types that `Previous` upgrades. This type must implement `From<Previous>`.
 ///
