@@ -41,6 +41,15 @@ pub struct EndedAsk {
     pub late: Option<Range<u32>>,
 }
 
+/// The answers for which one event stands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnswersRef {
+    /// As in [`EndedAsk`].
+    pub ask: u64,
+    /// As in [`EndedAsk`].
+    pub late: Option<Range<u32>>,
+}
+
 /// Selects a page of the answers of one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswersQuery {

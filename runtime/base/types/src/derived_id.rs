@@ -75,6 +75,16 @@ pub fn timer_id<'b>(timer: &RowTimer, key: &[u8], buffer: &'b mut [u8; ID_BYTES]
     write(hash(timer.token.into(), &[timer.name.as_bytes(), key]), None, buffer)
 }
 
+/// Writes the id of the queued request at this place of an ask into `buffer`. `ask_id` is the id of the ask's event.
+pub fn queued_request_id<'b>(ask_id: &str, idx: u32, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
+    write(hash(0, &[ask_id.as_bytes(), b"request", &idx.to_le_bytes()]), id_time_ms(ask_id), buffer)
+}
+
+/// Writes the id of the event with the late answers from the number `first` on into `buffer`.
+pub fn late_answers_id<'b>(ask_id: &str, first: u32, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
+    write(hash(0, &[ask_id.as_bytes(), b"late", &first.to_le_bytes()]), id_time_ms(ask_id), buffer)
+}
+
 impl Event {
     /// Whether it names a cause, and its id has the form of a derived id.
     pub fn has_derived_id(&self) -> bool {

@@ -33,12 +33,18 @@ impl DuplicateCheck {
     }
 }
 
-/// An event of a batch that was not stored, because the topic has it already.
+/// An event of a batch that was not stored, because the topic has it already. A request for which the cluster has no
+/// room is left out in the same way, so that the other events of its batch are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duplicate {
     /// Index of the event in its batch.
     pub idx: u32,
     /// The offset of the original. A scheduled original has no offset yet, so this is its time in
-    /// milliseconds since 1970.
+    /// milliseconds since 1970. A refused request has [`Duplicate::REFUSED`].
     pub original: u64,
+}
+
+impl Duplicate {
+    /// The `original` of a request whose caller has used up its share of the open requests.
+    pub const REFUSED: u64 = u64::MAX;
 }

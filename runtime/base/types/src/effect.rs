@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::answer::Answer;
 use crate::cell::{Cell, FROM_BROKER, partition_key};
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
@@ -19,7 +20,7 @@ use crate::layout::acks::{AckRange, NextAttempt};
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
-use crate::offset::{GroupEpoch, LogIndex, Offset};
+use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::share::ShareExceeded;
 use crate::store::StoreWrite;
 
@@ -131,6 +132,22 @@ pub enum Effect {
     DuplicateEmitted { group: GroupId, topic: TopicId, event: Event },
     /// Events were erased, so their copies in memory must go.
     Erased(Arc<Erasure>),
+    /// A request to this group, whose handler had taken a ticket, has its answer. It comes once for each request.
+    TicketClosed { group: GroupId, request: TopicOffset, answer: Answer },
+    /// A handler of this group has answered a ticket, and that has done nothing. The second answer to a request that
+    /// the cluster still remembers has no effect at all.
+    TicketMissed { group: GroupId, why: MissedTicket },
+}
+
+/// Why the answer to a ticket has done nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissedTicket {
+    /// Its deadline has passed.
+    Expired,
+    /// The cluster has no such request: it was answered and forgotten, was erased, or has never existed.
+    Unknown,
+    /// The ticket does not name the group.
+    NotNamed,
 }
 
 /// How often a process was removed from a group.

@@ -25,6 +25,10 @@ pub mod reply;
 
 pub mod ask;
 
+pub mod emitted_asks;
+
+pub mod ask_rows;
+
 pub mod dead_letter;
 
 pub mod acks;

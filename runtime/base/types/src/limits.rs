@@ -163,7 +163,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 540 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 668 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -328,8 +328,12 @@ pub const ASK_CONTEXT_BYTES_MAX: usize = 64 * KIB;
 pub const ASK_DIRECT_BYTES_MAX: usize = 128 * KIB;
 /// Asks of one handler call.
 pub const CALL_ASKS_MAX: usize = 1_000;
-/// Bytes of all requests and answers that the cluster remembers. With more, the largest caller loses its oldest ones.
+/// Bytes of all requests and answers that the cluster remembers. With more, the largest caller loses its oldest answers.
 pub const ALL_REQUESTS_BYTES_MAX: usize = 48 * MIB;
+/// The part of [`ALL_REQUESTS_BYTES_MAX`] that open requests may take. Further requests are refused.
+pub const OPEN_REQUESTS_BYTES_MAX: usize = 42 * MIB;
+/// The memory of all asks with their open and queued requests. Handlers that ask wait while their group has no room.
+pub const ALL_ASKS_BYTES_MAX: usize = 128 * MIB;
 /// How long an answer is kept. It outlasts the id of its request, so that the last repeat still finds it.
 pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
 /// Calls of instances that wait at the leader for a handler. Further calls are repeated.

@@ -471,7 +471,7 @@ impl Future for RawReceipt {
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
         let stored = match &mut self.pending {
             Pending::Log { idx, waiting } => {
-                ready!(Pin::new(waiting).poll(ctx)).map(|batch| batch.event(*idx))
+                ready!(Pin::new(waiting).poll(ctx)).and_then(|batch| Ok(batch.checked_event(*idx)?))
             }
             Pending::Store(result) => ready!(Pin::new(result).poll(ctx)).and_then(|positions| {
                 positions.first().map(|&position| position.into()).ok_or(PublishError::Unknown)

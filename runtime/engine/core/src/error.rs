@@ -96,7 +96,7 @@ impl PublishError {
             Self::Unavailable => "T0125",
             Self::Stopping => "T0126",
             Self::Unknown => "T0127",
-            Self::Refused(Refused::ShareExceeded(_)) => "T0150",
+            Self::Refused(Refused::ShareExceeded(_) | Refused::TooManyOpenRequests) => "T0150",
             Self::RefusedByBroker { .. } | Self::Refused(_) => "T0128",
         }
     }

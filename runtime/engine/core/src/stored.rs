@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidings_types::duplicate::Duplicate;
-use tidings_types::effect::OffsetRange;
+use tidings_types::effect::{OffsetRange, Refused};
 use tidings_types::offset::{EventPosition, Offset};
 
 /// The result of a batch that the log has accepted. Cheap to clone, because each publisher gets a clone.
@@ -27,6 +27,16 @@ impl StoredBatch {
     /// The result of a batch with these offsets and duplicates. `duplicates` are in the order of the batch.
     pub fn new(offset_range: OffsetRange, duplicates: Vec<Duplicate>) -> Self {
         Self { offset_range, duplicates: (!duplicates.is_empty()).then(|| duplicates.into()) }
+    }
+
+    /// As [`StoredBatch::event`], for an event that may be a request.
+    ///
+    /// # Errors
+    /// If the log has refused this request alone.
+    pub fn checked_event(&self, idx: u32) -> Result<StoredEvent, Refused> {
+        let event = self.event(idx);
+        let is_refused = event.is_duplicate && event.position.offset.get() == Duplicate::REFUSED;
+        if is_refused { Err(Refused::TooManyOpenRequests) } else { Ok(event) }
     }
 
     /// The result of the event with this index in the batch.

@@ -584,6 +584,8 @@ impl Dispatcher {
             | Effect::ShareExceeded(..)
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
+            | Effect::TicketClosed { .. }
+            | Effect::TicketMissed { .. }
             | Effect::Purge { .. } => {}
         }
     }

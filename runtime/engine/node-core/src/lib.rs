@@ -7,6 +7,7 @@
 //! - [`dispatcher`] decides which member handles which event.
 //! - The failure detector finds the members that have fallen silent.
 //! - The releaser and the ticker append scheduled events and the ticks of cron schedules.
+//! - The answerer ends asks, appends their queued requests, and expires tickets.
 //! - The screening and the authorization check each message of an instance.
 //!
 //! A part is a plain struct with methods. It keeps its messages and proposals until the node takes
@@ -15,7 +16,7 @@
 //! Beside the outputs of every process, a node requests writes of the log and [tasks](task). The
 //! PubSub actor drives it in a node, the simulator in a test. Both run the same code.
 //!
-//! The `README.md` of this crate explains scheduling by key, keyed state and scheduled events.
+//! The `README.md` of this crate explains scheduling by key, keyed state, asks and scheduled events.
 
 // In reading order; each module uses only the modules above it.
 pub mod backlog;
@@ -31,6 +32,8 @@ mod input;
 mod output;
 
 mod held_keys;
+
+pub mod asks;
 
 pub mod dispatcher;
 

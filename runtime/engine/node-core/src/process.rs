@@ -17,6 +17,10 @@
 //!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
 //!   another.
 
+mod answerer;
+
+mod asks;
+
 mod commands;
 
 mod connected_peers;
@@ -52,6 +56,9 @@ mod throttling;
 mod upgrade;
 
 #[cfg(test)]
+mod answerer_test;
+
+#[cfg(test)]
 mod process_test;
 
 #[cfg(test)]
@@ -79,6 +86,7 @@ use crate::dispatcher::{Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
 use crate::input::{NodeInput, StateEdit};
 use crate::output::NodeOutput;
+use crate::process::answerer::Answerer;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::publish_rates::PublishRates;
@@ -145,6 +153,7 @@ struct Instances {
 struct Schedules {
     releaser: Releaser,
     ticker: Ticker,
+    answerer: Answerer,
 }
 
 /// The parts that deliver events to the members of groups, and their pending work.
@@ -368,11 +377,13 @@ impl<R> NodeProcess<R> {
         }
     }
 
-    /// Repeats until the producer and the replica have no more messages for each other. Then the
-    /// releaser has its turn.
+    /// Repeats until the producer and the replica have no more messages for each other. The answerer
+    /// takes part in each round, and then the releaser has its turn.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
         for _ in 0..ROUNDS_MAX {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
+            // Before the proposals leave, so that answers share their entry.
+            self.run_answerer(now);
             if self.proposals.is_empty() {
                 return self.run_releaser(now, out);
             }

@@ -12,9 +12,11 @@ use tidings_core::session::{BadMessage, ToLeader};
 use tidings_core::worker_batches::{DeliveryResult, StateChange};
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
+use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
+use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, Records, emitted_bytes};
+use tidings_types::layout::reply::Reply;
 use tidings_types::layout::row::{Row, row_bytes};
-use tidings_types::layout::{headers, reply};
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
@@ -44,6 +46,16 @@ pub(crate) struct Claims {
     pub(crate) caller: Option<String>,
     /// A compressed batch with its decompressed events, which the dispatcher can use.
     pub(crate) batch: Option<Records>,
+}
+
+/// The requests that a section may have.
+#[derive(Clone, Copy)]
+enum Requests {
+    /// Those of a caller, in a published batch.
+    OfCaller,
+    /// Those of the asks among the emitted sections.
+    OfAsks,
+    None,
 }
 
 impl Screened {
@@ -98,7 +110,7 @@ impl Claims {
     fn of_batch(section: &Bytes) -> Option<Self> {
         let mut claims = Self::default();
         let records = Records::parse(section.clone()).ok()?;
-        claims.add_records(&records)?;
+        claims.add_records(&records, Requests::OfCaller)?;
         let is_kept =
             records.is_compressed() && records.n_bytes() <= KEPT_RATIO_MAX * section.len();
         claims.batch = is_kept.then_some(records);
@@ -111,27 +123,36 @@ impl Claims {
             return None;
         }
         let mut claims = Self::default();
-        for section in sections {
-            let records = Records::parse(section.clone()).ok()?;
+        let sections = sections.iter().map(|section| Records::parse(section.clone()).ok());
+        let sections = sections.collect::<Option<Vec<_>>>()?;
+        for records in &sections {
             if records.is_reply() {
-                // A reply needs no permission. The log takes it only from the group that was asked.
-                reply::parse(&records)?;
-            } else {
-                claims.add_records(&records)?;
+                // A reply needs no permission. The log takes it only from the groups that may answer.
+                Reply::parse(records)?;
+            } else if !records.is_ask() {
+                // Without the flag, nothing would match a request with its ask.
+                let requests =
+                    if records.has_requests() { Requests::OfAsks } else { Requests::None };
+                claims.add_records(records, requests)?;
             }
+        }
+        // The log takes an ask only for the key and the group of its transaction.
+        for EmittedAsk { ask, .. } in asks_in(&sections)? {
+            claims.add_event(&ask.event, Requests::None)?;
+            claims.topics.extend(ask.queued.iter().map(|run| run.topic));
         }
         Some(claims)
     }
 
-    fn add_records(&mut self, records: &Records) -> Option<()> {
+    fn add_records(&mut self, records: &Records, requests: Requests) -> Option<()> {
         if records.n_bytes() > SECTION_BYTES_MAX || records.check().is_err() {
             return None;
         }
         self.topics.insert(records.topic);
-        records.events().try_for_each(|event| self.add_event(&event.ok()?))
+        records.events().try_for_each(|event| self.add_event(&event.ok()?, requests))
     }
 
-    fn add_event(&mut self, event: &Event) -> Option<()> {
+    fn add_event(&mut self, event: &Event, requests: Requests) -> Option<()> {
         let new = event.as_new();
         let is_valid = new.check().is_ok() && !event.is_forged();
         let headers = headers::parse(new.headers).ok().filter(|_| is_valid)?;
@@ -140,7 +161,11 @@ impl Claims {
             self.add_caller(publisher)?;
         }
         let Some(address) = event.reply_address() else { return Some(()) };
-        self.add_caller(address.caller?)
+        match (requests, address.caller, address.ask) {
+            (Requests::OfCaller, Some(caller), None) => self.add_caller(caller),
+            (Requests::OfAsks, None, Some(_)) => Some(()),
+            _ => None,
+        }
     }
 
     /// Notes the credential that an event names; `None` if the events name two credentials.

@@ -7,6 +7,7 @@ use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::StateMachine;
+use tidings_types::ask::is_answers_type;
 use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName, service_of};
@@ -47,8 +48,9 @@ impl Admin {
                 .iter()
                 .flat_map(|it| &it.types)
                 .chain(types.schemas.iter().map(|it| &it.event_type));
-            let names: BTreeSet<_> =
-                names.filter(|name| ![TIMER_TYPE, EXPIRY_TYPE].contains(&name.as_str())).collect();
+            let is_built_in =
+                |name: &str| [TIMER_TYPE, EXPIRY_TYPE].contains(&name) || is_answers_type(name);
+            let names: BTreeSet<_> = names.filter(|name| !is_built_in(name)).collect();
             let owners = types.schemas.iter().filter(|it| it.owner.is_publisher());
             let mut publishers: BTreeSet<_> = owners.map(|it| it.owner.name().to_owned()).collect();
             publishers.extend(view.publishers(&topic));

@@ -140,8 +140,8 @@ impl<'a> Retractor<'a> {
         Ok(next)
     }
 
-    /// Passes the writes among these effects to the store. All writes are deletions, so a store without a file needs
-    /// none.
+    /// Passes the writes among these effects to the store. All writes delete or replace data, so a store without a
+    /// file needs none.
     fn write(&self, effects: &[Effect]) -> Result<(), BackupError> {
         let mut batch = WriteBatch::default();
         for effect in effects {

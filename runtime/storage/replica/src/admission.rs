@@ -79,9 +79,11 @@ fn need_of(command: &Command) -> Need {
         | Command::EditDeadLetter { .. }
         | Command::Redrive { .. } => Need::Growth,
         Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
-        Command::FireTimers { .. } | Command::ChangeCron(ScheduleChange::Tick { .. }) => {
-            Need::Delivery
-        }
+        Command::FireTimers { .. }
+        | Command::ChangeCron(ScheduleChange::Tick { .. })
+        | Command::ExpireTickets { .. }
+        | Command::DeliverAnswers { .. }
+        | Command::SendRequests { .. } => Need::Delivery,
         Command::Checkpoint
         | Command::CreateAuditTopic
         | Command::AppendAudit { .. }

@@ -3,6 +3,10 @@
 //! A published batch gets its offsets once, however often it is sent, and a duplicate gets none. An
 //! outcome settles its event or counts a failed attempt. [`command`] has the administrative commands.
 
+mod ask_commands;
+
+mod asks;
+
 mod audit;
 
 mod command;
@@ -33,6 +37,7 @@ mod scheduled;
 
 mod sources;
 
+use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -51,10 +56,10 @@ use tidings_types::layout::acks::{AckRange, Acks, cut_message};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
-use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
-use tidings_types::layout::reply;
+use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event, Records};
+use tidings_types::layout::reply::{Reply, answered_ticket};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::EventsSize;
 use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -112,6 +117,7 @@ impl StateMachine {
         }
         self.applied = index;
         self.ts_ms = self.ts_ms.max(entry.ts_ms);
+        self.wall_ms = entry.stored_ms;
         self.log_bytes += data.len() as u64;
         self.producers.expire(self.ts_ms);
         self.recent_ids.expire(self.ts_ms);
@@ -122,29 +128,29 @@ impl StateMachine {
         let n_before = effects.len();
         for (number, section) in (0_u16..).zip(entry.sections) {
             let body = section.body;
-            let watched = late_data::is_watching(self).then(|| (body.clone(), effects.len()));
-            let outcome = match section.kind {
-                SectionKind::Records => apply_records(self, section.at, body, effects),
-                SectionKind::Acks => apply_acks(self, body, effects),
-                SectionKind::Transaction => apply_transaction(self, section.at, body, effects),
+            let watched = late_data::is_watching(self).then(|| body.clone());
+            let n_earlier = effects.len();
+            let refusal = |outcome: Result<(), Refused>| outcome.err().map(Err);
+            let reply = match section.kind {
+                SectionKind::Records => refusal(apply_records(self, section.at, body, effects)),
+                SectionKind::Acks => refusal(apply_acks(self, body, effects)),
+                SectionKind::Transaction => {
+                    refusal(apply_transaction(self, section.at, body, effects))
+                }
                 SectionKind::KeyTransactions => {
-                    keyed_state::apply_key_transactions(self, section.at, body, effects)
+                    refusal(keyed_state::apply_key_transactions(self, section.at, body, effects))
                 }
                 SectionKind::Command => {
-                    let reply = command::apply(self, section.at, &body, entry.stored_ms, effects);
-                    effects.push(Effect::CommandApplied { section: number, reply });
-                    Ok(())
+                    Some(command::apply(self, section.at, &body, entry.stored_ms, effects))
                 }
             };
-            if let Err(refused) = outcome {
-                let reply = Err::<_, Refused>(refused);
-                effects.push(Effect::CommandApplied { section: number, reply });
-            }
-            if let Some((body, n_earlier)) = watched {
+            self.follow_effects(n_earlier, effects);
+            effects.extend(reply.map(|reply| Effect::CommandApplied { section: number, reply }));
+            if let Some(body) = watched {
                 late_data::find(self, section.kind, body, effects.split_at(n_earlier).1);
             }
         }
-        self.close_requests(effects.get(n_before..).unwrap_or_default());
+        self.forget_old_answers();
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
             self.purge_points.add(self.purge_point());
@@ -271,7 +277,13 @@ fn admit_ids(
     };
     // An event from another cell names its emitter only in its source, which is compared anyway.
     let emitter = emitter.filter(|_| state.lineage(records.topic).is_none());
-    state.recent_ids.admit(records, emitter, first, state.ts_ms, &state.requests, share)
+    let mut n_added_bytes = 0;
+    let has_room = |event: &Event| {
+        let address = event.reply_address().filter(|_| !records.is_scheduled());
+        let asked = address.and_then(|it| Some((it.caller, *state.group_ids.get(it.group)?)));
+        asked.is_none_or(|(caller, group)| state.requests.admits(caller, group, &mut n_added_bytes))
+    };
+    state.recent_ids.admit(records, emitter, first, state.ts_ms, &state.requests, share, has_room)
 }
 
 /// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The
@@ -283,12 +295,8 @@ fn emit_records(
     group: GroupId,
     effects: &mut Vec<Effect>,
 ) {
-    if let Some((offset, json)) = reply::parse(records) {
-        return state.set_answer(
-            group,
-            TopicOffset::new(records.topic, offset),
-            Answer::Replied(json),
-        );
+    if let Some(reply) = Reply::parse(records) {
+        return state.apply_reply(group, reply, effects);
     }
     state.charge_overdraft(group, records);
     let duplicates = if records.is_scheduled() {
@@ -319,6 +327,7 @@ fn check_records(records: &Records) -> Result<(), Refused> {
     let n_events_max = records.events_bytes() / EVENT_FIXED_BYTES;
     let can_be = records.n_events > 0
         && !records.is_reply()
+        && !records.is_ask()
         && records.n_events as usize <= n_events_max
         && (!records.is_scheduled() || is_readable(records))
         && (!records.has_duplicate_checks() || records.check().is_ok());
@@ -383,6 +392,9 @@ fn apply_transaction(
 ) -> Result<(), Refused> {
     let transaction = Transaction::parse(body).map_err(|_| Refused::Malformed)?;
     let emitted = transaction.records().map_err(|_| Refused::Malformed)?;
+    if emitted.iter().any(Records::is_ask) {
+        return Err(Refused::Malformed);
+    }
     check_emitted(state, &emitted)?;
     let Transaction { group, topic, offset, epoch, .. } = transaction;
     let checked = match state.groups.get(&group) {
@@ -400,9 +412,9 @@ fn apply_transaction(
     Ok(())
 }
 
-/// Checks that the events which a handler has emitted can be stored.
+/// Checks that the events which a handler has emitted can be stored. The caller checks the asks among them.
 fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refused> {
-    for records in emitted.iter().filter(|records| reply::parse(records).is_none()) {
+    for records in emitted.iter().filter(|it| !it.is_ask() && Reply::parse(it).is_none()) {
         check_topic_records(state, records)?;
         state.schedule.check_room(records, true)?;
     }
@@ -468,12 +480,9 @@ fn apply_dead_letter(
     let room = has_room.then_some(()).ok_or(OutcomeRefused::DeadLettersFull);
     match room.and_then(|()| found.add_dead_letter(dead_letter, epoch, topics, quota)) {
         Ok(row) => {
-            state.set_answer(
-                group,
-                TopicOffset { topic, offset },
-                Answer::DeadLetter(row.message.as_str().into()),
-            );
-            effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)])
+            effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)]);
+            let answer = Answer::DeadLetter(row.message.as_str().into());
+            state.answer_settled(group, topic, offset..offset.next(), &answer, effects);
         }
         Err(why) if is_forced => return Err(Refused::Outcome(why)),
         Err(why) => effects.push(Effect::OutcomeRefused { group, topic, offset, why }),
@@ -482,7 +491,7 @@ fn apply_dead_letter(
 }
 
 /// Publishes the events with which a service has reacted to a dead letter. Sections of topics that were removed
-/// meanwhile are dropped, and so are scheduled events beyond their quota, and a reply.
+/// meanwhile are dropped, and so are scheduled events beyond their quota, asks, and all replies except those to tickets.
 fn emit_reaction(
     state: &mut StateMachine,
     group: GroupId,
@@ -490,10 +499,10 @@ fn emit_reaction(
     effects: &mut Vec<Effect>,
 ) {
     for Attachment { at, body } in emitted {
-        if let Ok(records) = Records::parse(body)
-            && check_topic_records(state, &records).is_ok()
-            && state.schedule.check_room(&records, true).is_ok()
-        {
+        let Ok(records) = Records::parse(body) else { continue };
+        let is_for_reaction =
+            !records.is_ask() && (!records.is_reply() || answered_ticket(&records).is_some());
+        if is_for_reaction && check_emitted(state, slice::from_ref(&records)).is_ok() {
             emit_records(state, at, &records, group, effects);
         }
     }

@@ -10,12 +10,12 @@ use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
-    ALL_BOOKMARKS_BYTES_MAX, ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
-    ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX,
-    ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX,
-    PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX,
-    SOURCES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
-    WAITING_IDS_MAX,
+    ALL_ASKS_BYTES_MAX, ALL_BOOKMARKS_BYTES_MAX, ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
+    DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
+    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
+    REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX,
+    TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -57,6 +57,7 @@ const _: () = assert!(
         + FAILED_MESSAGE_BYTES_MAX
         + ALL_SCHEMA_BYTES_MAX
         + ALL_REQUESTS_BYTES_MAX
+        + ALL_ASKS_BYTES_MAX
         + ALL_ERASURES_BYTES_MAX
         + ERASED_KEYS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
@@ -141,6 +142,9 @@ impl StateMachine {
         if !state.requests.restore() {
             return Err(unsound("requests"));
         }
+        if !state.asks.restore() {
+            return Err(unsound("asks"));
+        }
         let first_point = state.checkpoints().next();
         let starts_with_purge = state.purged == LogIndex::ZERO || first_point == Some(state.purged);
         if !starts_with_purge || !state.purge_points.is_sound(&state.purge_point()) {
@@ -221,7 +225,7 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 339]].concat());
+        assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 371]].concat());
         assert_eq!(xxh3_64(&sample().encode()[6..]), 0x63e3766f2b0bf85e);
     }
 

@@ -39,6 +39,10 @@ impl<V: Clone> ChunkedMap<V> {
         self.chunks.get(&chunk_of(offset))?.get(&offset)
     }
 
+    pub(crate) fn get_mut(&mut self, offset: Offset) -> Option<&mut V> {
+        Arc::make_mut(self.chunks.get_mut(&chunk_of(offset))?).get_mut(&offset)
+    }
+
     /// Adds an entry, or replaces it.
     pub(crate) fn insert(&mut self, offset: Offset, value: V) {
         let chunk = Arc::make_mut(self.chunks.entry(chunk_of(offset)).or_default());

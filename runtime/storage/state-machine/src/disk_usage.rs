@@ -20,7 +20,7 @@ impl StateMachine {
             self.scheduled().iter().map(|(&id, it)| (Holder::Scheduled(id), it.n_bytes));
         let of_groups = self.groups.iter().flat_map(|(&id, group)| {
             [
-                (Holder::State(id), group.state.map_or(0, |totals| totals.n_bytes)),
+                (Holder::State(id), self.state_totals(id).map_or(0, |totals| totals.n_bytes)),
                 (Holder::DeadLetters(id), group.dead_letters.held_bytes()),
             ]
         });
@@ -104,6 +104,6 @@ impl StateMachine {
             return 0;
         };
         let bytes_max = share_bytes(spare_bytes).min(found.state_bytes_max.unwrap_or(u64::MAX));
-        bytes_max.saturating_sub(found.state.map_or(0, |totals| totals.n_bytes))
+        bytes_max.saturating_sub(self.state_totals(group).map_or(0, |totals| totals.n_bytes))
     }
 }

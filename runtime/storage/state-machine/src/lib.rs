@@ -18,10 +18,14 @@
 //! A panic in [`StateMachine::apply`] would stop every replica, and again after each restart. So bad content of an
 //! entry is refused with an error, and assertions state only what this crate itself guarantees.
 //!
-//! The `README.md` of this crate explains duplicates, replies, dead letters, schemas and retention.
+//! The `README.md` of this crate explains duplicates, replies, asks, dead letters, schemas and retention.
 
 // In reading order; each module uses only the modules above it.
 mod chunked_map;
+
+mod agenda;
+
+mod tally;
 
 mod cursor;
 
@@ -52,6 +56,10 @@ mod ancestry;
 mod id_table;
 
 mod request_table;
+
+mod kept_ask;
+
+mod ask_table;
 
 mod recent_ids;
 
@@ -93,7 +101,11 @@ mod disk_usage;
 
 mod overdraft;
 
+mod asks;
+
 mod requests;
+
+mod objections;
 
 mod wipes;
 
@@ -136,6 +148,9 @@ mod cells_test;
 mod requests_test;
 
 #[cfg(test)]
+mod asks_test;
+
+#[cfg(test)]
 mod retention_test;
 
 #[cfg(test)]
@@ -165,12 +180,14 @@ mod versions_test;
 pub use ancestry::KnownUntil;
 pub use apply::ApplyError;
 pub use apply::retract::Revocations;
+pub use asks::{AskView, OpenAsk, QueuedView, RequestTotals};
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;
 pub use instances::{Credentials, Instance};
 pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
+pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
 
 pub use retention::{Expired, HeldBack};

@@ -537,6 +537,11 @@ impl Model {
             Command::FireTimers { .. } | Command::ResetState { .. } => {
                 unreachable!("the model has no stateful groups; `keyed_state_test.rs` covers them")
             }
+            Command::ExpireTickets { .. }
+            | Command::DeliverAnswers { .. }
+            | Command::SendRequests { .. } => {
+                unreachable!("the model has no requests; `asks_test.rs` covers tickets and asks")
+            }
             Command::CreateTopic { name, creator: None } => {
                 let is_new = self.topic(&name).is_none();
                 Ok(CommandReply::Topic { topic: self.ensure_topic(name), is_new })

@@ -72,6 +72,7 @@ impl Fingerprint {
 impl RecentIds {
     /// Returns the duplicates of a valid section, and remembers its other events. These events get the
     /// offsets from `first` on, or these sequences if they are scheduled. `share` gives the share of their topic.
+    /// A new event is left out too unless `has_room` accepts it.
     pub(crate) fn admit(
         &mut self,
         records: &Records,
@@ -80,6 +81,7 @@ impl RecentIds {
         now_ms: u64,
         requests: &RequestTable,
         share: impl Fn() -> Share,
+        mut has_room: impl FnMut(&Event) -> bool,
     ) -> Vec<Duplicate> {
         let mut duplicates = Vec::new();
         if !records.has_duplicate_checks() {
@@ -94,6 +96,10 @@ impl RecentIds {
                 original.or_else(|| kept_request(requests, &event, &fingerprint))
             {
                 duplicates.push(Duplicate { idx, original });
+                continue;
+            }
+            if !has_room(&event) {
+                duplicates.push(Duplicate { idx, original: Duplicate::REFUSED });
                 continue;
             }
             let place = first.plus(u64::from(idx) - duplicates.len() as u64);
@@ -134,7 +140,9 @@ impl RecentIds {
         for (idx, event) in (0_u32..).zip(records.events().flatten()) {
             if let Some(fingerprint) = Fingerprint::of(records, None, &event) {
                 let original = self.original(&fingerprint, now_ms);
-                let original = original.or_else(|| kept_request(requests, &event, &fingerprint))?;
+                let original = original.or_else(|| kept_request(requests, &event, &fingerprint));
+                // If the request was forgotten and not refused, an offset is left over in the end.
+                let original = original.or(event.reply_address().map(|_| Duplicate::REFUSED))?;
                 if original != next.get() || !offsets.contains(next) {
                     duplicates.push(Duplicate { idx, original });
                     continue;

@@ -1,8 +1,12 @@
 //! A bounded table of requests and their answers, which callers share fairly.
 //!
-//! A caller has two queues for each group that it asks: the open requests, and the answered ones. When the table is
-//! full, the largest queue of the largest caller loses its oldest request. So a flood costs only its own answers,
-//! and neither large replies nor a backlog displace the other requests of that caller.
+//! An open request is never evicted. Instead, a caller may fill half of the room that the other callers leave, and may
+//! use half of what is left of that for one group. So neither a flood nor a group that is down refuses other requests.
+//!
+//! Answers take the remaining room. A caller has a queue of them for each group that it asks. When the table is full,
+//! the largest queue of the largest caller loses its oldest answer. So a flood costs only its own answers.
+//!
+//! The request of an ask is here only while it is open, and its memory counts for [its ask](crate::ask_table).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,35 +16,71 @@ use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
+use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
+use crate::agenda::Agenda;
 use crate::chunked_map::ChunkedMap;
 use crate::id_table::{Fingerprint, FingerprintIndex};
+use crate::tally::Tally;
 
 /// The largest size of the table. Unit tests reach a lower limit in less time.
 pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
-/// The memory of a request without its texts, which is more than its size in a checkpoint.
-const FIXED_BYTES: usize = 224;
+const OPEN_BYTES_MAX: usize = if cfg!(test) { 7 << 17 } else { OPEN_REQUESTS_BYTES_MAX };
+/// The memory of a request without its texts, which is more than its size in a checkpoint, also with a ticket.
+pub(crate) const REQUEST_BYTES: usize = 224;
 
 /// The name of a credential.
 type Caller = Option<Arc<str>>;
 
+/// The id of an ask. Ids count up.
+pub(crate) type AskId = Offset;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request {
+    /// The group that is asked.
     pub(crate) group: GroupId,
-    pub(crate) caller: Caller,
-    /// The fingerprint that recognizes a repeat of its event. No two requests have the same.
-    pub(crate) fingerprint: Fingerprint,
+    pub(crate) asker: Asker,
+    /// The [identity](tidings_types::ticket::request_identity) that its ticket has.
+    pub(crate) identity: u64,
     /// The hash of its key, which identifies the answers that hold data of a key, also after retention has deleted
     /// their events. It is 0 for an event without a key.
     pub(crate) key_hash: u64,
     /// The entry with its event.
     pub(crate) appended_at: LogIndex,
-    /// How the request has ended. `None` while the request is open.
-    pub(crate) answer: Option<Answer>,
-    /// Cluster time at which it was last put into the table.
-    pub(crate) since_ms: u64,
+    pub(crate) stage: Stage,
+}
+
+/// The party that gets the answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Asker {
+    Caller {
+        name: Caller,
+        /// Recognizes a repeat of the event. No two requests have the same.
+        fingerprint: Fingerprint,
+    },
+    Ask {
+        ask: AskId,
+        idx: u32,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    /// The group has not settled the event.
+    Unsettled,
+    /// The handler has taken a ticket.
+    Deferred {
+        /// The wall time at which it expires.
+        deadline_ms: u64,
+        /// The hashes of the names of the further services that may answer. So a ticket needs no further room.
+        services: Box<[u64]>,
+    },
+    Answered {
+        answer: Answer,
+        /// Cluster time of the answer.
+        since_ms: u64,
+    },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,24 +88,36 @@ pub(crate) struct RequestTable {
     /// Each request with a number that counts up. No topic is empty.
     topics: BTreeMap<TopicId, ChunkedMap<(Offset, Request)>>,
     last_number: Offset,
-    /// For each group, the time of the last request that had to make room.
+    /// For each group, the time of the last answer that had to make room.
     pub(crate) evicted_ms: BTreeMap<GroupId, u64>,
-    /// The positions of the requests by number, so the oldest request is first.
-    #[serde(skip)]
-    positions: ChunkedMap<TopicOffset>,
     #[serde(skip)]
     offsets: FingerprintIndex,
+    /// The unsettled requests of each subscription that has any.
+    #[serde(skip)]
+    unsettled: BTreeMap<(GroupId, TopicId), ChunkedMap<()>>,
+    #[serde(skip)]
+    pub(crate) deadlines: Agenda<TopicOffset>,
+    /// The deferred requests, by the group that was asked.
+    #[serde(skip)]
+    pub(crate) n_tickets: Tally<GroupId>,
+    #[serde(skip)]
+    open_bytes: Tally<Caller>,
+    #[serde(skip)]
+    open_bytes_by_group: Tally<(Caller, GroupId)>,
+    /// The positions of the answered requests by number, so the oldest answer is first.
+    #[serde(skip)]
+    answered: ChunkedMap<TopicOffset>,
     #[serde(skip)]
     shares: BTreeMap<Caller, Share>,
     #[serde(skip)]
-    n_bytes: usize,
+    answered_bytes: usize,
 }
 
-/// The requests of one caller. No share and no queue is empty.
+/// The answered requests of one caller. No share and no queue is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Share {
     n_bytes: usize,
-    queues: BTreeMap<(GroupId, bool), Queue>,
+    queues: BTreeMap<GroupId, Queue>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,22 +127,27 @@ struct Queue {
 }
 
 impl Request {
-    const fn queue(&self) -> (GroupId, bool) {
-        (self.group, self.answer.is_some())
+    /// How the request has ended; `None` while it is open.
+    pub(crate) const fn answer(&self) -> Option<&Answer> {
+        if let Stage::Answered { answer, .. } = &self.stage { Some(answer) } else { None }
     }
 
-    fn n_bytes(&self) -> usize {
-        let answer_bytes = match &self.answer {
-            Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
-            Some(Answer::NoReply | Answer::Unavailable) | None => 0,
-        };
-        FIXED_BYTES + self.caller.as_deref().map_or(0, str::len) + answer_bytes
+    const fn answered_ms(&self) -> Option<u64> {
+        if let Stage::Answered { since_ms, .. } = self.stage { Some(since_ms) } else { None }
     }
 }
 
+fn request_bytes(caller: Option<&str>, answer: Option<&Answer>) -> usize {
+    let answer_bytes = match answer {
+        Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
+        Some(Answer::NoReply | Answer::Unavailable | Answer::Expired) | None => 0,
+    };
+    REQUEST_BYTES + caller.map_or(0, str::len) + answer_bytes
+}
+
 impl RequestTable {
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.n_bytes == 0
+    pub(crate) fn is_empty(&self) -> bool {
+        self.topics.is_empty()
     }
 
     pub(crate) fn get(&self, TopicOffset { topic, offset }: TopicOffset) -> Option<&Request> {
@@ -102,16 +159,43 @@ impl RequestTable {
         self.offsets.get(fingerprint)
     }
 
-    /// The open requests for a group among these events.
-    pub(crate) fn open_in(
+    /// Whether a caller has room for one more request to a group. `n_added_bytes` counts the requests that were
+    /// admitted and are not inserted yet.
+    pub(crate) fn admits(
+        &self,
+        caller: Option<&str>,
+        group: GroupId,
+        n_added_bytes: &mut usize,
+    ) -> bool {
+        let n_new = request_bytes(caller, None);
+        let caller = caller.map(Arc::from);
+        let of_caller = self.open_bytes.of(&caller);
+        let of_group = self.open_bytes_by_group.of(&(caller, group));
+        let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
+        let group_max = caller_max.saturating_sub(of_caller - of_group) / 2;
+        let has_room = of_group + *n_added_bytes + n_new <= group_max;
+        *n_added_bytes += if has_room { n_new } else { 0 };
+        has_room
+    }
+
+    /// The unsettled requests for a group among these events.
+    pub(crate) fn unsettled_in(
         &self,
         group: GroupId,
         topic: TopicId,
         offsets: Range<Offset>,
     ) -> Vec<Offset> {
-        let Some(requests) = self.topics.get(&topic) else { return Vec::new() };
-        let open = requests.range(offsets).filter(|(_, (_, it))| it.queue() == (group, false));
-        open.map(|(offset, _)| offset).collect()
+        let Some(unsettled) = self.unsettled.get(&(group, topic)) else { return Vec::new() };
+        unsettled.range(offsets).map(|(offset, ())| offset).collect()
+    }
+
+    /// All unsettled requests for a group.
+    pub(crate) fn unsettled_of(&self, group: GroupId) -> impl Iterator<Item = TopicOffset> {
+        let topics =
+            self.unsettled.range((group, TopicId::new(0))..=(group, TopicId::new(u32::MAX)));
+        topics.flat_map(|(&(_, topic), offsets)| {
+            offsets.iter().map(move |(offset, ())| TopicOffset { topic, offset })
+        })
     }
 
     /// The requests of these keys and topics.
@@ -128,23 +212,24 @@ impl RequestTable {
         requests.filter(move |(_, request)| scope.has_key_hash(request.key_hash))
     }
 
-    /// Removes the oldest request, if it is from before this cluster time.
-    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<(TopicOffset, Request)> {
-        let (_, &position) = self.positions.iter().next()?;
-        self.get(position).filter(|oldest| oldest.since_ms < time_ms)?;
-        Some((position, self.remove(position)?))
+    /// Removes the request with the oldest answer, if that is from before this cluster time.
+    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<Request> {
+        let (_, &position) = self.answered.iter().next()?;
+        self.get(position)?.answered_ms().filter(|&since_ms| since_ms < time_ms)?;
+        self.remove(position)
     }
 
-    /// Adds or replaces a request, which becomes the newest one. Other requests may have to make room.
+    /// Adds or replaces a request, which becomes the newest one. Answers may have to make room.
     pub(crate) fn insert(&mut self, position: TopicOffset, request: Request) {
         self.remove(position);
         self.last_number = self.last_number.next();
         self.add_to_index(self.last_number, position, &request);
         let TopicOffset { topic, offset } = position;
         self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
-        while self.n_bytes > BYTES_MAX {
-            let evicted = self.evict().expect("a full table has requests");
-            self.evicted_ms.insert(evicted.group, evicted.since_ms);
+        while self.answered_bytes + self.open_bytes.sum() > BYTES_MAX
+            && let Some(evicted) = self.evict()
+        {
+            self.evicted_ms.extend(evicted.answered_ms().map(|at_ms| (evicted.group, at_ms)));
         }
     }
 
@@ -152,65 +237,104 @@ impl RequestTable {
     pub(crate) fn restore(&mut self) -> bool {
         for (topic, requests) in self.topics.clone() {
             for (offset, (number, request)) in requests.iter() {
-                let is_repeated = self.positions.get(*number).is_some()
-                    || self.offset_of(&request.fingerprint).is_some();
-                if *number > self.last_number || is_repeated {
+                let is_sound = match &request.asker {
+                    Asker::Caller { fingerprint, .. } => self.offset_of(fingerprint).is_none(),
+                    Asker::Ask { .. } => request.answer().is_none(),
+                };
+                if !is_sound || *number > self.last_number || self.answered.get(*number).is_some() {
                     return false;
                 }
                 self.add_to_index(*number, TopicOffset { topic, offset }, request);
             }
         }
-        self.n_bytes <= BYTES_MAX
+        self.answered_bytes <= BYTES_MAX
     }
 
     fn evict(&mut self) -> Option<Request> {
         let share = self.shares.values().max_by_key(|share| share.n_bytes)?;
         let queue = share.queues.values().max_by_key(|queue| queue.n_bytes)?;
         let (number, ()) = queue.numbers.iter().next()?;
-        self.remove(*self.positions.get(number)?)
+        self.remove(*self.answered.get(number)?)
     }
 
-    pub(crate) fn remove(&mut self, TopicOffset { topic, offset }: TopicOffset) -> Option<Request> {
-        let requests = self.topics.get_mut(&topic)?;
-        let (number, request) = requests.remove(offset)?;
+    pub(crate) fn remove(&mut self, position: TopicOffset) -> Option<Request> {
+        let requests = self.topics.get_mut(&position.topic)?;
+        let (number, request) = requests.remove(position.offset)?;
         if requests.len() == 0 {
-            self.topics.remove(&topic);
+            self.topics.remove(&position.topic);
         }
-        self.remove_from_index(number, &request);
-        assert_eq!(
-            self.shares.is_empty(),
-            self.is_empty(),
-            "only the shares of callers hold bytes"
-        );
+        self.remove_from_index(number, position, &request);
         Some(request)
     }
 
     fn add_to_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
-        let share = self.shares.entry(request.caller.clone()).or_default();
-        let queue = share.queues.entry(request.queue()).or_default();
-        self.positions.insert(number, position);
-        let earlier = self.offsets.insert(request.fingerprint, position.offset);
+        let group = request.group;
+        match request.stage {
+            Stage::Unsettled => {
+                self.unsettled
+                    .entry((group, position.topic))
+                    .or_default()
+                    .insert(position.offset, ());
+            }
+            Stage::Deferred { deadline_ms, .. } => {
+                self.deadlines.insert(deadline_ms, position);
+                self.n_tickets.replace(group, 0, 1);
+            }
+            Stage::Answered { .. } => self.answered.insert(number, position),
+        }
+        let Asker::Caller { name, fingerprint } = &request.asker else { return };
+        let earlier = self.offsets.insert(*fingerprint, position.offset);
         assert!(earlier.is_none(), "no two requests have the same fingerprint");
+        let n_bytes = request_bytes(name.as_deref(), request.answer());
+        if request.answer().is_none() {
+            self.open_bytes.replace(name.clone(), 0, n_bytes);
+            self.open_bytes_by_group.replace((name.clone(), group), 0, n_bytes);
+            return;
+        }
+        let share = self.shares.entry(name.clone()).or_default();
+        let queue = share.queues.entry(group).or_default();
         queue.numbers.insert(number, ());
-        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
-            *total += request.n_bytes();
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+            *total += n_bytes;
         }
     }
 
-    fn remove_from_index(&mut self, number: Offset, request: &Request) {
-        let share = self.shares.get_mut(&request.caller).expect("every request has its share");
-        let queue = share.queues.get_mut(&request.queue()).expect("every request has its queue");
-        self.positions.remove(number);
-        self.offsets.remove(&request.fingerprint);
+    fn remove_from_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
+        let group = request.group;
+        match request.stage {
+            Stage::Unsettled => {
+                let subscription = (group, position.topic);
+                let offsets = self.unsettled.get_mut(&subscription).expect("it is in the index");
+                offsets.remove(position.offset);
+                if offsets.len() == 0 {
+                    self.unsettled.remove(&subscription);
+                }
+            }
+            Stage::Deferred { deadline_ms, .. } => {
+                self.deadlines.remove(deadline_ms, position);
+                self.n_tickets.replace(group, 1, 0);
+            }
+            Stage::Answered { .. } => _ = self.answered.remove(number),
+        }
+        let Asker::Caller { name, fingerprint } = &request.asker else { return };
+        self.offsets.remove(fingerprint);
+        let n_bytes = request_bytes(name.as_deref(), request.answer());
+        if request.answer().is_none() {
+            self.open_bytes.replace(name.clone(), n_bytes, 0);
+            self.open_bytes_by_group.replace((name.clone(), group), n_bytes, 0);
+            return;
+        }
+        let share = self.shares.get_mut(name).expect("every answer has its share");
+        let queue = share.queues.get_mut(&group).expect("every answer has its queue");
         queue.numbers.remove(number);
-        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
-            *total -= request.n_bytes();
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+            *total -= n_bytes;
         }
         if queue.n_bytes == 0 {
-            share.queues.remove(&request.queue());
+            share.queues.remove(&group);
         }
         if share.n_bytes == 0 {
-            self.shares.remove(&request.caller);
+            self.shares.remove(name);
         }
     }
 }

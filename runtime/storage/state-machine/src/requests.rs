@@ -1,33 +1,55 @@
-//! The life of a request: an event whose publisher waits for the answer of one group.
+//! The life of a request: an event whose publisher, a caller or an ask, waits for the answer of one group.
 //!
 //! ```text
-//!   appended ──▶ open ──settled──▶ answered ──ANSWER_KEPT_FOR──▶ forgotten
+//!   appended ──▶ unsettled ──────────────── settled ───────────────▶ answered ──ANSWER_KEPT_FOR──▶ forgotten
+//!                    └──settled with a ticket──▶ deferred ──answer or deadline──┘
 //! ```
 //!
 //! The first outcome is the answer for good, so a seek or a redrive does not change it. "No reply" is stored like
-//! any other answer, so it is never confused with a reply that is forgotten.
+//! any other answer, so it is never confused with a reply that is forgotten. The answer for an ask goes to
+//! [that ask](crate::asks) instead.
 //!
-//! A request is found by its position, and by its id until it is forgotten. So neither a slow handler nor a flood of
-//! other ids turns a repeat into a second event.
+//! A request is found by its position, and that of a caller by its id until it is forgotten. So neither a slow handler
+//! nor a flood of other ids turns a repeat into a second event.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::effect::Effect;
+use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::records::Records;
-use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::reply::Reply;
+use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REQUEST_OPEN_MAX};
+use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
+use tidings_types::ticket::{Ticket, request_identity};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::Fingerprint;
-use crate::request_table::Request;
+use crate::request_table::{Asker, Request, Stage};
 use crate::state::StateMachine;
 
-/// Old requests that one entry looks at, so that the first entry after a pause does not stop the replica.
+/// Old answers that one entry forgets, and tickets that one command expires, so that the first entry after a pause does
+/// not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
+
+/// What the answer of a group to a ticket would do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TicketState {
+    /// It would answer the request.
+    Open,
+    /// The request has another answer.
+    Answered,
+    Expired,
+    Unknown,
+    /// The ticket, which this asked group has taken, does not name the group.
+    NotNamed(GroupId),
+    /// This asked group has not committed the ticket yet.
+    Unsettled(GroupId),
+}
 
 impl StateMachine {
     /// The ids of a group and a topic, if that group reads that topic.
@@ -52,17 +74,14 @@ impl StateMachine {
         if self.topics.get(position.topic).is_some_and(|it| position.offset >= it.end) {
             return None;
         }
-        let is_own = |it: &&Request| {
-            it.group == group
-                && it.caller.as_deref() == caller
-                && it.fingerprint.id_hash == id.get()
+        let is_own = |it: &&Request| match &it.asker {
+            Asker::Caller { name, fingerprint } => {
+                it.group == group && name.as_deref() == caller && fingerprint.id_hash == id.get()
+            }
+            Asker::Ask { .. } => false,
         };
-        let Some(request) = self.requests.get(position).filter(is_own) else {
-            return Some(Answer::Unavailable);
-        };
-        // A seek or retention can pass over an event.
-        let passed_over = || (!self.will_handle(group, position)).then_some(Answer::NoReply);
-        request.answer.clone().or_else(passed_over)
+        let request = self.requests.get(position).filter(is_own);
+        request.map_or(Some(Answer::Unavailable), |request| request.answer().cloned())
     }
 
     /// How long answers are kept at this cluster time, for the groups in which that is less than the
@@ -92,67 +111,237 @@ impl StateMachine {
         of_group.map_or(DUPLICATE_WINDOW, |(_, window)| window).max(of_topic)
     }
 
-    /// Opens the requests among events that have got the offsets from `first` on.
+    /// Opens the requests of callers among events that have got the offsets from `first` on.
     pub(crate) fn open_requests(&mut self, records: &Records, first: Offset) {
         for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
-            let Some(address) = event.reply_address() else { continue };
+            let Some(address) = event.reply_address().filter(|it| it.ask.is_none()) else {
+                continue;
+            };
             let Some(&group) = self.group_ids.get(address.group) else { continue };
             // Only a faulty instance sends a request that was not checked for being a duplicate.
             let fingerprint = Fingerprint::of(records, None, &event);
             let fingerprint = fingerprint.filter(|it| self.requests.offset_of(it).is_none());
             let Some(fingerprint) = fingerprint else { continue };
-            let request = Request {
-                group,
-                fingerprint,
-                caller: address.caller.map(Arc::from),
-                key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
-                appended_at: self.applied,
-                answer: None,
-                since_ms: self.ts_ms,
-            };
-            self.requests.insert(TopicOffset::new(records.topic, first.plus(idx.into())), request);
+            let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
+            let position = TopicOffset::new(records.topic, first.plus(idx.into()));
+            // The answer to a caller has no effects.
+            self.open_request(group, asker, position, &event, &mut Vec::new());
         }
     }
 
-    /// Stores the answer to a request. Does nothing unless the event is an open request for this group.
-    pub(crate) fn set_answer(&mut self, group: GroupId, position: TopicOffset, answer: Answer) {
-        let is_open = |it: &&Request| it.group == group && it.answer.is_none();
-        if let Some(open) = self.requests.get(position).filter(is_open) {
-            let answered = Request { answer: Some(answer), since_ms: self.ts_ms, ..open.clone() };
-            self.requests.insert(position, answered);
+    /// Opens the request of an event that has just got this position.
+    pub(crate) fn open_request(
+        &mut self,
+        group: GroupId,
+        asker: Asker,
+        position: TopicOffset,
+        event: &Event,
+        effects: &mut Vec<Effect>,
+    ) {
+        let asked_ms = event.reply_address().map_or(0, |address| address.asked_ms);
+        let request = Request {
+            group,
+            asker,
+            identity: request_identity(event.id(), asked_ms),
+            key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
+            appended_at: self.applied,
+            stage: Stage::Unsettled,
+        };
+        self.requests.insert(position, request);
+        // The group may have left the topic after the request was sent.
+        if let Some(answer) = self.answer_without_handler(group, position) {
+            self.close_request(position, answer, effects);
         }
     }
 
-    /// Ends an entry with these effects: answers the requests that it has settled without a reply, and forgets
-    /// old requests.
-    pub(crate) fn close_requests(&mut self, effects: &[Effect]) {
-        if self.requests.is_empty() {
-            return self.requests.evicted_ms.clear();
-        }
-        for effect in effects {
-            match *effect {
-                Effect::Settled { group, topic, range, .. } => {
-                    let offsets = range.start..range.start.plus(range.len.into());
-                    for offset in self.requests.open_in(group, topic, offsets) {
-                        self.set_answer(group, TopicOffset { topic, offset }, Answer::NoReply);
-                    }
+    /// Applies what a handler of this group says about a request.
+    pub(crate) fn apply_reply(&mut self, group: GroupId, reply: Reply, effects: &mut Vec<Effect>) {
+        let own = self.requests.get(reply.position()).filter(|it| it.group == group);
+        match reply {
+            Reply::Now { position, json } => {
+                if own.is_some() {
+                    self.close_request(position, Answer::Replied(json), effects);
                 }
-                Effect::GroupRemoved { group } => _ = self.requests.evicted_ms.remove(&group),
+            }
+            Reply::Later { ticket, groups } => {
+                // After a seek, the first ticket stays.
+                let own = own.filter(|it| it.identity == ticket.identity);
+                let Some(own) = own.filter(|it| it.stage == Stage::Unsettled) else { return };
+                let deadline_ms = self.limit_deadline(ticket.deadline_ms.unwrap_or_default());
+                let services = groups.iter().map(|name| name_hash(name.as_str())).collect();
+                let stage = Stage::Deferred { deadline_ms, services };
+                let deferred = Request { stage, ..own.clone() };
+                self.requests.insert(ticket.position, deferred);
+            }
+            Reply::ToTicket { ticket, json } => {
+                let why = match self.ticket_state(group, &ticket) {
+                    TicketState::Open => {
+                        return self.close_request(ticket.position, Answer::Replied(json), effects);
+                    }
+                    TicketState::Answered => return,
+                    TicketState::Expired => MissedTicket::Expired,
+                    TicketState::Unknown => MissedTicket::Unknown,
+                    TicketState::NotNamed(_) | TicketState::Unsettled(_) => MissedTicket::NotNamed,
+                };
+                effects.push(Effect::TicketMissed { group, why });
+            }
+        }
+    }
+
+    /// What the answer of this group to a ticket would do.
+    pub(crate) fn ticket_state(&self, group: GroupId, ticket: &Ticket) -> TicketState {
+        let request = self.requests.get(ticket.position);
+        let Some(request) = request.filter(|it| it.identity == ticket.identity) else {
+            let is_expired = ticket.is_expired(self.wall_ms);
+            return if is_expired { TicketState::Expired } else { TicketState::Unknown };
+        };
+        match &request.stage {
+            Stage::Answered { answer: Answer::Expired, .. } => TicketState::Expired,
+            Stage::Answered { .. } => TicketState::Answered,
+            _ if request.group == group => TicketState::Open,
+            Stage::Unsettled => TicketState::Unsettled(request.group),
+            Stage::Deferred { services, .. } => {
+                let name = self.groups.get(&group).map_or("", |it| it.name.as_str());
+                let names = [name, service_of(name).0];
+                let is_named = names.into_iter().any(|it| services.contains(&name_hash(it)));
+                if is_named { TicketState::Open } else { TicketState::NotNamed(request.group) }
+            }
+        }
+    }
+
+    /// A deadline that is at most [`REQUEST_OPEN_MAX`] after the current entry.
+    pub(crate) fn limit_deadline(&self, deadline_ms: u64) -> u64 {
+        deadline_ms.min(self.wall_ms.saturating_add(millis(REQUEST_OPEN_MAX)))
+    }
+
+    /// Answers the first requests whose tickets have reached their deadline at this wall time.
+    pub(crate) fn expire_tickets(&mut self, wall_ms: u64, effects: &mut Vec<Effect>) {
+        let due: Vec<_> = self.requests.deadlines.due(wall_ms).take(EXPIRED_PER_ENTRY).collect();
+        for position in due {
+            self.close_request(position, Answer::Expired, effects);
+        }
+    }
+
+    /// Answers the requests among events that a group has settled, unless their handlers have taken a ticket.
+    pub(crate) fn answer_settled(
+        &mut self,
+        group: GroupId,
+        topic: TopicId,
+        offsets: Range<Offset>,
+        answer: &Answer,
+        effects: &mut Vec<Effect>,
+    ) {
+        for offset in self.requests.unsettled_in(group, topic, offsets) {
+            self.close_request(TopicOffset { topic, offset }, answer.clone(), effects);
+        }
+    }
+
+    /// Removes the request of an event that is erased.
+    pub(crate) fn erase_request(&mut self, position: TopicOffset, effects: &mut Vec<Effect>) {
+        if let Some(Request { asker: Asker::Ask { ask, idx }, .. }) = self.requests.remove(position)
+        {
+            self.erase_items(ask, &[idx], effects);
+        }
+    }
+
+    /// Draws the consequences for requests and asks from the effects of a section, which begin at the index `first`.
+    /// There are many ways to settle an event or to move a group, and each of them has such an effect.
+    pub(crate) fn follow_effects(&mut self, first: usize, effects: &mut Vec<Effect>) {
+        for idx in first..effects.len() {
+            match effects.get(idx) {
+                Some(&Effect::Settled { group, topic, range, dead: true }) => {
+                    self.set_ask_event_dead(group, TopicOffset::new(topic, range.start), true);
+                }
+                Some(&Effect::Settled { group, topic, range, dead: false }) => {
+                    let offsets = range.start..range.start.plus(range.len.into());
+                    self.answer_settled(group, topic, offsets.clone(), &Answer::NoReply, effects);
+                    self.settle_ask_events(group, topic, offsets, effects);
+                }
+                Some(Effect::Redriven { group, dead_letter }) => {
+                    let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);
+                    self.set_ask_event_dead(*group, event, false);
+                }
+                Some(Effect::GroupChanged(snapshot)) => {
+                    let group = snapshot.group;
+                    self.answer_passed_over(group, effects);
+                }
+                Some(Effect::SeekApplied(snapshot)) => {
+                    let group = snapshot.group;
+                    self.answer_passed_over(group, effects);
+                    self.review_ask_events(group, effects);
+                }
+                Some(&Effect::GroupRemoved { group }) => self.forget_group(group, effects),
                 _ => {}
             }
         }
+    }
+
+    /// Ends an entry: forgets the requests whose answers are old.
+    pub(crate) fn forget_old_answers(&mut self) {
+        if self.requests.is_empty() {
+            return self.requests.evicted_ms.clear();
+        }
         let expired_ms = self.ts_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
         for _ in 0..EXPIRED_PER_ENTRY {
-            let Some((position, old)) = self.requests.pop_before(expired_ms) else { break };
-            // Its caller may still wait.
-            if old.answer.is_none() && self.will_handle(old.group, position) {
-                self.requests.insert(position, Request { since_ms: self.ts_ms, ..old });
+            if self.requests.pop_before(expired_ms).is_none() {
+                break;
             }
         }
     }
 
-    fn will_handle(&self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) -> bool {
-        let subscription = self.groups.get(&group).and_then(|it| it.subscriptions.get(&topic));
-        subscription.is_some_and(|it| !it.cursor().is_acked(offset))
+    /// Gives a request its answer, unless it has one.
+    fn close_request(&mut self, position: TopicOffset, answer: Answer, effects: &mut Vec<Effect>) {
+        if self.requests.get(position).is_none_or(|it| it.answer().is_some()) {
+            return;
+        }
+        let open = self.requests.remove(position).expect("it was just found");
+        if matches!(open.stage, Stage::Deferred { .. }) {
+            let answer = answer.clone();
+            effects.push(Effect::TicketClosed { group: open.group, request: position, answer });
+        }
+        if let Asker::Ask { ask, idx } = open.asker {
+            self.asks.update(ask, |ask| ask.answer(idx, &answer, effects));
+        } else {
+            let stage = Stage::Answered { answer, since_ms: self.ts_ms };
+            self.requests.insert(position, Request { stage, ..open });
+        }
     }
+
+    /// Answers the unsettled requests that no handler of a group will get.
+    fn answer_passed_over(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
+        let unsettled = self.requests.unsettled_of(group);
+        let answers =
+            unsettled.filter_map(|it| Some((it, self.answer_without_handler(group, it)?)));
+        for (position, answer) in answers.collect::<Vec<_>>() {
+            self.close_request(position, answer, effects);
+        }
+    }
+
+    /// Removes the asks of a group that is gone, and answers all open requests to it.
+    fn forget_group(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
+        self.remove_asks_of(group, effects);
+        self.answer_passed_over(group, effects);
+        if self.requests.n_tickets.of(&group) > 0 {
+            let is_own =
+                |&it: &TopicOffset| self.requests.get(it).is_some_and(|it| it.group == group);
+            let own: Vec<_> = self.requests.deadlines.due(u64::MAX).filter(is_own).collect();
+            for position in own {
+                self.close_request(position, Answer::Unavailable, effects);
+            }
+        }
+        self.requests.evicted_ms.remove(&group);
+    }
+
+    /// The answer to a request whose event the group will not handle; `None` if it will.
+    fn answer_without_handler(&self, group: GroupId, position: TopicOffset) -> Option<Answer> {
+        let found = self.groups.get(&group).and_then(|it| it.subscriptions.get(&position.topic));
+        match found {
+            Some(found) => found.cursor().is_acked(position.offset).then_some(Answer::NoReply),
+            None => Some(Answer::Unavailable),
+        }
+    }
+}
+
+fn name_hash(name: &str) -> u64 {
+    xxh3_64(name.as_bytes())
 }

@@ -2,32 +2,40 @@
 
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::duplicate::{Duplicate, DuplicateCheck};
+use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::ReplyAddress;
-use tidings_types::layout::records::{RecordsBuilder, only_event, single_event};
-use tidings_types::layout::reply;
+use tidings_types::layout::records::{RecordsBuilder, single_event};
+use tidings_types::layout::reply::Reply;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REPLY_BYTES_MAX};
+use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REPLY_BYTES_MAX, REQUEST_OPEN_MAX};
+use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::seam::millis;
+use tidings_types::ticket::{Ticket, request_identity};
 
 use crate::request_table::BYTES_MAX;
 use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
     with_events,
 };
-use crate::{EventState, StateMachine};
+use crate::{EventState, Objection, StateMachine};
 
+const FLAGS_AT: usize = 33;
 const EVENT: NewEvent<'static> =
     NewEvent { id: "id", kind: "t.v1", key: b"k", time_ms: 1, headers: b"", payload: b"1" };
 
+fn address(group: &str, caller: &str) -> Vec<u8> {
+    ReplyAddress { group, caller: Some(caller), asked_ms: 5, ask: None }.before(&[])
+}
+
 fn ask(state: &mut StateMachine, caller: &str, ids: &[&str]) {
-    let headers = ReplyAddress { group: "group", caller: Some(caller) }.before(&[]);
+    let headers = address("group", caller);
     let mut records = RecordsBuilder::with_capacity(0);
     for id in ids {
         records.push_with(&NewEvent { id, headers: &headers, ..EVENT }, DuplicateCheck::Id);
@@ -36,8 +44,14 @@ fn ask(state: &mut StateMachine, caller: &str, ids: &[&str]) {
 }
 
 fn reply_section(offset: u64, json: &[u8]) -> Bytes {
-    let request = only_event(single_event(TOPIC, &EVENT)).unwrap();
-    reply::section(&request, TopicOffset::new(TOPIC, Offset::new(offset)), json).unwrap()
+    // The bytes need not be a text.
+    let position = TopicOffset::new(TOPIC, Offset::new(offset));
+    let valid = Reply::Now { position, json: "1".into() }.section(b"k").unwrap();
+    let mut records = RecordsBuilder::with_capacity(0);
+    records.push(&NewEvent { id: "-", kind: "now", payload: json, ..EVENT });
+    let mut section = records.finish(TOPIC, ProducerId::NONE, Sequence::new(offset)).to_vec();
+    section[FLAGS_AT] = valid[FLAGS_AT];
+    section.into()
 }
 
 fn reply_as(state: &mut StateMachine, group: GroupId, epoch: GroupEpoch, offset: u64, json: &[u8]) {
@@ -189,4 +203,118 @@ fn an_erasure_removes_the_earlier_requests_of_its_key() {
         assert_eq!([answer(&state, "web", 1, "a"), answer(&state, "web", 3, "c")], [first, None]);
     }
     assert!(!state.encode().windows(6).any(|it| it == b"secret"));
+}
+
+const NAMED: GroupId = GroupId::new(2);
+const STRANGER: GroupId = GroupId::new(3);
+
+/// The ticket of the request `a` at offset 1.
+fn ticket(deadline_ms: u64) -> Ticket {
+    let position = TopicOffset::new(TOPIC, Offset::new(1));
+    Ticket { position, identity: request_identity("a", 5), cell: 0, deadline_ms: Some(deadline_ms) }
+}
+
+fn to_ticket(ticket: Ticket, json: &str) -> Reply {
+    Reply::ToTicket { ticket, json: json.into() }
+}
+
+/// Commits a success, and returns its effects besides the ack.
+fn succeed(state: &mut StateMachine, group: GroupId, offset: u64, reply: &Reply) -> Vec<Effect> {
+    let emitted = vec![reply.section(b"k").unwrap()];
+    let epoch = GroupEpoch::FIRST;
+    let transaction =
+        Transaction { group, topic: TOPIC, offset: Offset::new(offset), epoch, emitted };
+    let mut effects = apply(state, SectionKind::Transaction, &transaction.encode());
+    effects.retain(|effect| !matches!(effect, Effect::Settled { .. }));
+    effects
+}
+
+/// Three groups, and the unsettled request `a` to the first one.
+fn with_request() -> StateMachine {
+    let mut state = with_events(1);
+    for name in ["named", "stranger"] {
+        create_group(&mut state, name, &names("topic", 1)).unwrap();
+    }
+    ask(&mut state, "web", &["a"]);
+    state
+}
+
+fn defer(state: &mut StateMachine, deadline_ms: u64) {
+    let groups = vec![GroupName::new("named").unwrap()];
+    succeed(state, GROUP, 1, &Reply::Later { ticket: ticket(deadline_ms), groups });
+}
+
+fn missed(group: GroupId, why: MissedTicket) -> [Effect; 1] {
+    [Effect::TicketMissed { group, why }]
+}
+
+#[test]
+fn a_ticket_keeps_its_request_open_until_the_first_answer_of_a_named_group() {
+    let mut state = with_request();
+    defer(&mut state, 9);
+    pass(&mut state, 2 * millis(ANSWER_KEPT_FOR));
+    assert_eq!(state.request_totals(GROUP).n_open_tickets, 1);
+    let effects = succeed(&mut state, STRANGER, 0, &to_ticket(ticket(9), "1"));
+    assert_eq!(effects, missed(STRANGER, MissedTicket::NotNamed));
+    let of_another_history = Ticket { identity: 1, ..ticket(9) };
+    let effects = succeed(&mut state, NAMED, 0, &to_ticket(of_another_history, "2"));
+    assert_eq!(effects, missed(NAMED, MissedTicket::Unknown));
+    assert_eq!(answer(&state, "web", 1, "a"), None);
+
+    let effects = succeed(&mut state, NAMED, 1, &to_ticket(ticket(9), "3"));
+    assert!(matches!(effects[..], [Effect::TicketClosed { group: GROUP, .. }]));
+    assert_eq!(succeed(&mut state, GROUP, 0, &to_ticket(ticket(9), "4")), []);
+    assert_eq!(answer(&state, "web", 1, "a"), replied("3"));
+    assert_eq!(state.request_totals(GROUP).n_open_tickets, 0);
+}
+
+#[test]
+fn a_ticket_expires_at_its_deadline_which_is_limited() {
+    let mut state = with_request();
+    defer(&mut state, u64::MAX);
+    let deadline_ms = millis(REQUEST_OPEN_MAX);
+    assert_eq!(state.next_deadline_ms(0), Some(deadline_ms));
+    for (wall_ms, expected) in [(deadline_ms - 1, None), (deadline_ms, Some(Answer::Expired))] {
+        command(&mut state, Command::ExpireTickets { wall_ms }).unwrap();
+        assert_eq!(answer(&state, "web", 1, "a"), expected);
+    }
+    let effects = succeed(&mut state, NAMED, 0, &to_ticket(ticket(u64::MAX), "1"));
+    assert_eq!(effects, missed(NAMED, MissedTicket::Expired));
+}
+
+#[test]
+fn the_leader_objects_to_a_ticket_that_is_not_committed_or_does_not_name_the_group() {
+    let mut state = with_request();
+    let objections = |state: &StateMachine| {
+        let sections = [to_ticket(ticket(9), "1").section(b"k").unwrap()];
+        let event = TopicOffset::new(TOPIC, Offset::ZERO);
+        [GROUP, NAMED, STRANGER]
+            .map(|group| state.check_success(group, event, &sections, || 1).err())
+    };
+    let unsettled = Some(Objection::Unsettled { asked: "group".into() });
+    assert_eq!(objections(&state), [None, unsettled.clone(), unsettled]);
+    defer(&mut state, 9);
+    let not_named = Objection::NotNamed { group: "stranger".into(), asked: "group".into() };
+    assert_eq!(objections(&state), [None, None, Some(not_named)]);
+}
+
+/// The batch has a request beyond its share, and is sent twice.
+#[test]
+fn a_full_share_refuses_only_the_new_requests_of_its_caller_to_its_group() {
+    let mut state = with_request();
+    let ids = names("flood", BYTES_MAX / 200);
+    ask(&mut state, "web", &ids.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut records = RecordsBuilder::with_capacity(0);
+    let batch = [address("group", "web"), address("named", "web"), address("group", "app"), vec![]];
+    for (id, headers) in ["w", "x", "y", "z"].into_iter().zip(&batch) {
+        records.push_with(&NewEvent { id, headers, ..EVENT }, DuplicateCheck::Id);
+    }
+    let section = records.finish(TOPIC, ProducerId::new([1; 16]), Sequence::new(0));
+    for _ in 0..2 {
+        let effects = apply(&mut state, SectionKind::Records, &section);
+        let Some(Effect::BatchReply(reply)) = effects.last() else { panic!("{effects:?}") };
+        assert_eq!(reply.duplicates, [Duplicate { idx: 0, original: Duplicate::REFUSED }]);
+        assert_eq!(reply.result.as_ref().unwrap().n_events, 3);
+    }
+    assert_eq!(answer(&state, "web", 1, "a"), None, "the oldest open request is not evicted");
 }

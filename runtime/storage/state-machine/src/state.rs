@@ -16,6 +16,7 @@ use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::version::ClusterVersion;
 
 use crate::ancestry::{Ancestry, KnownUntil};
+use crate::ask_table::AskTable;
 use crate::cron::CronTable;
 use crate::erased_keys::ErasedKeys;
 use crate::erasures::Erasures;
@@ -44,12 +45,15 @@ pub struct StateMachine {
     pub(crate) version: ClusterVersion,
     pub(crate) applied: LogIndex,
     pub(crate) ts_ms: u64,
+    /// Wall time of the leader at the last entry. Unlike `ts_ms`, it can decrease.
+    pub(crate) wall_ms: u64,
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
     pub(crate) recent_ids: RecentIds,
     /// The position in each source outside the cluster, up to which its events are stored.
     pub(crate) sources: Sources,
     pub(crate) requests: RequestTable,
+    pub(crate) asks: AskTable,
     /// The facts about the cluster from which this cluster comes. `None` unless the cluster was restored or recovered.
     pub(crate) ancestry: Option<Arc<Ancestry>>,
     pub(crate) groups: Groups,

@@ -64,7 +64,7 @@ pub struct GroupView {
     pub is_paused: bool,
     /// Cluster time since which the group has no member; `None` if it has a member.
     pub idle_since_ms: Option<u64>,
-    /// The size of its keyed state; `None` unless it is stateful.
+    /// The size of its keyed state, with the rows of its asks; `None` unless it is stateful.
     pub state: Option<StateTotals>,
     /// The limit that an operator has set for that size.
     pub state_bytes_max: Option<u64>,
@@ -441,7 +441,7 @@ impl StateMachine {
             dead_letter_bytes_max: group.dead_letters.bytes_max,
             is_paused: group.is_paused,
             idle_since_ms: self.idle_since_ms(id),
-            state: group.state,
+            state: self.state_totals(id),
             state_bytes_max: group.state_bytes_max,
         }
     }

@@ -12,8 +12,9 @@ use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_BOOKMARKS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
     CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX,
-    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX,
-    PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX,
+    OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX,
+    TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -233,6 +234,16 @@ pub enum Refused {
         "this needs cluster version {needed}; upgrade all nodes first, and see `tidings status` for the progress"
     )]
     NeedsUpgrade { needed: ClusterVersion },
+    /// It concerns one request. The other events of its batch are stored.
+    #[error(
+        "the caller has used up its share of open requests to this group, which is at most a quarter of {} MiB; \
+         try again when the group has answered some of them",
+        OPEN_REQUESTS_BYTES_MAX >> 20
+    )]
+    TooManyOpenRequests,
+    /// The leader has to look at the asks again.
+    #[error("an ask has changed after the leader has read it")]
+    AskChanged,
 }
 
 impl DiskShares {
@@ -287,6 +298,7 @@ impl Refused {
             | Self::DiskShareUsedUp { .. }
             | Self::DiskFull
             | Self::TooManyInstances
+            | Self::TooManyOpenRequests
             | Self::DeadLettersFull
             | Self::DeadLettersChanged
             | Self::Outcome(OutcomeRefused::DeadLettersFull) => RetryClass::SameRequest,
@@ -296,6 +308,7 @@ impl Refused {
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
+            | Self::AskChanged
             | Self::SourceMoved { .. }
             | Self::NoSuchType
             | Self::NoSuchCredential { .. }

@@ -19,6 +19,7 @@ pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::ScheduledRef;
+use crate::ask::AnswersRef;
 use crate::attachment::Attachment;
 use crate::cell::CellSettings;
 use crate::codec;
@@ -294,6 +295,28 @@ pub enum Command {
     /// Replaces the holders that may not grow. The leader proposes it whenever they change.
     SetDiskShares(DiskShares),
 
+    // Tickets and asks
+    /// Answers the requests whose tickets have reached their deadline, up to a limit for one command.
+    ExpireTickets {
+        /// Wall time of the leader.
+        wall_ms: u64,
+    },
+    /// Ends asks of a group, or delivers their late answers. Refused if one of the asks has done so already, or is gone.
+    DeliverAnswers {
+        group: GroupId,
+        answers: Vec<AnswersRef>,
+        /// A records section for the group's timer topic, with one event for each item of `answers`.
+        records: Attachment,
+    },
+    /// Takes the first queued requests out of an ask. Refused if one of the events is no longer queued.
+    SendRequests {
+        ask: u64,
+        /// The place of the first request that stays in the queue.
+        end: u32,
+        /// Records sections with the requests. A request that has no event here is answered as unavailable.
+        sections: Vec<Attachment>,
+    },
+
     // The log itself
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
@@ -486,6 +509,9 @@ impl Command {
             | Self::Trim { .. }
             | Self::ShrinkTopics(_)
             | Self::SetDiskShares(_)
+            | Self::ExpireTickets { .. }
+            | Self::DeliverAnswers { .. }
+            | Self::SendRequests { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
@@ -542,11 +568,13 @@ impl Command {
     fn attachments_mut(&mut self) -> &mut [Attachment] {
         match self {
             Self::FireTimers { records, .. }
+            | Self::DeliverAnswers { records, .. }
             | Self::Schedule { records }
             | Self::ChangeCron(ScheduleChange::Tick { records, .. })
             | Self::AppendAudit { records } => slice::from_mut(records),
             Self::AddDeadLetter { emitted: sections, .. }
             | Self::RemoveScheduled { released: sections, .. }
+            | Self::SendRequests { sections, .. }
             | Self::AppendFromSource { sections, .. } => sections,
             Self::CreateTopic { .. }
             | Self::SetRetention { .. }
@@ -582,6 +610,7 @@ impl Command {
             | Self::Trim { .. }
             | Self::ShrinkTopics(_)
             | Self::SetDiskShares(_)
+            | Self::ExpireTickets { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => &mut [],
@@ -612,7 +641,7 @@ mod tests {
         let create = Command::CreateTopic { name: TopicName::new("users").unwrap(), creator: None };
         assert_eq!(create.encode(), b"\x12\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0users\0");
         let purge = Command::Purge { index: LogIndex::new(9) };
-        assert_eq!(purge.encode(), section(41, &[&9_u64.to_le_bytes()]));
+        assert_eq!(purge.encode(), section(44, &[&9_u64.to_le_bytes()]));
         let group = GroupId::new(2);
         let topic = TopicId::new(3);
         let read_at = LogIndex::new(4);
@@ -642,7 +671,7 @@ mod tests {
         assert_eq!(seek.encode(), section(9, &[place, &[0; 25]]));
         // It is the last command of the first version, so its number also pins the count of those commands.
         let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
-        assert_eq!(raise, section(42, &[&[2, 0]]));
+        assert_eq!(raise, section(45, &[&[2, 0]]));
         assert_eq!(Command::raised_version(&raise.into()), Some(ClusterVersion::new(2)));
     }
 

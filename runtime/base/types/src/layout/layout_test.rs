@@ -198,6 +198,8 @@ fn scheduled() -> impl Strategy<Value = ScheduledRef> {
 fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
         attachment().prop_map(|records| Command::Schedule { records }),
+        (any::<(u64, u32)>(), prop::collection::vec(attachment(), 0..4))
+            .prop_map(|((ask, end), sections)| Command::SendRequests { ask, end, sections }),
         (any::<(String, u64, u64)>(), content()).prop_map(|((source, after, through), section)| {
             let bookmarks = [(7, section.clone().into())].into();
             Command::AppendFromSource {
@@ -416,9 +418,12 @@ fn kind_of(command: &Command) -> u8 {
         Command::Trim { .. } => 37,
         Command::ShrinkTopics(_) => 38,
         Command::SetDiskShares(_) => 39,
-        Command::Checkpoint => 40,
-        Command::Purge { .. } => 41,
-        Command::RaiseVersion(_) => 42,
+        Command::ExpireTickets { .. } => 40,
+        Command::DeliverAnswers { .. } => 41,
+        Command::SendRequests { .. } => 42,
+        Command::Checkpoint => 43,
+        Command::Purge { .. } => 44,
+        Command::RaiseVersion(_) => 45,
     }
 }
 

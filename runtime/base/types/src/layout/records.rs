@@ -198,6 +198,11 @@ pub fn records_bytes(section: &[u8]) -> usize {
     compressed.map_or(section.len(), |it| RECORDS_HEADER_BYTES + it.uncompressed_bytes)
 }
 
+/// Whether an encoded section has one of these flags, without parsing it.
+pub fn has_flag(section: &[u8], flags: u8) -> bool {
+    section.get(CODEC_AT + 1).is_some_and(|found| found & flags != 0)
+}
+
 /// The uncompressed size of the sections that a handler has emitted.
 pub fn emitted_bytes(sections: &[Bytes]) -> usize {
     sections.iter().map(|section| records_bytes(section)).sum()

@@ -67,6 +67,12 @@ pub fn ticket_of(
     Some((Ticket { position, identity, cell, deadline_ms: None }, asked_ms))
 }
 
+/// The ticket that a section answers, if it is a [`Reply::ToTicket`]. It reads no reply, and so checks none.
+pub fn answered_ticket(records: &Records) -> Option<Ticket> {
+    let event = records.is_reply().then(|| records.events().next())??.ok()?;
+    event.is_kind(TICKET).then(|| event.id().parse().ok())?
+}
+
 impl Reply {
     /// The position of its request.
     pub const fn position(&self) -> TopicOffset {

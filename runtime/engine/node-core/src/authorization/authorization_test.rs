@@ -7,6 +7,7 @@ use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, WorkerId};
+use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{CredentialChange, PoisonEvent};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
@@ -364,7 +365,8 @@ fn an_instance_cannot_name_another_publisher_of_an_event() {
 fn an_instance_cannot_ask_in_the_name_of_another_caller() {
     let own = credential();
     let is_refused = [Some(own.as_str()), Some("other"), None].map(|caller| {
-        let headers = &headers::ReplyAddress { group: "audit", caller }.before(&[]);
+        let address = headers::ReplyAddress { group: "audit", caller, asked_ms: 0, ask: None };
+        let headers = &address.before(&[]);
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(&NewEvent {
             id: "e",
@@ -473,6 +475,58 @@ fn a_forbidden_emit_is_a_failed_attempt_in_reports_and_in_resumes() {
     for message in [report, resume] {
         assert_eq!(cluster.pass(message(OWN, &sent)), Ok(message(OWN, &passed)));
     }
+}
+
+#[test]
+fn an_ask_needs_the_permissions_of_emitted_events_and_exactly_its_own_requests() {
+    let ask = |topic, source, n_requests| {
+        let request = QueuedRequest { key: "k".into(), headers: Bytes::new(), payload: "1".into() };
+        let group = GroupName::new("audit").unwrap();
+        let queued =
+            [QueuedRequests { topic, group, kind: "t.v1".into(), requests: vec![request] }];
+        let headers = headers::encode([(CAUSE, "e"), (SOURCE, source)].into_iter()).unwrap();
+        let ask = NewAsk {
+            number: 1,
+            n_requests,
+            deadline_ms: 1,
+            context: b"",
+            id: "a",
+            kind: "tidings.answers.t.v1",
+            key: b"k",
+            headers: &headers,
+            queued: &queued,
+        };
+        ask.section()
+    };
+    let request = |caller| {
+        let ask = Some(headers::AskPlace { number: 1, idx: 0 });
+        let headers =
+            &headers::ReplyAddress { group: "audit", caller, asked_ms: 0, ask }.before(&[]);
+        let mut builder = RecordsBuilder::with_capacity(0);
+        builder.push(&NewEvent {
+            id: "e",
+            kind: "t.v1",
+            key: b"",
+            time_ms: 0,
+            headers,
+            payload: b"",
+        });
+        builder.finish(ALLOWED, ProducerId::NONE, Sequence::new(0))
+    };
+    let cluster = Cluster::new();
+    let passes = |sections: Vec<Bytes>| {
+        let sent = [DeliveryResult::DoneEmitting(sections)];
+        cluster.pass(report(OWN, &sent)) == Ok(report(OWN, &sent))
+    };
+    assert!(passes(vec![ask(ALLOWED, "billing", 2), request(None)]));
+    assert!(!passes(vec![ask(PRIVATE, "billing", 2), request(None)]));
+    assert!(!passes(vec![ask(ALLOWED, "audit", 2), request(None)]));
+    assert!(!passes(vec![ask(ALLOWED, "billing", 2), request(Some("billing"))]));
+    assert!(!passes(vec![ask(ALLOWED, "billing", 3), request(None), request(None)]));
+    assert!(!passes(vec![ask(ALLOWED, "billing", u32::MAX)]));
+    assert!(!passes(vec![request(None)]));
+    let published = renumber(request(Some("billing")), PRODUCER, Sequence::new(0));
+    assert_eq!(cluster.refusal(propose(published)), Some(Refused::Malformed));
 }
 
 #[test]

@@ -106,6 +106,7 @@ impl<R> NodeProcess<R> {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
             Requester::Releaser => self.scheduled_removed(now, result, out),
             Requester::Ticker => self.schedules.ticker.replied(),
+            Requester::Answerer(job) => self.schedules.answerer.replied(now.mono, job, &result),
             Requester::Request(to, id) => {
                 self.send(now, to, Message::CommandReply { id, result }, out);
             }

@@ -173,9 +173,10 @@ impl<R> NodeProcess<R> {
         now: StepTime,
         member: NodeId,
         session: SessionId,
-        message: ToLeader,
+        mut message: ToLeader,
         out: &mut Vec<NodeOutput<R>>,
     ) {
+        self.check_successes(&mut message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
             Ok(None) => {}
             Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),

@@ -19,7 +19,7 @@ pub struct NextWork {
 }
 
 impl<R> NodeProcess<R> {
-    /// The next timer, retry, tick, scheduled event or other work. Heartbeats and periodic checks do not count.
+    /// The next timer, retry, tick, scheduled event, deadline or other work. Heartbeats and periodic checks do not count.
     pub fn next_work(&self, now: StepTime) -> Option<NextWork> {
         let replica = &self.replica;
         let status = replica.status();
@@ -36,7 +36,11 @@ impl<R> NodeProcess<R> {
         let of_log = if is_busy {
             Some(0)
         } else {
-            scheduled_ms.into_iter().chain(of_ticker.map(millis)).min()
+            let of_answerer = self.schedules.answerer.idle_time(now);
+            scheduled_ms
+                .into_iter()
+                .chain(of_ticker.into_iter().chain(of_answerer).map(millis))
+                .min()
         };
 
         let cluster_ms = replica.cluster_ms(now);

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use tidings_types::id::{NodeId, Token};
 
+use crate::process::answerer::Job;
+
 /// The receiver of the reply to a request.
 #[derive(Debug)]
 pub(crate) enum Requester<R> {
@@ -13,6 +15,8 @@ pub(crate) enum Requester<R> {
     Releaser,
     /// This node, to append a tick or to change a cron schedule.
     Ticker,
+    /// This node, for tickets and asks.
+    Answerer(Job),
     /// A process, which gave the request this token. It can be the process of this node.
     Request(NodeId, Token),
     /// A process, which gave the batch this token.
@@ -57,7 +61,10 @@ impl<R> Requests<R> {
     pub(crate) fn forget_peer(&mut self, peer: NodeId) {
         self.in_flight.retain(|_, requester| match requester {
             Requester::Request(of, _) | Requester::Batch(of, _) => *of != peer,
-            Requester::Caller(_) | Requester::Releaser | Requester::Ticker => true,
+            Requester::Caller(_)
+            | Requester::Releaser
+            | Requester::Ticker
+            | Requester::Answerer(_) => true,
         });
     }
 }

@@ -6,6 +6,7 @@ use tidings_core::session::ToLeader;
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_core::{CommandFailure, Message};
 use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::ask::Ask;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;
 use tidings_types::leader_request::LeaderRequest;
@@ -102,7 +103,8 @@ impl<R> NodeProcess<R> {
 
 fn n_events(section: &Bytes) -> u32 {
     let records = Records::parse(section.clone()).ok().filter(|records| !records.is_reply());
-    records.map_or(0, |records| records.n_events)
+    // An ask is no event, but its queued requests will be.
+    records.map_or(0, |it| Ask::parse(&it).map_or(it.n_events, |ask| ask.n_queued() as u32))
 }
 
 fn n_emitted<'a>(results: impl Iterator<Item = &'a DeliveryResult>) -> u32 {

@@ -9,6 +9,7 @@ use tidings_actors::cluster::{
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_state_machine::StateMachine;
+use tidings_types::ask::is_answers_type;
 use tidings_types::effect::Refused;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
@@ -143,12 +144,14 @@ impl ServerParts {
         add_handled: Command,
     ) -> Result<(), CommandError> {
         let name = group.clone();
-        let known = self.replica.read_state(move |state| state.group(&name)).await?;
-        let Some(known) = known else { return Ok(()) };
+        let read = move |state: &StateMachine| {
+            state.group(&name).map(|group| (state.n_kept_asks(group.id) > 0, group))
+        };
+        let Some((has_asks, known)) = self.replica.read_state(read).await? else { return Ok(()) };
         let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);
-        let retired = known
-            .filters
-            .select(|it| !(handled.covers(it) || (has_timers && it.kind() == TIMER_TYPE)));
+        let is_expected =
+            |kind: &str| (has_timers && kind == TIMER_TYPE) || (has_asks && is_answers_type(kind));
+        let retired = known.filters.select(|it| !handled.covers(it) && !is_expected(it.kind()));
         // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
         if !retired.patterns().is_empty() {
             self.run(add_handled).await?;

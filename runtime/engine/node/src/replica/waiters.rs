@@ -87,7 +87,13 @@ impl Waiters {
                     let events = TopicOffset::range(topic, range.start..end);
                     self.wake((events.start, 0)..(events.end, 0), state);
                 }
-                Effect::SeekApplied(_) | Effect::GroupRemoved { .. } | Effect::Lost { .. } => {
+                Effect::TicketClosed { request, .. } => {
+                    self.wake((request, 0)..=(request, u64::MAX), state);
+                }
+                Effect::SeekApplied(_)
+                | Effect::GroupRemoved { .. }
+                | Effect::Lost { .. }
+                | Effect::Erased(_) => {
                     return self.wake(.., state);
                 }
                 _ => {}
@@ -96,7 +102,7 @@ impl Waiters {
     }
 
     /// Drops the callers that have given up, if that is due. It also ends the waits that no effect names: after a
-    /// snapshot, or for a request that had to make room.
+    /// snapshot, or when a group has left a topic.
     pub(crate) fn sweep(&mut self, now: Duration, state: &StateMachine) {
         if now >= self.sweep_at {
             self.sweep_at = now + SWEEP_INTERVAL;

@@ -163,6 +163,11 @@ impl Eraser {
                         self.count(Found::in_subscription(kind, topic, group), 1);
                     }
                 }
+                DataKind::Asks => {
+                    for (group, n_found) in cut.asks_in(&self.scope) {
+                        self.count(Found::in_group(kind, group), n_found);
+                    }
+                }
                 // The command hides the first three and clears the fourth. The cut has settled the fifth, timers
                 // leave with their states, and audit records have no keys.
                 DataKind::Events

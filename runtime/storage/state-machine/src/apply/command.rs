@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::ask::is_answers_type;
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
@@ -21,8 +22,8 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, audit, cron, dead_letters, emit_reaction, erase, keyed_state, losses,
-    patterns, purge, scheduled, sources,
+    apply_dead_letter, ask_commands, audit, cron, dead_letters, emit_reaction, erase, keyed_state,
+    losses, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::places::Creator;
@@ -240,6 +241,16 @@ fn execute(
         Command::SetDiskShares(shares) => {
             state.set_disk_shares(shares);
             Ok(CommandReply::Done)
+        }
+        Command::ExpireTickets { wall_ms } => {
+            state.expire_tickets(wall_ms, effects);
+            Ok(CommandReply::Done)
+        }
+        Command::DeliverAnswers { group, answers, records } => {
+            ask_commands::deliver_answers(state, group, &answers, records, effects)
+        }
+        Command::SendRequests { ask, end, sections } => {
+            ask_commands::send_requests(state, Offset::new(ask), end, sections, effects)
         }
         Command::Checkpoint => {
             effects.push(Effect::Checkpoint);
@@ -484,15 +495,16 @@ fn filters_after(
     known: Option<GroupId>,
     declared: &DeclaredTypes,
 ) -> Result<EventFilters, Refused> {
+    let has_asks = known.is_some_and(|group| state.n_kept_asks(group) > 0);
     let known = known.and_then(|group| state.groups.get(&group));
     let before = known.map(|group| Arc::clone(&group.filters)).unwrap_or_default();
     let has_timers = known.and_then(|group| group.state).is_some_and(|it| it.n_timers > 0);
-    let kept: &[_] = match declared {
-        DeclaredTypes::Add(_) => &before,
-        // After a rollback, fired timers wait for their handler instead of being skipped.
-        DeclaredTypes::Replace(_) if has_timers => before.with_type(Some(TIMER_TYPE)),
-        DeclaredTypes::Replace(_) => &[],
-    };
+    // After a rollback, fired timers and answers wait for their handler instead of being skipped.
+    let kept = before.iter().filter(|filter| {
+        matches!(declared, DeclaredTypes::Add(_))
+            || (has_timers && filter.kind() == TIMER_TYPE)
+            || (has_asks && is_answers_type(filter.kind()))
+    });
     let filters: EventFilters = declared.filters().iter().chain(kept).cloned().collect();
     if filters.iter().any(|filter| filter.kind().len() > ID_BYTES_MAX) {
         return Err(Refused::Malformed);

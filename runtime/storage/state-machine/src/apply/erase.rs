@@ -33,7 +33,7 @@ pub(super) fn skip(
     events: &[TopicOffset],
     effects: &mut Vec<Effect>,
 ) -> CommandReply {
-    let StateMachine { groups, topics, quota, requests, .. } = state;
+    let StateMachine { groups, topics, quota, .. } = state;
     for (&id, group) in groups {
         for &TopicOffset { topic, offset } in events {
             if group.check_open(topic, offset, topics).is_ok() {
@@ -43,7 +43,7 @@ pub(super) fn skip(
         }
     }
     // Otherwise a caller would learn that a handler has succeeded without a reply.
-    events.iter().for_each(|&event| drop(requests.remove(event)));
+    events.iter().for_each(|&event| state.erase_request(event, effects));
     CommandReply::Done
 }
 
@@ -62,6 +62,7 @@ pub(super) fn erase(
     state.erasures.check_room(&erasure.scope)?;
     drop_redriven(state, &erasure.scope, effects);
     drop_requests(state, &erasure.scope, erasure.through);
+    state.erase_asks(&erasure.scope, erasure.through, effects);
     let erasure = Arc::new(erasure);
     state.erasures.add(Arc::clone(&erasure));
     effects.push(Effect::Erased(erasure));
@@ -83,7 +84,8 @@ pub(super) fn drop_redriven(
     redriven.len()
 }
 
-/// Deletes the requests of these keys and topics up to the entry `through`, and returns their number.
+/// Deletes the requests of these keys and topics up to the entry `through`, and returns their number. The caller
+/// must erase the asks of the same scope.
 pub(super) fn drop_requests(
     state: &mut StateMachine,
     scope: &ErasureScope,

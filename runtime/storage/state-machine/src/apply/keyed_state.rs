@@ -19,6 +19,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
+use super::asks::TransactionAsks;
 use super::dead_letters::forget_topic;
 use super::{append_records, check_emitted, check_records, emit_records};
 use crate::group::group_mut;
@@ -46,6 +47,9 @@ pub(super) fn apply_key_transactions(
     for transaction in transactions {
         end += transaction.encoded_bytes();
         let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
+        let Some(mut asks) = TransactionAsks::check(state, &transaction.key, &emitted) else {
+            continue;
+        };
         let KeyTransaction { key, events, write, emitted: sections } = transaction;
         let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
         let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
@@ -53,7 +57,9 @@ pub(super) fn apply_key_transactions(
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
             handles_own_events = handles_own_events || handles_any(state, group, records);
-            emit_records(state, at, records, group, effects);
+            asks.apply_section(state, group, records, effects, |state, effects| {
+                emit_records(state, at, records, group, effects);
+            });
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
@@ -94,7 +100,7 @@ fn check(
 }
 
 /// Whether the group will get one of these events, and has a handler for it.
-fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
+pub(super) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
     let reader = state
         .groups
         .get(&group)
@@ -201,6 +207,7 @@ pub(super) fn reset_state(
     found.state = Some(StateTotals::default());
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
+    state.remove_asks_of(group, effects);
     Ok(CommandReply::Done)
 }
 

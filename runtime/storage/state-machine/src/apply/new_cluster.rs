@@ -16,7 +16,7 @@ impl StateMachine {
     /// Forgets all nodes, instances and producers. Topics, positions, dead letters, scheduled events, recent
     /// ids and credentials stay. The groups of broadcast services go, because their read models were lost with their
     /// processes. The log is empty: all retained events must be in the archive. `effects` gets the writes
-    /// that delete the rows of these groups.
+    /// that delete the rows of these groups, and that answer the requests of asks to them.
     ///
     /// `lost` is the id of the cluster that had this state, and `wall_ms` the time in milliseconds since 1970.
     #[must_use]
@@ -46,9 +46,11 @@ impl StateMachine {
             group.epoch = first_epoch;
         }
         let broadcast = self.group_ids.iter().filter(|(name, _)| name.owner().is_some());
+        let n_before = effects.len();
         for group in broadcast.map(|(_, &group)| group).collect::<Vec<_>>() {
             remove_group(&mut self, group, effects).expect("no group has members");
         }
+        self.follow_effects(n_before, effects);
         self.purged = self.applied;
         self.purge_points.add(self.purge_point());
         self

@@ -67,7 +67,9 @@ impl StateMachine {
         }
         if revocations != Revocations::default() {
             let last_topic = self.topics.last_id();
+            let n_before = effects.len();
             patterns::follow(self, last_topic, |_| true, effects);
+            self.follow_effects(n_before, effects);
         }
         revocations
     }
@@ -82,6 +84,7 @@ impl StateMachine {
         effects: &mut Vec<Effect>,
     ) -> BTreeMap<DataKind, u64> {
         let mut counts = BTreeMap::new();
+        let n_before = effects.len();
         for &kind in DataKind::ALL {
             let erasures = missed.erasures.iter();
             let n_erased: usize = match kind {
@@ -90,6 +93,9 @@ impl StateMachine {
                 }
                 DataKind::Requests => {
                     erasures.map(|it| erase::drop_requests(self, &it.scope, it.through)).sum()
+                }
+                DataKind::Asks => {
+                    erasures.map(|it| self.erase_asks(&it.scope, it.through, effects)).sum()
                 }
                 DataKind::Schedules => self.erase_schedules(missed, effects),
                 // The caller leaves them out of the archive, and calls `skip_erased`.
@@ -106,6 +112,7 @@ impl StateMachine {
                 counts.insert(kind, n_erased as u64);
             }
         }
+        self.follow_effects(n_before, effects);
         let ancestry = Arc::make_mut(self.ancestry.as_mut().expect("the cluster is new"));
         ancestry.known_until = missed.known_until;
         ancestry.erased_keys = missed.erased_keys.clone();
@@ -114,7 +121,10 @@ impl StateMachine {
 
     /// Settles erased events in all groups, which deletes the errors of their attempts.
     pub fn skip_erased(&mut self, events: &[TopicOffset]) {
-        erase::skip(self, events, &mut Vec::new());
+        // The requests and the asks of these events are erased already, so no effect changes a row.
+        let mut effects = Vec::new();
+        erase::skip(self, events, &mut effects);
+        self.follow_effects(0, &mut effects);
     }
 
     /// The tables whose rows [`StateMachine::erase_row`] has to see.
@@ -161,6 +171,8 @@ impl StateMachine {
                 }
                 Ok(is_erased)
             }
+            // The state knows the keys in these rows, and `erase_missed` has erased them.
+            Table::Asks(_) => Ok(false),
             // These are indexes, whose rows are deleted with the rows that they point to.
             Table::Timers(_) | Table::ScheduledIds(_) => Ok(false),
         }

@@ -1,0 +1,325 @@
+//! Runs the answerer against a real state machine and store, and reads the answers of its events.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::CommandFailure;
+use tidings_log::{Identity, LogOptions, MemoryDisk};
+use tidings_state_machine::StateMachine;
+use tidings_store::Store;
+use tidings_types::answer::Answer;
+use tidings_types::ask::{AnswerItem, AnswersQuery, EndedAsk};
+use tidings_types::effect::Effect;
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::layout::acks::{AckRange, Acks};
+use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::entry::{EntryBuilder, SectionKind};
+use tidings_types::layout::headers::{self, CAUSE};
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::records::{Event, single_event};
+use tidings_types::layout::reply::{Reply, ticket_of};
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, STORE_PAGE_ITEMS_MAX, TICK};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::{EntryId, GroupEpoch, Offset, Term, TopicOffset};
+use tidings_types::seam::{StepTime, millis};
+use tidings_types::ticket::Ticket;
+
+use crate::asks::read_answers;
+use crate::held_keys::HeldKeys;
+use crate::process::answerer::{Answerer, Round};
+
+const ORDERS: GroupId = GroupId::new(1);
+const STOCK: GroupId = GroupId::new(2);
+const INPUT: TopicId = TopicId::new(1);
+const TIMERS: TopicId = TopicId::new(2);
+const REQUESTS: TopicId = TopicId::new(3);
+const DEADLINE_MS: u64 = 1_000;
+
+#[derive(Default)]
+struct Appended {
+    requests: Vec<Event>,
+    answers: Vec<Event>,
+}
+
+struct Leader {
+    state: StateMachine,
+    store: Store,
+    answerer: Answerer,
+    held: HeldKeys,
+    wall_ms: u64,
+    appended: Appended,
+}
+
+impl Leader {
+    fn new() -> Self {
+        let cluster = ClusterId::new([1; 16]);
+        let identity =
+            Identity { cluster, node: NodeId::new(1), incarnation: Incarnation::default() };
+        let opened =
+            tidings_log::open(Arc::new(MemoryDisk::new()), LogOptions::small(64 << 10), identity);
+        let mut leader = Self {
+            state: StateMachine::new(),
+            store: Store::open(opened.unwrap().log.reader()).unwrap(),
+            answerer: Answerer::default(),
+            held: HeldKeys::default(),
+            wall_ms: 0,
+            appended: Appended::default(),
+        };
+        for topics in [&["orders", "tidings.timers.orders"][..], &["stock"]] {
+            let command = Command::CreateGroup {
+                name: GroupName::new(topics[0]).unwrap(),
+                topics: topics.iter().map(|&name| TopicName::new(name).unwrap()).collect(),
+                start: GroupStart::Earliest,
+                types: DeclaredTypes::default(),
+                credential: None,
+            };
+            leader.apply(SectionKind::Command, &command.encode());
+        }
+        leader
+    }
+
+    fn apply(&mut self, kind: SectionKind, body: &[u8]) -> Vec<Effect> {
+        let mut entry = EntryBuilder::with_capacity(0);
+        entry.push(kind, body);
+        let mut effects = Vec::new();
+        let index = self.state.applied().next();
+        self.state
+            .apply(index, &entry.finish(NodeId::new(1), 0, self.wall_ms), &mut effects)
+            .unwrap();
+        let writes = effects.iter().filter_map(|effect| match effect {
+            Effect::Write(write) => Some(write),
+            _ => None,
+        });
+        self.store.apply(EntryId { index, term: Term::new(1) }, writes);
+        for effect in &effects {
+            let Effect::Accepted(accepted) = effect else { continue };
+            match accepted.records.topic {
+                REQUESTS => self.appended.requests.extend(accepted.records.events().flatten()),
+                TIMERS => self.appended.answers.extend(accepted.records.events().flatten()),
+                _ => {}
+            }
+        }
+        effects
+    }
+
+    /// Commits an ask of this key, with queued requests to the keys `sku-0`, `sku-1` and so on.
+    fn ask(&mut self, key: &'static str, n_requests: u32) {
+        let offset = self.state.topic(INPUT).unwrap().end;
+        let cause =
+            NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
+        self.apply(SectionKind::Records, &single_event(INPUT, &cause));
+        let request = |idx| QueuedRequest {
+            key: format!("sku-{idx}").into(),
+            headers: Bytes::new(),
+            payload: "1".into(),
+        };
+        let run = QueuedRequests {
+            topic: REQUESTS,
+            group: GroupName::new("stock").unwrap(),
+            kind: "t.v1".into(),
+            requests: (0..n_requests).map(request).collect(),
+        };
+        let headers = headers::encode([(CAUSE, "e")].into_iter()).unwrap();
+        let ask = NewAsk {
+            number: 1,
+            n_requests,
+            deadline_ms: DEADLINE_MS,
+            context: b"7",
+            id: key,
+            kind: "tidings.answers.t.v1",
+            key: key.as_bytes(),
+            headers: &headers,
+            queued: &[run],
+        };
+        let events = vec![TopicOffset::new(INPUT, offset)];
+        let emitted = vec![ask.section()];
+        let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
+        let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
+        self.apply(SectionKind::KeyTransactions, &section.encode());
+    }
+
+    fn ack(&mut self, group: GroupId, topic: TopicId, start: u64, len: u32) {
+        let ranges = vec![AckRange { start: Offset::new(start), len }];
+        let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+        self.apply(SectionKind::Acks, &acks.encode());
+    }
+
+    fn now(&self) -> StepTime {
+        StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms }
+    }
+
+    fn start(&mut self) -> Round {
+        let now = self.now();
+        self.answerer.start(now, &self.state, &self.held, || true)
+    }
+
+    fn commit(&mut self, round: Round) {
+        for (job, command) in round {
+            let effect = self.apply(SectionKind::Command, &command.encode()).pop();
+            let Some(Effect::CommandApplied { reply, .. }) = effect else { panic!("no reply") };
+            let now = self.now();
+            self.answerer.replied(now.mono, job, &Ok(reply.unwrap()));
+        }
+    }
+
+    /// Works at this time until nothing is due, and returns the number of commands.
+    fn run_at(&mut self, wall_ms: u64) -> usize {
+        self.wall_ms = wall_ms;
+        let mut n_commands = 0;
+        for _ in 0..100 {
+            let round = self.start();
+            if round.is_empty() {
+                return n_commands;
+            }
+            n_commands += round.len();
+            self.commit(round);
+        }
+        panic!("the answerer keeps proposing");
+    }
+
+    fn ended(&self, idx: usize) -> EndedAsk {
+        serde_json::from_slice(self.appended.answers[idx].payload()).unwrap()
+    }
+
+    /// All items of the event with this index; `None` if its ask is gone.
+    fn items(&self, idx: usize) -> Option<Vec<AnswerItem>> {
+        let EndedAsk { ask, late, .. } = self.ended(idx);
+        let mut items = Vec::new();
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let query = AnswersQuery { ask, late: late.clone(), from };
+            let page = read_answers(&self.store, ORDERS, &query).unwrap()?;
+            assert_eq!(page.context, if from == 0 { "7" } else { "" });
+            assert!(page.items.len() <= STORE_PAGE_ITEMS_MAX);
+            items.extend(page.items);
+            next = page.next;
+        }
+        Some(items)
+    }
+
+    fn outcomes(&self, idx: usize) -> Vec<(u32, Option<Answer>)> {
+        self.items(idx).unwrap().into_iter().map(|item| (item.idx, item.answer)).collect()
+    }
+}
+
+fn scope(key: &str) -> Arc<ErasureScope> {
+    Arc::new(ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None })
+}
+
+#[test]
+fn a_large_ask_leaves_in_chunks_and_returns_in_pages() {
+    let mut leader = Leader::new();
+    leader.ask("order", 5_000);
+    assert!((2..10).contains(&leader.run_at(0)));
+    let requests = &leader.appended.requests;
+    assert!((0..5_000).all(|idx| requests[idx].key() == format!("sku-{idx}").as_bytes()));
+    assert!(requests.iter().all(|it| it.header(CAUSE) == Some("e")));
+    assert_eq!(requests.iter().map(Event::id).collect::<BTreeSet<_>>().len(), 5_000);
+    let query = AnswersQuery { ask: 1, late: None, from: 0 };
+    assert_eq!(read_answers(&leader.store, ORDERS, &query).unwrap(), None, "it has not ended");
+
+    leader.ack(STOCK, REQUESTS, 0, 5_000);
+    assert_eq!(leader.run_at(0), 1);
+    assert!(!leader.ended(0).timed_out);
+    assert!(leader.outcomes(0).into_iter().eq((0..5_000).map(|idx| (idx, Some(Answer::NoReply)))));
+    leader.ack(ORDERS, TIMERS, 0, 1);
+    assert_eq!(leader.items(0), None);
+}
+
+#[test]
+fn asks_share_a_command_and_wait_for_no_earlier_command() {
+    let mut leader = Leader::new();
+    leader.ask("a", 0);
+    leader.ask("b", 0);
+    let first = leader.start();
+    leader.ask("c", 0);
+    let second = leader.start();
+    assert_eq!([first.len(), second.len()], [1, 1]);
+    leader.commit(first);
+    leader.commit(second);
+    assert_eq!(leader.run_at(0), 0);
+    assert_eq!([0, 1, 2].map(|idx| leader.ended(idx).key), ["a", "b", "c"]);
+    assert_eq!(leader.items(2), Some(Vec::new()));
+}
+
+#[test]
+fn the_deadline_ends_an_ask_and_later_answers_follow_once() {
+    let mut leader = Leader::new();
+    leader.ask("order", 3);
+    leader.run_at(0);
+    leader.ack(STOCK, REQUESTS, 0, 1);
+    assert_eq!(leader.run_at(DEADLINE_MS - 1), 0);
+    assert_eq!(leader.answerer.idle_time(leader.now()), Some(Duration::from_millis(1)));
+    leader.run_at(DEADLINE_MS);
+    leader.ack(STOCK, REQUESTS, 2, 1);
+    leader.ack(STOCK, REQUESTS, 1, 1);
+    // A new leader knows only the replicated state.
+    leader.answerer = Answerer::default();
+    leader.run_at(DEADLINE_MS);
+    assert_eq!(leader.appended.answers.len(), 2);
+    assert!(leader.ended(0).timed_out);
+    assert_ne!(leader.appended.answers[0].id(), leader.appended.answers[1].id());
+    assert_eq!(leader.outcomes(0), [(0, Some(Answer::NoReply)), (1, None), (2, None)]);
+    assert_eq!(leader.outcomes(1), [(2, Some(Answer::NoReply)), (1, Some(Answer::NoReply))]);
+    let ahead = AnswersQuery { ask: 1, late: Some(1..3), from: 0 };
+    assert_eq!(read_answers(&leader.store, ORDERS, &ahead).unwrap(), None);
+}
+
+#[test]
+fn a_ticket_expires_at_its_deadline() {
+    let mut leader = Leader::new();
+    leader.ask("order", 1);
+    leader.run_at(0);
+    let position = TopicOffset::new(REQUESTS, Offset::ZERO);
+    let (ticket, _) = ticket_of(&leader.appended.requests[0], position, "stock", 0).unwrap();
+    let later = Reply::Later { ticket: Ticket { deadline_ms: Some(9), ..ticket }, groups: vec![] };
+    let emitted = vec![later.section(b"sku-0").unwrap()];
+    let epoch = GroupEpoch::FIRST;
+    let success =
+        Transaction { group: STOCK, topic: REQUESTS, offset: Offset::ZERO, epoch, emitted };
+    leader.apply(SectionKind::Transaction, &success.encode());
+    assert_eq!([leader.run_at(8), leader.run_at(9)], [0, 2]);
+    assert_eq!(leader.outcomes(0), [(0, Some(Answer::Expired))]);
+}
+
+#[test]
+fn held_keys_get_neither_requests_nor_answers() {
+    let mut leader = Leader::new();
+    let [asked, asker] = ["sku-1", "a"].map(scope);
+    leader.held.set(&asked, true);
+    leader.held.set(&asker, true);
+    leader.ask("a", 0);
+    leader.ask("b", 3);
+    leader.run_at(0);
+    assert_eq!([leader.appended.requests.len(), leader.appended.answers.len()], [1, 0]);
+
+    let erase = Command::Erase {
+        scope: ErasureScope::clone(&asked),
+        through: leader.state.applied(),
+        cut: ErasureCut::default(),
+        is_urgent: false,
+    };
+    leader.apply(SectionKind::Command, &erase.encode());
+    leader.run_at(0);
+    leader.held = HeldKeys::default();
+    leader.run_at(millis(TICK));
+    assert_eq!([leader.appended.requests.len(), leader.appended.answers.len()], [2, 1]);
+    leader.run_at(DEADLINE_MS);
+    let erased = AnswerItem { idx: 1, request: None, answer: Some(Answer::Unavailable) };
+    assert_eq!(leader.items(1).unwrap()[1], erased);
+}
+
+#[test]
+fn a_refused_command_is_repeated_after_a_pause() {
+    let mut leader = Leader::new();
+    leader.ask("order", 0);
+    let (job, _) = leader.start().pop().unwrap();
+    leader.answerer.replied(Duration::ZERO, job, &Err(CommandFailure::NotProposed));
+    assert_eq!([leader.run_at(0), leader.run_at(millis(PUBLISH_REFUSED_PAUSE))], [0, 1]);
+}

@@ -1,0 +1,158 @@
+//! The table of all asks, with the indexes from which the leader takes its next work.
+//!
+//! No ask is evicted. Instead, a group may fill half of the room that the other groups leave, and the leader lets its
+//! handlers wait when that is used up.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::limits::ALL_ASKS_BYTES_MAX;
+use tidings_types::offset::TopicOffset;
+
+use crate::agenda::Agenda;
+use crate::chunked_map::ChunkedMap;
+use crate::kept_ask::KeptAsk;
+use crate::request_table::AskId;
+use crate::tally::Tally;
+
+/// The size from which the table takes no further ask. Unit tests reach a lower limit in less time.
+pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_ASKS_BYTES_MAX };
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AskTable {
+    asks: ChunkedMap<Arc<KeptAsk>>,
+    last_id: AskId,
+    /// The events of asks that are unsettled or dead letters, by their group and its timer topic. No map is empty.
+    pub(crate) events: BTreeMap<(GroupId, TopicId), ChunkedMap<AskEvent>>,
+    /// The asks by the time of their next event.
+    #[serde(skip)]
+    pub(crate) agenda: Agenda<AskId>,
+    /// The asks with queued requests.
+    #[serde(skip)]
+    pub(crate) with_queue: ChunkedMap<()>,
+    #[serde(skip)]
+    pub(crate) n_kept: Tally<GroupId>,
+    /// The asks of which not every answer is in an event.
+    #[serde(skip)]
+    pub(crate) n_open: Tally<GroupId>,
+    #[serde(skip)]
+    pub(crate) n_bytes: Tally<GroupId>,
+    #[serde(skip)]
+    pub(crate) stored_bytes: Tally<GroupId>,
+}
+
+/// An event with answers. Its ask may have been erased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AskEvent {
+    pub(crate) ask: AskId,
+    pub(crate) is_dead: bool,
+}
+
+/// What the indexes have of one ask. The default stands for no ask.
+#[derive(Clone, Copy, Default)]
+struct Indexed {
+    is_kept: bool,
+    is_open: bool,
+    has_queue: bool,
+    due_ms: Option<u64>,
+    n_bytes: usize,
+    stored_bytes: usize,
+}
+
+impl Indexed {
+    fn of(ask: &KeptAsk) -> Self {
+        Self {
+            is_kept: true,
+            is_open: ask.progress.is_some(),
+            has_queue: ask.has_queue(),
+            due_ms: ask.due_ms(),
+            n_bytes: ask.n_bytes(),
+            stored_bytes: ask.stored_bytes,
+        }
+    }
+}
+
+impl AskTable {
+    pub(crate) fn get(&self, id: AskId) -> Option<&KeptAsk> {
+        self.asks.get(id).map(Arc::as_ref)
+    }
+
+    /// All asks, the oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &KeptAsk> {
+        self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
+    }
+
+    pub(crate) const fn next_id(&self) -> AskId {
+        self.last_id.next()
+    }
+
+    /// The bytes from which a group may make no further ask. The handlers of answers have more room than other
+    /// handlers: they free the room of their asks, and would otherwise wait for themselves.
+    pub(crate) fn share_bytes(&self, group: GroupId, is_for_answers: bool) -> usize {
+        let n_left = BYTES_MAX.saturating_sub(self.n_bytes.sum() - self.n_bytes.of(&group));
+        if is_for_answers { n_left / 4 * 3 } else { n_left / 2 }
+    }
+
+    /// Adds the ask with the [next id](Self::next_id).
+    pub(crate) fn insert(&mut self, ask: KeptAsk) {
+        assert_eq!(ask.id, self.next_id(), "no id is used twice");
+        self.last_id = ask.id;
+        self.reindex(ask.id, ask.group, Indexed::default(), Indexed::of(&ask));
+        self.asks.insert(ask.id, Arc::new(ask));
+    }
+
+    /// Changes an ask, if it exists.
+    pub(crate) fn update(&mut self, id: AskId, change: impl FnOnce(&mut KeptAsk)) {
+        let Some(ask) = self.asks.get_mut(id).map(Arc::make_mut) else { return };
+        let before = Indexed::of(ask);
+        change(ask);
+        let after = Indexed::of(ask);
+        let group = ask.group;
+        self.reindex(id, group, before, after);
+    }
+
+    pub(crate) fn remove(&mut self, id: AskId) -> Option<Arc<KeptAsk>> {
+        let ask = self.asks.remove(id)?;
+        self.reindex(id, ask.group, Indexed::of(&ask), Indexed::default());
+        Some(ask)
+    }
+
+    pub(crate) fn remove_event(&mut self, group: GroupId, event: TopicOffset) -> Option<AskEvent> {
+        let events = self.events.get_mut(&(group, event.topic))?;
+        let removed = events.remove(event.offset)?;
+        if events.len() == 0 {
+            self.events.remove(&(group, event.topic));
+        }
+        Some(removed)
+    }
+
+    /// Rebuilds derived fields after decoding. `false`: the decoded asks are invalid.
+    pub(crate) fn restore(&mut self) -> bool {
+        let asks = self.asks.clone();
+        for (id, ask) in asks.iter() {
+            if id != ask.id || id > self.last_id || !ask.is_sound() {
+                return false;
+            }
+            self.reindex(id, ask.group, Indexed::default(), Indexed::of(ask));
+        }
+        true
+    }
+
+    fn reindex(&mut self, id: AskId, group: GroupId, before: Indexed, after: Indexed) {
+        self.n_kept.replace(group, before.is_kept.into(), after.is_kept.into());
+        self.n_open.replace(group, before.is_open.into(), after.is_open.into());
+        self.n_bytes.replace(group, before.n_bytes, after.n_bytes);
+        self.stored_bytes.replace(group, before.stored_bytes, after.stored_bytes);
+        if before.due_ms != after.due_ms {
+            before.due_ms.into_iter().for_each(|due_ms| self.agenda.remove(due_ms, id));
+            after.due_ms.into_iter().for_each(|due_ms| self.agenda.insert(due_ms, id));
+        }
+        if after.has_queue && !before.has_queue {
+            self.with_queue.insert(id, ());
+        } else if before.has_queue && !after.has_queue {
+            self.with_queue.remove(id);
+        }
+    }
+}

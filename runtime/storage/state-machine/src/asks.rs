@@ -1,0 +1,349 @@
+//! The life of an ask: the requests of one handler call, whose answers return to its key as one event.
+//!
+//! ```text
+//!   made ──all answers, or the deadline──▶ ended ──late answers──▶ complete ──its events are settled──▶ gone
+//! ```
+//!
+//! [`apply`](crate::apply) makes asks, and applies the commands with which the leader appends their events. This module
+//! has the queries of the leader and of operators, and removes asks and their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use tidings_types::ask::ANSWERS_TYPE_PREFIX;
+use tidings_types::effect::Effect;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::ask_rows::rows_of;
+use tidings_types::layout::headers::{self, CAUSE};
+use tidings_types::name::GroupName;
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::store::{StoreWrite, Table};
+
+use crate::kept_ask::{Item, ItemStage, KeptAsk};
+use crate::request_table::AskId;
+use crate::state::StateMachine;
+use crate::totals::StateTotals;
+
+/// The most asks that are listed for one key.
+const LISTED_ASKS_MAX: usize = 100;
+
+/// An ask of which not every answer is in an event yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenAsk {
+    pub ask: u64,
+    /// The type of its first request.
+    pub request_type: String,
+    /// The id of the event whose handler has asked.
+    pub cause_id: String,
+    pub n_requests: u32,
+    /// The requests that have an answer, in time or late.
+    pub n_answered: u32,
+    pub deadline_ms: u64,
+    /// Whether its deadline has ended it, so that further answers are late.
+    pub has_ended: bool,
+    /// The groups that owe an answer.
+    pub awaited_groups: Vec<GroupName>,
+}
+
+/// The open work between a group and others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestTotals {
+    /// The [open asks](OpenAsk) of its keys.
+    pub n_open_asks: u64,
+    /// The requests to the group whose handlers have taken a ticket that nobody has answered.
+    pub n_open_tickets: u64,
+}
+
+/// An open ask, as the leader needs it for its next event or its queued requests.
+#[derive(Clone, Debug)]
+pub struct AskView<'a> {
+    pub ask: u64,
+    pub group: GroupId,
+    /// The timer topic of the group.
+    pub topic: TopicId,
+    pub key_hash: u64,
+    /// Its event, without a payload. The time is the deadline.
+    pub event: NewEvent<'a>,
+    pub n_requests: u32,
+    /// The requests without an answer.
+    pub n_awaited: u32,
+    /// `None` until it has ended. Then the numbers of the late answers that are in no event yet.
+    pub late: Option<Range<u32>>,
+}
+
+/// A queued request of an ask.
+#[derive(Clone, Debug)]
+pub struct QueuedView<'a> {
+    pub idx: u32,
+    pub topic: TopicId,
+    /// The group that is asked; `None` if it no longer reads the topic.
+    pub group: Option<&'a GroupName>,
+    pub key_hash: u64,
+    /// The request with only its own headers, and without an id and a time.
+    pub event: NewEvent<'a>,
+}
+
+impl StateMachine {
+    /// The oldest open asks of a key, at most 100. It visits all asks.
+    pub fn asks_of(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
+        let describe = |ask: &KeptAsk| {
+            let view = view_of(ask).filter(|it| it.event.key == key)?;
+            let event = view.event;
+            let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
+            let awaited = BTreeSet::from_iter(awaited).into_iter();
+            let request_type = event.kind.strip_prefix(ANSWERS_TYPE_PREFIX).unwrap_or_default();
+            let cause_id = headers::find(event.headers, CAUSE).unwrap_or_default();
+            Some(OpenAsk {
+                ask: view.ask,
+                request_type: request_type.to_owned(),
+                cause_id: String::from_utf8_lossy(cause_id).into_owned(),
+                n_requests: view.n_requests,
+                n_answered: view.n_requests - view.n_awaited,
+                deadline_ms: event.time_ms,
+                has_ended: view.late.is_some(),
+                awaited_groups: awaited
+                    .filter_map(|id| Some(self.groups.get(&id)?.name.clone()))
+                    .collect(),
+            })
+        };
+        let own = self.asks.iter().filter(|ask| ask.group == group);
+        own.filter_map(describe).take(LISTED_ASKS_MAX).collect()
+    }
+
+    /// The numbers of a group's open asks and tickets.
+    pub fn request_totals(&self, group: GroupId) -> RequestTotals {
+        RequestTotals {
+            n_open_asks: self.asks.n_open.of(&group) as u64,
+            n_open_tickets: self.requests.n_tickets.of(&group) as u64,
+        }
+    }
+
+    /// The asks of a group that have rows: the open ones, and those whose events are unsettled or dead letters.
+    pub fn n_kept_asks(&self, group: GroupId) -> u64 {
+        self.asks.n_kept.of(&group) as u64
+    }
+
+    /// The part of a group's [`StateTotals::n_bytes`] that the rows of its asks have.
+    pub fn ask_bytes(&self, group: GroupId) -> u64 {
+        self.asks.stored_bytes.of(&group) as u64
+    }
+
+    /// The asks whose next event is due at this wall time: first those with new answers, then those at their deadline.
+    pub fn due_asks(&self, wall_ms: u64) -> impl Iterator<Item = AskView<'_>> {
+        self.asks.agenda.due(wall_ms).filter_map(|id| view_of(self.asks.get(id)?))
+    }
+
+    /// The asks with queued requests, the oldest first.
+    pub fn asks_with_queue(&self) -> impl Iterator<Item = AskView<'_>> {
+        self.asks.with_queue.iter().filter_map(|(id, ())| view_of(self.asks.get(id)?))
+    }
+
+    /// The queued requests of an ask, in their order.
+    pub fn queued_requests(&self, ask: u64) -> impl Iterator<Item = QueuedView<'_>> {
+        let ask = self.asks.get(AskId::new(ask));
+        let queue = ask.and_then(|it| it.progress.as_ref()).into_iter().flat_map(|it| &it.queue);
+        queue.filter_map(move |unsent| {
+            let &Item { group, topic, key_hash, .. } = ask?.item(unsent.idx)?;
+            let reader = self.groups.get(&group).filter(|it| it.subscriptions.contains_key(&topic));
+            let event = NewEvent {
+                id: "",
+                kind: &unsent.kind,
+                key: &unsent.key,
+                time_ms: 0,
+                headers: &unsent.headers,
+                payload: &unsent.payload,
+            };
+            Some(QueuedView {
+                idx: unsent.idx,
+                topic,
+                group: reader.map(|it| &it.name),
+                key_hash,
+                event,
+            })
+        })
+    }
+
+    /// Whether a ticket has reached its deadline at this wall time.
+    pub fn has_expired_tickets(&self, wall_ms: u64) -> bool {
+        self.requests.deadlines.due(wall_ms).next().is_some()
+    }
+
+    /// The earliest deadline of an ask or a ticket after this wall time.
+    pub fn next_deadline_ms(&self, wall_ms: u64) -> Option<u64> {
+        let of_asks = self.asks.agenda.next_after(wall_ms);
+        let of_tickets = self.requests.deadlines.next_after(wall_ms);
+        of_asks.into_iter().chain(of_tickets).min()
+    }
+
+    /// For each group, the asks of these keys, and the requests to them in its other asks.
+    pub fn asks_in(&self, scope: &ErasureScope) -> BTreeMap<GroupId, usize> {
+        let mut counts = BTreeMap::new();
+        for ask in self.asks.iter() {
+            let n_found = if is_asker(scope, ask) { 1 } else { places_in(scope, ask).len() };
+            if n_found > 0 {
+                *counts.entry(ask.group).or_default() += n_found;
+            }
+        }
+        counts
+    }
+
+    /// The totals of a stateful group, with the rows of its asks.
+    pub(crate) fn state_totals(&self, group: GroupId) -> Option<StateTotals> {
+        let mut totals = self.groups.get(&group)?.state?;
+        totals.n_bytes += self.ask_bytes(group);
+        Some(totals)
+    }
+
+    /// Erases these keys from the asks up to the entry `through`, and returns the count of [`Self::asks_in`].
+    pub(crate) fn erase_asks(
+        &mut self,
+        scope: &ErasureScope,
+        through: LogIndex,
+        effects: &mut Vec<Effect>,
+    ) -> usize {
+        let mut of_keys = Vec::new();
+        let mut to_keys = Vec::new();
+        for ask in self.asks.iter().take_while(|ask| ask.made_at <= through) {
+            let places = places_in(scope, ask);
+            if is_asker(scope, ask) {
+                of_keys.push(ask.id);
+            } else if !places.is_empty() {
+                to_keys.push((ask.id, places));
+            }
+        }
+        let n_erased =
+            of_keys.len() + to_keys.iter().map(|(_, places)| places.len()).sum::<usize>();
+        for id in of_keys {
+            self.remove_ask(id, effects);
+        }
+        for (id, places) in to_keys {
+            self.erase_items(id, &places, effects);
+        }
+        n_erased
+    }
+
+    /// Erases the requests at these places of an ask.
+    pub(crate) fn erase_items(&mut self, id: AskId, places: &[u32], effects: &mut Vec<Effect>) {
+        let requests = &mut self.requests;
+        self.asks.update(id, |ask| {
+            for position in places.iter().filter_map(|&idx| open_position(ask.item(idx)?)) {
+                requests.remove(position);
+            }
+            ask.erase(places, effects);
+        });
+    }
+
+    /// Removes all asks of a group. Answers to their requests then do nothing.
+    pub(crate) fn remove_asks_of(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
+        self.asks.events.retain(|&(of, _), _| of != group);
+        if self.n_kept_asks(group) > 0 {
+            let own = self.asks.iter().filter(|ask| ask.group == group).map(|ask| ask.id);
+            for id in own.collect::<Vec<_>>() {
+                self.remove_ask(id, effects);
+            }
+        }
+    }
+
+    /// Takes the events with answers among these settled events. A repeated ack does not settle a dead letter.
+    pub(crate) fn settle_ask_events(
+        &mut self,
+        group: GroupId,
+        topic: TopicId,
+        offsets: Range<Offset>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(events) = self.asks.events.get(&(group, topic)) else { return };
+        let settled = events.range(offsets).filter(|(_, event)| !event.is_dead);
+        for offset in settled.map(|(offset, _)| offset).collect::<Vec<_>>() {
+            self.release_ask_event(group, TopicOffset { topic, offset }, effects);
+        }
+    }
+
+    /// Notes that an event has become a dead letter, or is no longer one. Its answers are kept for a redrive.
+    pub(crate) fn set_ask_event_dead(&mut self, group: GroupId, event: TopicOffset, is_dead: bool) {
+        let events = self.asks.events.get_mut(&(group, event.topic));
+        if let Some(found) = events.and_then(|events| events.get_mut(event.offset)) {
+            found.is_dead = is_dead;
+        }
+    }
+
+    /// Follows a seek, which may have passed over events with answers, or turned their dead letters into events again.
+    pub(crate) fn review_ask_events(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
+        let Some(found) = self.groups.get(&group) else { return };
+        let Some(topic) = found.timer_topic(&self.topics) else { return };
+        let events = self.asks.events.get(&(group, topic)).into_iter().flat_map(|it| it.iter());
+        let is_open = |offset| found.check_open(topic, offset, &self.topics).is_ok();
+        let events: Vec<_> = events.map(|(offset, _)| (offset, is_open(offset))).collect();
+        for (offset, is_open) in events {
+            if is_open {
+                self.set_ask_event_dead(group, TopicOffset { topic, offset }, false);
+            } else {
+                self.settle_ask_events(group, topic, offset..offset.next(), effects);
+            }
+        }
+    }
+
+    /// Notes that no handler will get this event any more. If it is the last event of an ask, that ask goes.
+    pub(crate) fn release_ask_event(
+        &mut self,
+        group: GroupId,
+        event: TopicOffset,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(event) = self.asks.remove_event(group, event) else { return };
+        self.asks.update(event.ask, |ask| ask.n_events = ask.n_events.saturating_sub(1));
+        if self.asks.get(event.ask).is_some_and(KeptAsk::is_finished) {
+            self.remove_ask(event.ask, effects);
+        }
+    }
+
+    fn remove_ask(&mut self, id: AskId, effects: &mut Vec<Effect>) {
+        let Some(ask) = self.asks.remove(id) else { return };
+        for position in ask.items.iter().filter_map(open_position) {
+            self.requests.remove(position);
+        }
+        let table = Table::Asks(ask.group);
+        effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: rows_of(id.get()) }));
+    }
+}
+
+/// `None` unless the ask is open.
+fn view_of(ask: &KeptAsk) -> Option<AskView<'_>> {
+    let progress = ask.progress.as_ref()?;
+    Some(AskView {
+        ask: ask.id.get(),
+        group: ask.group,
+        topic: ask.topic,
+        key_hash: ask.key_hash,
+        event: NewEvent {
+            id: &progress.id,
+            kind: &progress.kind,
+            key: &progress.key,
+            time_ms: progress.deadline_ms,
+            headers: &progress.headers,
+            payload: &[],
+        },
+        n_requests: ask.items.len() as u32,
+        n_awaited: progress.n_awaited,
+        late: progress.late.clone(),
+    })
+}
+
+const fn open_position(item: &Item) -> Option<TopicOffset> {
+    match item.stage {
+        ItemStage::Open(offset) => Some(TopicOffset::new(item.topic, offset)),
+        ItemStage::Unsent | ItemStage::Closed => None,
+    }
+}
+
+fn is_asker(scope: &ErasureScope, ask: &KeptAsk) -> bool {
+    scope.has_key_hash(ask.key_hash) && scope.has_topic(ask.topic)
+}
+
+/// The places of the requests of an ask to these keys and topics.
+fn places_in(scope: &ErasureScope, ask: &KeptAsk) -> Vec<u32> {
+    let is_erased = |item: &Item| scope.has_key_hash(item.key_hash) && scope.has_topic(item.topic);
+    (0..).zip(&ask.items).filter(|(_, item)| is_erased(item)).map(|(idx, _)| idx).collect()
+}

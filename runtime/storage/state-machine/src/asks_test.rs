@@ -1,0 +1,400 @@
+//! An ask ends once, gets each answer once, and leaves nothing behind.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use tidings_types::answer::Answer;
+use tidings_types::ask::AnswersRef;
+use tidings_types::codec;
+use tidings_types::effect::{Effect, Refused};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
+use tidings_types::layout::acks::{AckRange, Acks};
+use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
+use tidings_types::layout::ask_rows::AskRow;
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::headers::{AskPlace, ReplyAddress};
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::records::{RecordsBuilder, single_event};
+use tidings_types::layout::reply::Reply;
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::name::GroupName;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::store::{StoreWrite, Table};
+use tidings_types::ticket::{Ticket, request_identity};
+
+use crate::ask_table::BYTES_MAX;
+use crate::naive_test::records;
+use crate::support_test::{apply, create_group};
+use crate::{Objection, StateMachine};
+
+const ORDERS: GroupId = GroupId::new(1);
+const STOCK: GroupId = GroupId::new(2);
+const INPUT: TopicId = TopicId::new(1);
+const TIMERS: TopicId = TopicId::new(2);
+const REQUESTS: TopicId = TopicId::new(3);
+const DEADLINE_MS: u64 = 1_000;
+const EVENT: NewEvent<'static> =
+    NewEvent { id: "id", kind: "t.v1", key: b"order", time_ms: 1, headers: b"", payload: b"1" };
+
+/// The stateful group `orders`, which asks `stock`, and the rows of its asks.
+struct Cluster {
+    state: StateMachine,
+    rows: BTreeMap<Bytes, Bytes>,
+    dead_letters: Vec<DeadLetterRow>,
+}
+
+/// The sections of one ask of the key `order`, with a request to each of these keys.
+fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
+    let request = |key: &&str| QueuedRequest {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        headers: Bytes::new(),
+        payload: "1".into(),
+    };
+    let run = QueuedRequests {
+        topic: REQUESTS,
+        group: GroupName::new(asked).unwrap(),
+        kind: "t.v1".into(),
+        requests: queued.iter().map(request).collect(),
+    };
+    let ask = NewAsk {
+        number: 1,
+        n_requests: (direct.len() + queued.len()) as u32,
+        deadline_ms: DEADLINE_MS,
+        context: b"7",
+        id: "ask",
+        kind: "tidings.answers.t.v1",
+        key: b"order",
+        headers: &[],
+        queued: &[run],
+    };
+    let mut sections = vec![ask.section()];
+    sections.extend((!direct.is_empty()).then(|| requests(asked, 0, direct)));
+    sections
+}
+
+fn requests(group: &str, first: u32, keys: &[&str]) -> Bytes {
+    let mut records = RecordsBuilder::with_capacity(0);
+    for (idx, key) in (first..).zip(keys) {
+        let ask = Some(AskPlace { number: 1, idx });
+        let headers = ReplyAddress { group, caller: None, asked_ms: 0, ask }.before(&[]);
+        records.push(&NewEvent { key: key.as_bytes(), headers: &headers, ..EVENT });
+    }
+    records.finish(REQUESTS, ProducerId::NONE, Sequence::new(0))
+}
+
+const fn at(topic: TopicId, offset: u64) -> TopicOffset {
+    TopicOffset::new(topic, Offset::new(offset))
+}
+
+fn replied(json: &str) -> Option<Answer> {
+    Some(Answer::Replied(json.into()))
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut state = StateMachine::new();
+        create_group(&mut state, "orders", &["orders".into(), "tidings.timers.orders".into()])
+            .unwrap();
+        create_group(&mut state, "stock", &["stock".into()]).unwrap();
+        apply(
+            &mut state,
+            SectionKind::Records,
+            &records(INPUT, 9, ProducerId::NONE, Sequence::new(0)),
+        );
+        Self { state, rows: BTreeMap::new(), dead_letters: Vec::new() }
+    }
+
+    fn with_ask(direct: &[&str], queued: &[&str]) -> Self {
+        let mut cluster = Self::new();
+        cluster.commit("order", 0, sections("stock", direct, queued));
+        assert_eq!(cluster.state.n_kept_asks(ORDERS), 1);
+        cluster
+    }
+
+    /// Also checks that a checkpoint restores all indexes.
+    fn apply(&mut self, kind: SectionKind, body: &[u8]) -> Vec<Effect> {
+        let effects = apply(&mut self.state, kind, body);
+        for effect in &effects {
+            let Effect::Write(write) = effect else { continue };
+            match write {
+                StoreWrite::Put { table: Table::Asks(ORDERS), key, value } => {
+                    self.rows.insert(key.clone(), value.clone());
+                }
+                StoreWrite::DeleteRange { table: Table::Asks(ORDERS), keys } => {
+                    self.rows.retain(|key, _| !keys.contains(key));
+                }
+                StoreWrite::Put { table: Table::DeadLetters(_), value, .. } => {
+                    self.dead_letters.push(DeadLetterRow::parse(value).unwrap());
+                }
+                _ => {}
+            }
+        }
+        assert!(StateMachine::decode(&self.state.encode()).unwrap() == self.state);
+        effects
+    }
+
+    fn try_run(&mut self, command: Command) -> Result<(), Refused> {
+        match self.apply(SectionKind::Command, &command.encode()).pop() {
+            Some(Effect::CommandApplied { reply, .. }) => reply.map(drop),
+            other => panic!("{other:?} is no reply"),
+        }
+    }
+
+    fn run(&mut self, command: Command) {
+        self.try_run(command).unwrap();
+    }
+
+    fn commit(&mut self, key: &'static str, offset: u64, emitted: Vec<Bytes>) {
+        let events = vec![at(INPUT, offset)];
+        let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
+        let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
+        self.apply(SectionKind::KeyTransactions, &section.encode());
+    }
+
+    fn succeed(&mut self, offset: u64, reply: &Reply) {
+        let transaction = Transaction {
+            group: STOCK,
+            topic: REQUESTS,
+            offset: Offset::new(offset),
+            epoch: GroupEpoch::FIRST,
+            emitted: vec![reply.section(b"k").unwrap()],
+        };
+        self.apply(SectionKind::Transaction, &transaction.encode());
+    }
+
+    fn reply(&mut self, offset: u64, json: &str) {
+        self.succeed(offset, &Reply::Now { position: at(REQUESTS, offset), json: json.into() });
+    }
+
+    fn ack(&mut self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) {
+        let ranges = vec![AckRange { start: offset, len: 1 }];
+        let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+        self.apply(SectionKind::Acks, &acks.encode());
+    }
+
+    fn give_up(&mut self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) {
+        let dead_letter = DeadLetter {
+            group,
+            topic,
+            offset,
+            epoch: GroupEpoch::FIRST,
+            reason: DeadReason::Fatal,
+            message: "no".into(),
+            attempts: 1,
+            records: single_event(topic, &EVENT).to_vec(),
+        };
+        self.run(Command::AddDeadLetter {
+            dead_letter,
+            wall_ms: 7,
+            is_forced: false,
+            emitted: vec![],
+        });
+    }
+
+    fn deliver(&mut self, late: Option<Range<u32>>) -> Result<(), Refused> {
+        let answers = vec![AnswersRef { ask: 1, late }];
+        let records = single_event(TIMERS, &EVENT).into();
+        self.try_run(Command::DeliverAnswers { group: ORDERS, answers, records })
+    }
+
+    fn erase(&mut self, key: &str) {
+        let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        assert_eq!(self.state.asks_in(&scope), BTreeMap::from([(ORDERS, 1)]));
+        let through = self.state.applied();
+        self.run(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
+    }
+
+    fn n_due(&self, wall_ms: u64) -> usize {
+        self.state.due_asks(wall_ms).count()
+    }
+
+    fn stored(&self, row: AskRow) -> Option<Answer> {
+        self.rows.get(&row.key(1)).map(|value| codec::decode(value).unwrap())
+    }
+
+    fn answer(&self, idx: u32) -> Option<Answer> {
+        self.stored(AskRow::Answer { idx })
+    }
+
+    /// Whether the ask has left neither a record nor a row nor an open request.
+    fn is_gone(&self) -> bool {
+        self.rows.is_empty()
+            && self.state.n_kept_asks(ORDERS) + self.state.ask_bytes(ORDERS) == 0
+            && self.state.requests.is_empty()
+    }
+}
+
+#[test]
+fn an_ask_ends_once_with_all_outcomes_and_goes_with_the_ack_of_its_event() {
+    let mut cluster = Cluster::with_ask(&["a", "b", "c", "d"], &[]);
+    cluster.reply(0, "true");
+    cluster.ack(STOCK, at(REQUESTS, 1));
+    cluster.give_up(STOCK, at(REQUESTS, 2));
+    let identity = request_identity("id", 0);
+    let ticket = Ticket { position: at(REQUESTS, 3), identity, cell: 0, deadline_ms: Some(9) };
+    cluster.succeed(3, &Reply::Later { ticket, groups: Vec::new() });
+    let open = cluster.state.asks_of(ORDERS, b"order").pop().unwrap();
+    assert_eq!((open.n_answered, open.request_type.as_str()), (3, "t.v1"));
+    assert_eq!(open.awaited_groups, [GroupName::new("stock").unwrap()]);
+    assert_eq!(cluster.n_due(0), 0);
+
+    cluster.run(Command::ExpireTickets { wall_ms: 9 });
+    let dead = Answer::DeadLetter("no".into());
+    let expected = [replied("true"), Some(Answer::NoReply), Some(dead), Some(Answer::Expired)];
+    assert_eq!([0, 1, 2, 3].map(|idx| cluster.answer(idx)), expected);
+    assert_eq!(cluster.n_due(0), 1);
+    assert_eq!([cluster.deliver(None), cluster.deliver(None)], [Ok(()), Err(Refused::AskChanged)]);
+    let n_bytes: usize = cluster.rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+    assert_eq!(cluster.state.group_by_id(ORDERS).unwrap().state.unwrap().n_bytes, n_bytes as u64);
+    cluster.ack(ORDERS, at(TIMERS, 0));
+    assert!(cluster.is_gone());
+}
+
+#[test]
+fn answers_after_the_deadline_are_late_and_keep_the_ask() {
+    let mut cluster = Cluster::with_ask(&["a", "b", "c"], &[]);
+    assert_eq!([cluster.n_due(DEADLINE_MS - 1), cluster.n_due(DEADLINE_MS)], [0, 1]);
+    cluster.reply(0, "0");
+    cluster.deliver(None).unwrap();
+    cluster.ack(ORDERS, at(TIMERS, 0));
+    assert_eq!(cluster.n_due(u64::MAX), 0);
+    cluster.reply(2, "2");
+    cluster.reply(1, "1");
+    assert_eq!([0, 2].map(|idx| cluster.answer(idx)), [replied("0"), None]);
+    assert_eq!(cluster.stored(AskRow::LateAnswer { idx: 2 }), replied("2"));
+    let results = [0..3, 0..1, 0..2, 1..2].map(|late| cluster.deliver(Some(late)).is_ok());
+    assert_eq!(results, [false, true, false, true]);
+    cluster.ack(ORDERS, at(TIMERS, 2));
+    assert!(!cluster.is_gone());
+    cluster.ack(ORDERS, at(TIMERS, 1));
+    assert!(cluster.is_gone());
+}
+
+#[test]
+fn a_dead_letter_keeps_its_answers_until_it_is_discarded_or_handled() {
+    for is_discarded in [true, false] {
+        let mut cluster = Cluster::with_ask(&[], &[]);
+        cluster.deliver(None).unwrap();
+        cluster.give_up(ORDERS, at(TIMERS, 0));
+        cluster.ack(ORDERS, at(TIMERS, 0));
+        let row = cluster.dead_letters.pop().unwrap();
+        let read_at = cluster.state.applied();
+        assert!(!cluster.is_gone());
+        if is_discarded {
+            let dead_letters = vec![(row.key(), row.n_bytes())];
+            cluster.run(Command::DiscardDeadLetters { group: ORDERS, read_at, dead_letters });
+        } else {
+            cluster.run(Command::Redrive { group: ORDERS, read_at, dead_letters: vec![row] });
+            assert!(!cluster.is_gone());
+            cluster.ack(ORDERS, at(TIMERS, 0));
+        }
+        assert!(cluster.is_gone());
+    }
+}
+
+#[test]
+fn a_request_that_its_group_will_never_handle_is_answered_at_once() {
+    let dead_letters = DeadLetterCount::default();
+    let to = Offset::new(1);
+    let seek =
+        Command::Seek { group: STOCK, topic: REQUESTS, to, dead_letters, keeps_state: false };
+    for (command, expected) in [
+        (seek, Answer::NoReply),
+        (Command::Unsubscribe { group: STOCK, topic: REQUESTS }, Answer::Unavailable),
+        (Command::RemoveGroup { group: STOCK }, Answer::Unavailable),
+    ] {
+        let mut cluster = Cluster::with_ask(&["a"], &[]);
+        cluster.run(command);
+        assert_eq!((cluster.answer(0), cluster.n_due(0)), (Some(expected), 1));
+    }
+}
+
+#[test]
+fn a_reset_a_removal_and_an_erasure_of_the_asking_key_remove_its_asks() {
+    let ends: [fn(&mut Cluster); 3] = [
+        |cluster| cluster.run(Command::ResetState { group: ORDERS }),
+        |cluster| cluster.run(Command::RemoveGroup { group: ORDERS }),
+        |cluster| cluster.erase("order"),
+    ];
+    for end in ends {
+        let mut cluster = Cluster::with_ask(&["a"], &["b"]);
+        end(&mut cluster);
+        cluster.reply(0, "1");
+        assert!(cluster.is_gone() && cluster.deliver(None).is_err());
+    }
+}
+
+/// The erased keys have answered, are in a handler, and are queued.
+#[test]
+fn an_erasure_of_an_asked_key_removes_its_request_and_its_answer() {
+    let mut cluster = Cluster::with_ask(&["secret-a", "secret-b"], &["secret-c"]);
+    cluster.reply(0, "secret");
+    ["secret-a", "secret-b", "secret-c"].into_iter().for_each(|key| cluster.erase(key));
+    cluster.reply(1, "secret");
+    let has_secret = |bytes: &[u8]| bytes.windows(6).any(|it| it == b"secret");
+    assert!(!cluster.rows.values().any(|value| has_secret(value)));
+    assert!(!has_secret(&cluster.state.encode()));
+    assert_eq!((cluster.n_due(0), cluster.state.asks_with_queue().count()), (1, 0));
+}
+
+#[test]
+fn a_queued_request_is_appended_once() {
+    let mut cluster = Cluster::with_ask(&["a"], &["b", "c"]);
+    let send = |end| Command::SendRequests {
+        ask: 1,
+        end,
+        sections: vec![requests("stock", 1, &["b"]).into()],
+    };
+    cluster.run(send(2));
+    assert_eq!(cluster.try_run(send(3)), Err(Refused::AskChanged));
+    cluster.reply(1, "1");
+    cluster.run(Command::SendRequests { ask: 1, end: 3, sections: Vec::new() });
+    assert_eq!(
+        [0, 1, 2].map(|idx| cluster.answer(idx)),
+        [None, replied("1"), Some(Answer::Unavailable)]
+    );
+}
+
+#[test]
+fn an_ask_counts_only_for_the_key_of_its_transaction_and_with_all_its_requests() {
+    let mut cluster = Cluster::new();
+    let valid = sections("stock", &["a"], &[]);
+    cluster.commit("other", 0, valid.clone());
+    cluster.commit("order", 0, valid[..1].to_vec());
+    let epoch = GroupEpoch::FIRST;
+    let keyless =
+        Transaction { group: ORDERS, topic: INPUT, offset: Offset::ZERO, epoch, emitted: valid };
+    cluster.apply(SectionKind::Transaction, &keyless.encode());
+    assert!(cluster.is_gone());
+    assert_eq!(cluster.state.n_settled(ORDERS, INPUT, Offset::ZERO..Offset::new(1)), Some(0));
+}
+
+#[test]
+fn the_leader_objects_to_an_ask_without_a_receiver_or_without_room() {
+    let mut cluster = Cluster::with_ask(&[], &[]);
+    cluster.deliver(None).unwrap();
+    let objection = |cluster: &Cluster, asked: &str, event: TopicOffset, room_bytes: u64| {
+        let sections = sections(asked, &["a"], &[]);
+        cluster.state.check_success(ORDERS, event, &sections, || room_bytes).err()
+    };
+    let event = at(INPUT, 8);
+    let not_subscribed = Objection::NotSubscribed { group: "orders".into(), topic: "stock".into() };
+    assert_eq!(objection(&cluster, "stock", event, 1), None);
+    assert_eq!(
+        objection(&cluster, "stok", event, 1),
+        Some(Objection::NoSuchGroup { group: "stok".into() })
+    );
+    assert_eq!(objection(&cluster, "orders", event, 1), Some(not_subscribed));
+    assert_eq!(objection(&cluster, "stock", event, 0), Some(Objection::StateFull));
+    assert_eq!(objection(&cluster, "stok", at(INPUT, 0), 0), None, "it is committed already");
+
+    cluster.commit("order", 1, sections("stock", &[], &vec!["a"; BYTES_MAX / 2 / 250]));
+    let full = Objection::TooManyAsks { share_bytes: BYTES_MAX / 2 };
+    assert_eq!(objection(&cluster, "stock", event, 1), Some(full));
+    assert_eq!(objection(&cluster, "stock", at(TIMERS, 0), 1), None);
+}
