@@ -1,31 +1,31 @@
 // One call of a handler, from decoding its events to their outcomes.
 
+import { PagedAnswers } from "./answers.js";
 import { asHandler, inOwnContext } from "./context.js";
-import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
+import { type CallView, Delivery, type Host, logOf, warnOfKeptFields } from "./delivery.js";
 import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe } from "./errors.js";
 import { dataOf, isTombstone } from "./payload.js";
 import type { Handler, Plan } from "./plan.js";
-import type { LeasedEvent, Outcome, StoredState } from "./protocol.js";
+import type { EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
+import type { Handover, Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
 import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
-import type { Transport } from "./transport.js";
 
 export const RELEASE: Outcome = { outcome: "release" };
 
 export interface CallHost extends Host {
   readonly plan: Plan;
   readonly stragglers: Stragglers;
-  readonly transport: Transport;
 }
 
 /** A call with or without a transaction, as its run sees it. */
 export type Work = Pick<
   Call,
   "handler" | "events" | "startedAt" | "deadline" | "start" | "cancel" | "timeOut"
->;
+> & { readonly handover?: Handover | undefined };
 
 /** The transaction around a call. */
 interface TransactionView {
@@ -37,6 +37,8 @@ interface TransactionView {
 export class Call implements CallView {
   readonly startedAt = monotonicMs();
   hasReturned = false;
+  /** Set once a handler with a state has succeeded. */
+  handover: Handover | undefined;
   /** The events that the handler gets. */
   readonly #deliveries: Delivery[] = [];
   /** For each event its delivery, or its outcome if it does not reach the handler. */
@@ -71,13 +73,17 @@ export class Call implements CallView {
     return this.handler.type?.reply;
   }
 
+  get timeoutMs(): number {
+    return this.handler.timeoutMs;
+  }
+
   get deadline(): number {
-    return this.startedAt + this.handler.timeoutMs;
+    return this.startedAt + this.timeoutMs;
   }
 
   /** Gives an outcome for each event, and never fails. A synchronous handler needs no promise. */
-  start(stored: StoredState | undefined): Outcome[] | Promise<Outcome[]> {
-    this.#decodeAll(stored);
+  start(row: Row | undefined): Outcome[] | Promise<Outcome[]> {
+    this.#decodeAll(row);
     const first = this.#deliveries[0];
     if (!first) return this.#finish();
     let pending;
@@ -115,32 +121,36 @@ export class Call implements CallView {
     );
   }
 
-  #decodeAll(stored: StoredState | undefined): void {
+  #decodeAll(row: Row | undefined): void {
     let failedKey: string | undefined;
     for (const event of this.events) {
-      const part = event.key && event.key === failedKey ? RELEASE : this.#decode(event, stored);
+      const part = event.key && event.key === failedKey ? RELEASE : this.#decode(event, row);
       this.#parts.push(part);
       if (part instanceof Delivery) this.#deliveries.push(part);
       else if (part.outcome !== "skip") failedKey = event.key;
     }
   }
 
-  #decode(event: LeasedEvent, stored: StoredState | undefined): Delivery | Outcome {
+  #decode(event: LeasedEvent, row: Row | undefined): Delivery | Outcome {
     const postponed = this.host.stragglers.postpone(event);
     if (postponed) return postponed;
     const delivery = new Delivery(this.host, this, event);
+    const { type, requests } = this.handler;
     try {
-      delivery.data = dataOf(event, this.handler.type?.data);
+      delivery.data = requests
+        ? new PagedAnswers(event.data as EndedAsk, event.answers, requests, delivery.reader)
+        : dataOf(event, type?.data);
     } catch (error) {
       if (isTombstone(event))
         return { outcome: "skip", error: "the event is a tombstone, and its handler takes none" };
       return failed(this.host, event, "undecodable", describe(error));
     }
     const codec = this.host.plan.state;
-    if (!codec || event.given_up) return delivery;
+    if (!codec || !row || event.given_up) return delivery;
     try {
-      this.#stateBefore = codec.load(stored);
-      warnOfKeptFields(this.host, this.#stateBefore);
+      this.#stateBefore = row.takeState(codec);
+      warnOfKeptFields(this.host, "a state", this.#stateBefore.unknown);
+      delivery.row = row;
       delivery.state = this.#stateBefore.state;
       return delivery;
     } catch (error) {
@@ -180,6 +190,8 @@ export class Call implements CallView {
     this.hasReturned = true;
     return this.#parts.map((part) => {
       if (!(part instanceof Delivery)) return part;
+      const { readFailure } = part;
+      if (readFailure) return failed(this.host, part.event, readFailure.outcome, readFailure.error);
       if (part.failure) return this.#outcomeOf(part.event, part.failure.error, true);
       return thrown
         ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
@@ -187,12 +199,17 @@ export class Call implements CallView {
     });
   }
 
-  #ack({ event, effects, state }: Delivery): Outcome {
+  #ack({ event, effects, state, writes }: Delivery): Outcome {
     const outcome: Outcome = { outcome: "ack", ...effects };
-    if (!this.#stateBefore || effects.delete_state) return outcome;
+    if (!this.#stateBefore) return outcome;
+    const maps = writes?.encode();
+    if (maps) outcome.maps = maps;
     try {
-      const changed = this.host.plan.state?.encodeChange(state, this.#stateBefore);
-      if (changed !== undefined) outcome.state = changed;
+      const change = effects.delete_state
+        ? undefined
+        : this.host.plan.state?.encodeChange(state, this.#stateBefore);
+      if (change?.json !== undefined) outcome.state = change.json;
+      this.handover = { state: change?.next, writes };
       return outcome;
     } catch (error) {
       return failed(this.host, event, "unstorable", `cannot store the state: ${describe(error)}`);
@@ -202,15 +219,6 @@ export class Call implements CallView {
   #outcomeOf(event: LeasedEvent, error: unknown, isToBlame: boolean): Outcome {
     if (this.transaction?.takesError(error)) return RELEASE;
     return outcomeOf(this.host, event, error, isToBlame);
-  }
-}
-
-function warnOfKeptFields({ group, transport }: CallHost, { unknown }: Loaded): void {
-  for (const { path, value } of unknown) {
-    if (value === null) continue;
-    transport.warn([
-      `a state of ${group} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
-    ]);
   }
 }
 

@@ -1,6 +1,8 @@
-// Publishes events, asks for replies, and reads the state of keys.
+// Publishes events, asks for replies, and reads keys with their states and entries.
 
+import { ClientMap, type CommittedMap } from "./committed-map.js";
 import { isInHandler } from "./context.js";
+import { limitOf } from "./entries.js";
 import { AskError, AskedByHandler, RequestError } from "./errors.js";
 import {
   type EventFields,
@@ -11,14 +13,26 @@ import {
   newEventId,
 } from "./event.js";
 import { type Json, stringify } from "./json.js";
+import { type Key, keyText, prefixText } from "./key.js";
+import type { MapType } from "./map.js";
 import { Permits } from "./permits.js";
 import type { PgClient } from "./postgres.js";
 import * as outbox from "./postgres/outbox.js";
-import { type NewEvent, type PublishResponse, route } from "./protocol.js";
+import {
+  type KeyPage,
+  type KeyState,
+  type NewEvent,
+  PAGE_ITEMS_MAX,
+  type PublishResponse,
+  type StoredState,
+  entriesRequest,
+  route,
+} from "./protocol.js";
 import { Registry } from "./registry.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 import { type ClientOptions, Settings } from "./settings.js";
 import type { StateCodec } from "./state.js";
+import { type Group, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { type Request, Transport } from "./transport.js";
@@ -32,6 +46,9 @@ const STATE_WAIT_MS = 3_000;
 /** Each request takes a connection, and a node has only so many for one client. */
 const PUBLISHES_MAX = 128;
 const WAITS_MAX = 512;
+
+/** A loop over keys may end early, so its first page is small. */
+const FIRST_KEYS = 100;
 
 const NO_SUCH_TOPIC = "T0122";
 const NOT_FOUND = "T0301";
@@ -79,6 +96,13 @@ export interface StoredRequest {
 export interface HasState<State> {
   readonly group: string;
   readonly stateCodec: StateCodec<State>;
+}
+
+export interface StatesOptions extends CallOptions {
+  /** The beginning of the keys, or the first fields of keys that have several. */
+  prefix?: Key | undefined;
+  /** The most keys to return. Default: all. */
+  limit?: number | undefined;
 }
 
 /** The events of one call, which each of its requests repeats. */
@@ -215,11 +239,13 @@ export class Client {
    * Publishes an event, and returns the reply of one service once that is committed. The event is published once,
    * however long the wait takes. A repeat with the same `id` gets the same reply, until ten minutes after that reply.
    *
-   * @throws {AskError} if the event is stored, but became a dead letter or has no reply within the timeout.
-   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers.
+   * @throws {AskError} if the event is stored, but became a dead letter, has expired, or has no reply within the timeout.
+   * @throws {RequestError} with the status 429 if this caller has too many open requests until the timeout. The
+   * message names the limit.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. A handler uses `cx.ask`.
    */
   async ask<Data extends Schema, Reply extends Schema>(
-    service: string | { readonly group: string },
+    service: Group,
     type: EventType<Data, Reply>,
     data: Input<Data>,
     options: PublishOptions = {},
@@ -246,7 +272,7 @@ export class Client {
    * the same credential. The result and the errors are those of {@link ask}.
    */
   async waitForReply<Reply extends Schema>(
-    service: string | { readonly group: string },
+    service: Group,
     type: EventType<Schema, Reply>,
     { eventId, offset }: StoredRequest,
     options: CallOptions = {},
@@ -263,25 +289,20 @@ export class Client {
    */
   async state<State = Json>(
     service: string | HasState<State>,
-    key: string,
+    key: Key,
     options: CallOptions & { after?: Pick<Published, "topic" | "offset"> } = {},
   ): Promise<State | undefined> {
     const { after, signal } = options;
-    const group = typeof service === "string" ? service : service.group;
-    const query = route`?key=${key}` + (after ? route`&after=${after.topic}@${after.offset}` : "");
+    const group = nameOf(service);
+    const query =
+      route`?key=${keyText(key)}` + (after ? route`&after=${after.topic}@${after.offset}` : "");
     const path = route`/v1/groups/${group}/state` + query;
     const request: Request = { method: "GET", path, signal, waitMs: after ? STATE_WAIT_MS : 0 };
+    await this.beforeRead();
     const deadline = this.#deadline(options);
     for (;;) {
       try {
-        const { version, state } = await this.#send<{ version: number | null; state: Json }>(
-          request,
-          deadline,
-        );
-        if (version === null) return undefined;
-        return typeof service === "string"
-          ? (state as State)
-          : service.stateCodec.load({ version, value: state }).state;
+        return stateOf(service, await this.#send<KeyState>(request, deadline));
       } catch (error) {
         if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
         if (!hasCode(error, NOT_FOUND)) throw error;
@@ -292,11 +313,70 @@ export class Client {
     }
   }
 
+  /**
+   * The keys of a service with their committed states, in the order of their bytes. A key that has only timers or
+   * entries has the state `undefined`. The keys are read in pages as the loop goes on, so they are no snapshot. The
+   * `timeout` applies to each page.
+   *
+   * ```ts
+   * for await (const [key, order] of client.states(orders, { prefix: [seller] })) console.log(key, order);
+   * ```
+   */
+  async *states<State = Json>(
+    service: string | HasState<State>,
+    options: StatesOptions = {},
+  ): AsyncGenerator<[key: string, state: State | undefined], void> {
+    const { prefix = "", signal } = options;
+    const list = route`/v1/groups/${nameOf(service)}/state/keys?prefix=${prefixText(prefix)}`;
+    let nLeft = limitOf(options);
+    let cursor: KeyPage["cursor"];
+    await this.beforeRead();
+    while (nLeft > 0) {
+      const limit = Math.min(nLeft, cursor ? PAGE_ITEMS_MAX : FIRST_KEYS);
+      const path = list + route`&limit=${limit}` + (cursor ? route`&cursor=${cursor}` : "");
+      const page = await this.#send<KeyPage>(
+        { method: "GET", path, signal },
+        this.#deadline(options),
+      );
+      for (const found of page.keys) yield [found.key, stateOf(service, found)];
+      nLeft -= page.keys.length;
+      cursor = page.cursor;
+      if (!cursor) return;
+    }
+  }
+
+  /**
+   * The committed entries of one map of a key. The `timeout` applies to each request.
+   *
+   * ```ts
+   * const oldest = await client.map(sellers, "ann", Open).range({ limit: 10 });
+   * ```
+   */
+  map<Name, Value, State = Json>(
+    service: string | HasState<State>,
+    key: Key,
+    type: MapType<Name, Value>,
+    options: CallOptions = {},
+  ): CommittedMap<Name, Value, State> {
+    const place = { key: keyText(key), map: type.name };
+    return new ClientMap(type, {
+      read: async (selection) => {
+        await this.beforeRead();
+        const request = entriesRequest(nameOf(service), { ...place, ...selection });
+        return this.#send({ ...request, signal: options.signal }, this.#deadline(options));
+      },
+      decodeState: (stored) => decodeState(service, stored),
+    });
+  }
+
   /** Closes the open connections. A later call opens new ones. */
   close(): void {
     this.#registry.close();
     this.transport.close();
   }
+
+  /** Runs before states or entries are read. */
+  protected async beforeRead(): Promise<void> {}
 
   #deadline({ timeout }: CallOptions): number {
     return monotonicMs() + millis(timeout ?? this.transport.settings.timeoutMs);
@@ -375,16 +455,29 @@ export class Client {
   }
 }
 
+function stateOf<State>(
+  service: string | HasState<State>,
+  { version, state }: KeyState,
+): State | undefined {
+  return version === null ? undefined : decodeState(service, { version, value: state });
+}
+
+function decodeState<State>(service: string | HasState<State>, stored: StoredState): State {
+  return typeof service === "string"
+    ? (stored.value as State)
+    : service.stateCodec.load(stored).state;
+}
+
 /** Returns the group that is asked and the schema of its reply, unless the call is not allowed. */
 function checkAsk<Reply extends Schema>(
-  service: string | { readonly group: string },
+  service: Group,
   type: Pick<EventType<Schema, Reply>, "type" | "reply">,
 ): { group: string; schema: Reply } {
   if (!type.reply) throw new TypeError(`${type.type} declares no reply`);
-  const group = typeof service === "string" ? service : service.group;
+  const group = nameOf(service);
   if (isInHandler()) {
     throw new AskedByHandler(
-      `a handler cannot ask ${group}: two services that wait for each other would stop; emit an event instead`,
+      `a handler cannot ask ${group}: two services that wait for each other would stop; use cx.ask, or emit an event instead`,
     );
   }
   return { group, schema: type.reply };
@@ -405,6 +498,7 @@ function replyOf<Reply extends Schema>(
   const reasons: Record<string, string> = {
     pending: "has not replied in time; waitForReply waits longer",
     no_reply: "has settled it without a reply",
+    expired: "has taken a ticket for it, and nobody has replied to that in time",
     dead_letter: `has made it a dead letter: ${error}`,
   };
   const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;

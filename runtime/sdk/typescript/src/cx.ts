@@ -1,9 +1,13 @@
 // The contexts that handlers, hooks and tasks get.
 
+import type { Ask } from "./ask.js";
+import type { KeyMap } from "./call-maps.js";
 import type { Client } from "./client.js";
-import type { EventFields, EventType, RawEvent } from "./event.js";
+import type { EventFields, EventType, RawEvent, RequestType } from "./event.js";
 import type { Log } from "./log.js";
+import type { MapType } from "./map.js";
 import type { Input, Schema } from "./schema.js";
+import type { Group, HasTicket, Ticket } from "./ticket.js";
 import type { Duration } from "./time.js";
 
 /** The context of a task, a resource or a handler of batches. */
@@ -63,6 +67,15 @@ export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
   emit<Data extends Schema>(type: EventType<Data>, data: Input<Data>, options?: EmitOptions): void;
   /** As `emit`, for any JSON or bytes. Only the node checks them. */
   emitRaw(topic: string, event: RawEvent, options?: Pick<EmitOptions, "delay">): void;
+  /**
+   * Replies to the request of a ticket if this call succeeds. The first reply counts, and later ones do nothing.
+   * After the deadline of the ticket, it returns `expired` and sends nothing; the other effects of the call stay.
+   *
+   * The reply is written as it is, with all its fields, and the caller decodes it with the schema of its request.
+   *
+   * @throws {Fatal} if the text is no ticket, or JSON cannot hold the reply.
+   */
+  replyTo<Reply>(ticket: Ticket<Reply>, reply: NoInfer<Reply>): "sent" | "expired";
 }
 
 /** The part of a context that the option `database` adds. */
@@ -81,6 +94,31 @@ export interface DbCx<Db, Resources = {}> extends Cx<Resources>, HasDb<Db> {}
 export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   /** The state of this key. Change it in place, or assign a new value. */
   state: State;
+  /** A map of this key. */
+  map<Name, Value>(type: MapType<Name, Value>): KeyMap<Name, Value>;
+  /**
+   * Sends a request if this call succeeds, and does not wait. The handler of `onAnswers` gets one event for this key
+   * when all requests of the ask have their answers, or after the `timeout`, which is at most 90 days.
+   *
+   * ```ts
+   * cx.ask("flights", BookFlight, flight, "1m").and("hotels", BookHotel, hotel).withContext(ticket);
+   * ```
+   *
+   * @throws {Fatal} if the data does not match its schema, or the service has no handler for the answers.
+   */
+  ask<Data extends Schema>(
+    service: Group,
+    type: RequestType<Data>,
+    data: Input<Data>,
+    timeout: Duration,
+  ): Ask;
+  /** As `ask`, with any number of requests. Without requests, the handler of the answers is called all the same. */
+  askAll<Data extends Schema>(
+    service: Group,
+    type: RequestType<Data>,
+    data: Iterable<Input<Data>>,
+    timeout: Duration,
+  ): Ask;
   /**
    * Sets or replaces a timer of this key, which can have 16. It takes effect exactly once, and never early.
    *
@@ -89,20 +127,21 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   setTimer(name: string, delay: Duration): void;
   /** Cancels a timer of this key, if it is set. That works until its handler starts. */
   cancelTimer(name: string): void;
-  /** Deletes the state and the timers of this key after a delay. It replaces an earlier expiry. */
+  /** Deletes the state, the entries and the timers of this key after a delay. It replaces an earlier expiry. */
   expireIn(delay: Duration): void;
   cancelExpiry(): void;
-  /** Deletes the state, whatever the handler does with it, and cancels the timers that are set so far. */
+  /** Deletes the state, whatever the handler does with it, and the entries and timers that are set so far. */
   deleteState(): void;
 }
 
-/** One event of a batch. Its `emit` counts if this event succeeds. */
-export interface Item<Data, Reply = never> extends Metadata, Pick<Cx, "emit" | "emitRaw"> {
+/** One event of a batch. Its `emit` and `replyTo` count if this event succeeds. */
+export interface Item<Data, Reply = never>
+  extends Metadata, Pick<Cx, "emit" | "emitRaw" | "replyTo">, HasTicket<Reply> {
   readonly data: Data;
   /** Fails this event as if its handler had thrown the error. Later events of its key come again. */
   fail(error: unknown): void;
-  /** Sets the answer for the caller of `ask`. */
-  reply(value: Reply): void;
+  /** Sets the answer for the caller of `ask`. With the ticket of this item, that answer comes later. */
+  reply(value: Reply | Ticket<Reply>): void;
 }
 
 /** A handler call, as a hook sees it. For a batch, the metadata belongs to its first event. */

@@ -1,33 +1,55 @@
 // One event in a handler: the object behind `cx`, which collects the effects of the call.
 
+import { type Ask, AskBuilder } from "./ask.js";
+import { CallMap, type KeyMap } from "./call-maps.js";
 import type { Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Unstorable } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
+import { toJson } from "./json.js";
 import { type Log, type Logger, logWith } from "./log.js";
+import type { MapType } from "./map.js";
 import { bytesOf } from "./payload.js";
-import type { Effects, LeasedEvent, NewEvent } from "./protocol.js";
+import type { Effects, LeasedEvent, NewAsk, NewEvent, ReplyLater } from "./protocol.js";
+import { CallReader, type ReadHost } from "./reader.js";
+import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
+import {
+  type Group,
+  type Ticket,
+  type TicketOptions,
+  VOID_TICKET,
+  deadlineOf,
+  isTicket,
+  nameOf,
+} from "./ticket.js";
 import { type Duration, millis } from "./time.js";
 import { injectTrace } from "./tracing.js";
+import type { UnknownField } from "./unknown-fields.js";
+import { Writes } from "./writes.js";
 
 const TIMER_NAME_BYTES_MAX = 128;
+const TICKET_GROUPS_MAX = 8;
 
 /** The running service, as its deliveries see it. */
-export interface Host {
-  readonly group: string;
+export interface Host extends ReadHost {
   readonly resources: object;
   readonly client: Client;
   readonly logger: Logger;
   now(): Date;
   hasTimer(name: string): boolean;
+  /** Identifies the handler of the answers to a type of request, if there is one. */
+  handlerOfAnswers(type: string): object | undefined;
   offerSchema(type: EventType): void;
+  /** Logs a warning, each text once. */
+  warn(text: string): void;
 }
 
 /** The handler call, as its deliveries see it. */
 export interface CallView {
   readonly signal: AbortSignal;
+  readonly timeoutMs: number;
   readonly db: unknown;
   readonly nEvents: number;
   readonly hasReturned: boolean;
@@ -38,7 +60,15 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   data: unknown;
   state: unknown;
   failure: { error: unknown } | undefined;
+  /** Set if the handler gets the state of its key. */
+  row: Row | undefined;
+  /** Set once the call has changed entries. */
+  writes: Writes | undefined;
   readonly effects: Effects = {};
+  /** The tickets that this call has made, by their texts. */
+  protected deferrals: Map<string, ReplyLater> | undefined;
+  #maps: Map<string, CallMap<unknown, unknown>> | undefined;
+  #reader: CallReader | undefined;
   readonly #host: Host;
   readonly #call: CallView;
 
@@ -102,6 +132,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get log() {
     return logOf(this.#host, this.event);
   }
+  get reader() {
+    return (this.#reader ??= new CallReader(this.#host, this.#call));
+  }
+  get readFailure() {
+    return this.#reader?.failure;
+  }
 
   header(name: string): string | undefined {
     return this.headers.find(([own]) => own.toLowerCase() === name.toLowerCase())?.[1];
@@ -120,14 +156,85 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     this.#emit(event.type, () => encodeRaw(topic, event), options.delay);
   }
 
+  /** Only a ticket that this call has made defers the reply, so any other string is an ordinary reply. */
   reply(value: unknown): void {
     const schema = this.#call.replySchema;
     if (!schema || value === undefined || !this.event.wants_reply) return;
-    try {
-      this.#openEffects().reply = encodeInput(schema, value, "reply");
-    } catch (cause) {
-      throw new Unstorable("cannot encode the reply", { cause });
+    const effects = this.#openEffects();
+    const deferral = typeof value === "string" && this.deferrals?.get(value);
+    if (deferral) {
+      effects.reply_later = deferral;
+      if (effects.reply !== undefined) delete effects.reply;
+      return;
     }
+    try {
+      effects.reply = encodeInput(schema, value, "reply");
+    } catch (cause) {
+      const reason = isTicket(value)
+        ? "only a ticket that this call has made defers its reply; answer other tickets with replyTo"
+        : "cannot encode the reply";
+      throw new Unstorable(reason, { cause });
+    }
+    if (effects.reply_later) delete effects.reply_later;
+  }
+
+  ticket<Reply>(within: Duration, { groups = [] }: TicketOptions = {}): Ticket<Reply> {
+    const within_ms = millis(within);
+    const { ticket, asked_ms = 0 } = this.event;
+    const text = ticket ? `${ticket}.${asked_ms + within_ms}` : VOID_TICKET;
+    // Tickets with one deadline are equal, so each of them must work for the groups of all.
+    const earlier = (ticket && this.deferrals?.get(text)?.groups) || [];
+    const names = [...new Set([...earlier, ...groups.map(nameOf)])];
+    if (names.length > TICKET_GROUPS_MAX) {
+      throw new Unstorable(
+        `a ticket names ${names.length} groups; the limit is ${TICKET_GROUPS_MAX}`,
+      );
+    }
+    (this.deferrals ??= new Map()).set(text, { within_ms, groups: names });
+    return text as Ticket<Reply>;
+  }
+
+  replyTo(ticket: string, value: unknown): "sent" | "expired" {
+    if (!isTicket(ticket))
+      throw new Unstorable(`${JSON.stringify(String(ticket).slice(0, 80))} is not a ticket`);
+    if (this.now().getTime() >= deadlineOf(ticket)) return "expired";
+    let reply;
+    try {
+      reply = toJson(value, "reply");
+    } catch (cause) {
+      throw new Unstorable("cannot encode the reply to a ticket", { cause });
+    }
+    if (ticket !== VOID_TICKET) (this.#openEffects().ticket_replies ??= []).push({ ticket, reply });
+    return "sent";
+  }
+
+  ask(service: Group, type: EventType, data: unknown, timeout: Duration): Ask {
+    return this.askAll(service, type, [data], timeout);
+  }
+
+  askAll(service: Group, type: EventType, data: Iterable<unknown>, timeout: Duration): Ask {
+    this.#needState("ask");
+    const ask: NewAsk = {
+      type: type.type,
+      timeout_ms: millis(timeout),
+      n_emitted_before: this.effects.emit?.length ?? 0,
+      requests: [],
+    };
+    const builder = new AskBuilder(ask, {
+      isOpen: () => this.#isOpen(),
+      admit: (further, first) => this.#admit(further, first),
+    }).andAll(service, type, data);
+    if (!this.#call.hasReturned) (this.effects.asks ??= []).push(ask);
+    return builder;
+  }
+
+  map<Name, Value>(type: MapType<Name, Value>): KeyMap<Name, Value> {
+    const maps = (this.#maps ??= new Map<string, CallMap<unknown, unknown>>());
+    const map = maps.get(type.name) ?? this.#openMap(type);
+    if (!map.hasType(type))
+      throw new Unstorable(`this call uses two declarations of the map ${type.name}`);
+    maps.set(type.name, map);
+    return map as KeyMap<Name, Value>;
   }
 
   fail(error: unknown): void {
@@ -158,6 +265,38 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     effects.delete_state = true;
     delete effects.timers;
     delete effects.expire_in_ms;
+    if (this.#call.hasReturned) return;
+    this.#openWrites().clearAll();
+    this.#maps?.forEach((map) => map.forgetReads());
+  }
+
+  #needState(action: string): Row {
+    if (this.row) return this.row;
+    throw new Unstorable(`only a handler that gets the state of its key can ${action}`);
+  }
+
+  #admit(type: EventType, first: string): void {
+    const handler = this.#host.handlerOfAnswers(type.type);
+    if (!handler)
+      throw new Unstorable(`the answers to ${type.type} have no handler; add one with onAnswers`);
+    if (handler !== this.#host.handlerOfAnswers(first)) {
+      throw new Unstorable(
+        `one ask has ${first} and ${type.type}, so one handler of onAnswers must list both`,
+      );
+    }
+    this.#host.offerSchema(type);
+  }
+
+  #openMap(type: MapType): CallMap<unknown, unknown> {
+    return new CallMap(type, {
+      key: this.key,
+      row: this.#needState("use a map"),
+      reader: this.reader,
+      writes: () => this.writes,
+      openWrites: () => this.#openWrites(),
+      noteUnknown: (unknown) =>
+        warnOfKeptFields(this.#host, `an entry in the map ${type.name}`, unknown),
+    });
   }
 
   #emit(type: string, encode: () => NewEvent, delay: Duration | undefined): void {
@@ -184,13 +323,34 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     effects.timers = { ...effects.timers, [name]: delayMs };
   }
 
-  /** A late change is logged and not thrown, because nobody would catch it, and the process would end. */
   #openEffects(): Effects {
-    if (!this.#call.hasReturned) return this.effects;
+    return this.#isOpen() ? this.effects : {};
+  }
+
+  #openWrites(): Writes {
+    return this.#isOpen() ? (this.writes ??= new Writes()) : new Writes();
+  }
+
+  /** A late change is logged and not thrown, because nobody would catch it, and the process would end. */
+  #isOpen(): boolean {
+    if (!this.#call.hasReturned) return true;
     this.log.error(
       "cx was used after its handler had returned, which has no effect; is an await missing?",
     );
-    return {};
+    return false;
+  }
+}
+
+export function warnOfKeptFields(
+  host: Host,
+  subject: string,
+  unknown: readonly UnknownField[],
+): void {
+  for (const { path, value } of unknown) {
+    if (value === null) continue;
+    host.warn(
+      `${subject} of ${host.group} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
+    );
   }
 }
 

@@ -8,7 +8,7 @@ export class Fatal extends Error {
   override readonly name = "Fatal";
 }
 
-/** The library refuses an emitted event, a timer or a reply. With `pause_key`, that pauses the key. */
+/** The library refuses an emitted event, a timer, a reply, an ask or an entry. With `pause_key`, that pauses the key. */
 export class Unstorable extends Fatal {}
 
 /** Thrown by a handler: the event is settled without a retry or a dead letter, and changes nothing. */
@@ -109,8 +109,12 @@ export class AskError extends Error {
 
   constructor(
     message: string,
-    /** With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. */
-    readonly outcome: "pending" | "no_reply" | "dead_letter" | "unavailable" | (string & {}),
+    /**
+     * With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. With `expired`, the handler
+     * has taken a ticket, and nobody has replied to that in time.
+     */
+    readonly outcome:
+      "pending" | "no_reply" | "dead_letter" | "expired" | "unavailable" | (string & {}),
     readonly eventId: string,
     /** The offset of the stored event. */
     readonly offset: number,

@@ -5,33 +5,41 @@ import { isAnyArrayBuffer, isUint8Array } from "node:util/types";
 import { DataError, PlanError } from "./errors.js";
 import { encodeInput } from "./input.js";
 import { type Json, isRecord, toJson } from "./json.js";
+import { type KeyPart, isKeyPart, joinKey } from "./key.js";
 import type { NewEvent } from "./protocol.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 
-type Key = string | number | bigint;
+type Several<T> = readonly [T, T, ...T[]];
+type KeyValue = KeyPart | Several<KeyPart>;
 
 /** The fields that can be a key. A coerced field has the input type `unknown`, so the output counts too. */
 type KeyField<Data extends Schema> = keyof Input<Data> &
   (FieldsOf<Input<Data>> | FieldsOf<Output<Data>>);
-type FieldsOf<T> = { [Name in keyof T & string]: T[Name] extends Key ? Name : never }[keyof T &
+type FieldsOf<T> = { [Name in keyof T & string]: T[Name] extends KeyPart ? Name : never }[keyof T &
   string];
 
 /** The argument of {@link event}. */
-export interface EventOptions<Data extends Schema, Reply extends Schema | undefined> {
+export interface EventOptions<
+  Data extends Schema,
+  Reply extends Schema | undefined,
+  Name extends string = string,
+> {
   /** The topic, such as `orders`. It is created when it is first used. */
   topic: string;
   /** The name with its version, such as `order.placed.v1`. */
-  type: string;
+  type: Name;
   /**
    * The schema of the payload. A tombstone, which deletes its key at Kafka, is skipped unless the schema is
    * nullable. The handler then gets `null`.
    */
   data: Data;
   /**
-   * A field of the payload, or a function of it. Events with the same key are handled in order and share a
-   * state. With `null`, events are handled in any order.
+   * A field of the payload, a list of its fields, or a function of it. Events with the same key are handled in order
+   * and share a state. With `null`, events are handled in any order. Several fields are joined as by `joinKey`.
    */
-  key: NoInfer<KeyField<Data> | ((data: Output<Data>) => Key) | null>;
+  key: NoInfer<
+    KeyField<Data> | Several<KeyField<Data>> | ((data: Output<Data>) => KeyValue) | null
+  >;
   /** The schema of the value that a handler returns to `ask`. */
   reply?: Reply;
   /** The JSON Schema to register, or `false` for none. Default: derived from `data`, if its library can. */
@@ -42,16 +50,29 @@ export interface EventOptions<Data extends Schema, Reply extends Schema | undefi
 export interface EventType<
   Data extends Schema = Schema,
   Reply extends Schema | undefined = Schema | undefined,
+  Name extends string = string,
 > {
   readonly topic: string;
-  readonly type: string;
+  readonly type: Name;
   readonly data: Data;
-  readonly key: string | ((data: never) => Key) | null;
+  readonly key: string | readonly string[] | ((data: never) => KeyValue) | null;
   readonly reply: Reply;
   readonly jsonSchema?: object | false;
   /** The same type in another topic. For a handler, that may be a pattern such as `orders.*`. */
-  in(topic: string): EventType<Data, Reply>;
+  in(topic: string): EventType<Data, Reply, Name>;
+  /** The same type for a handler that only watches the requests of another service, and so returns no reply. */
+  withoutReply(): EventType<Data, undefined, Name>;
 }
+
+/** An event type that declares a reply. */
+export type RequestType<Data extends Schema = Schema> = EventType<Data, Schema>;
+
+/** The values that a handler replies with. A coerced schema has the input type `unknown`, so its output counts. */
+export type ReplyValue<Reply extends Schema> =
+  unknown extends Input<Reply> ? Output<Reply> : Input<Reply>;
+
+/** The reply that handlers of a request give: `Ticket<ReplyOf<typeof Checkout>>`. */
+export type ReplyOf<R extends RequestType> = ReplyValue<R["reply"]>;
 
 /** The payload that handlers of an event type get: `DataOf<typeof OrderPlaced>`. */
 export type DataOf<E extends EventType> = Output<E["data"]>;
@@ -87,16 +108,19 @@ export interface RawEvent extends EventFields {
  * });
  * ```
  */
-export function event<Data extends Schema, Reply extends Schema | undefined = undefined>(
-  options: EventOptions<Data, Reply>,
-): EventType<Data, NoInfer<Reply>> {
+export function event<
+  Data extends Schema,
+  Reply extends Schema | undefined = undefined,
+  Name extends string = string,
+>(options: EventOptions<Data, Reply, Name>): EventType<Data, NoInfer<Reply>, NoInfer<Name>> {
   if (!options.data?.["~standard"]) {
     throw new PlanError(
       `the data of ${options.type} needs a Standard Schema, such as z.object({})`,
     );
   }
   const inTopic = (topic: string) => event({ ...options, topic });
-  return Object.freeze({ ...options, in: inTopic }) as EventType<Data, Reply>;
+  const withoutReply = () => event<Data, undefined, Name>({ ...options, reply: undefined });
+  return Object.freeze({ ...options, in: inTopic, withoutReply }) as EventType<Data, Reply, Name>;
 }
 
 export function encodeEvent(
@@ -126,13 +150,13 @@ export function encodeRaw(topic: string, { type, key, id, headers, data }: RawEv
 
 function keyOf({ key, data: schema, type }: EventType, data: Json): string | undefined {
   if (!key) return undefined;
-  const value =
-    typeof key === "function"
-      ? key(decode(schema, data, "data") as never)
-      : isRecord(data) && data[key];
-  if (typeof value === "string" || typeof value === "bigint" || Number.isSafeInteger(value))
-    return String(value);
-  throw new DataError(`the key of ${type} must be a string or an integer`);
+  const field = (name: string) => isRecord(data) && data[name];
+  let value;
+  if (typeof key === "function") value = key(decode(schema, data, "data") as never);
+  else value = typeof key === "string" ? field(key) : key.map(field);
+  if (isKeyPart(value)) return String(value);
+  if (Array.isArray(value) && value.every(isKeyPart)) return joinKey(value);
+  throw new DataError(`the key of ${type} must be a string or an integer, or a list of these`);
 }
 
 /** A UUIDv7, whose time lets `tidings event show ID` find an event of any age. */

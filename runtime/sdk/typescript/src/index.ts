@@ -2,15 +2,20 @@
 
 /// <reference types="node" preserve="true" />
 
+export type { Answer, AnswerOutcome, Answers } from "./answers.js";
+export type { Ask } from "./ask.js";
+export type { KeyMap } from "./call-maps.js";
 export { Client } from "./client.js";
 export type {
   CallOptions,
   Published,
   PublishOptions,
   Scheduled,
+  StatesOptions,
   StoredRequest,
   WithinOptions,
 } from "./client.js";
+export type { CommittedMap, Snapshot } from "./committed-map.js";
 export type {
   Cx,
   DbCx,
@@ -24,6 +29,7 @@ export type {
   Tick,
   Timer,
 } from "./cx.js";
+export type { MapReader } from "./entries.js";
 export {
   AskedByHandler,
   AskError,
@@ -37,11 +43,23 @@ export {
   Unavailable,
 } from "./errors.js";
 export { event } from "./event.js";
-export type { DataOf, EventFields, EventOptions, EventType, RawEvent } from "./event.js";
+export type {
+  DataOf,
+  EventFields,
+  EventOptions,
+  EventType,
+  RawEvent,
+  ReplyOf,
+  RequestType,
+} from "./event.js";
 export { run, start } from "./instance.js";
 export type { Instance, InstanceOptions } from "./instance.js";
 export type { Json } from "./json.js";
+export { joinKey, splitKey } from "./key.js";
+export type { Key, KeyPart } from "./key.js";
 export type { Log, Logger } from "./log.js";
+export { map } from "./map.js";
+export type { MapOptions, MapType, Range } from "./map.js";
 export type {
   Limit,
   Policy,
@@ -57,4 +75,6 @@ export { service } from "./service.js";
 export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";
 export type { ClientOptions } from "./settings.js";
 export type { StateOptions } from "./state.js";
+export { isTicket } from "./ticket.js";
+export type { Group, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";

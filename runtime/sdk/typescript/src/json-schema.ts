@@ -1,6 +1,7 @@
 // The JSON Schema of an event type, which must accept all JSON that the type can decode.
 
 import type { EventType } from "./event.js";
+import { isTicket } from "./ticket.js";
 
 /** The part of Standard JSON Schema that we use. */
 interface Convertible {
@@ -15,6 +16,7 @@ interface ZodPart {
       type?: string;
       check?: string;
       coerce?: boolean;
+      fn?: unknown;
       pattern?: RegExp;
       checks?: ZodPart[];
       in?: ZodPart;
@@ -35,8 +37,12 @@ export function jsonSchemaOf({ data, key, jsonSchema }: EventType): object | und
   const options = { target: "draft-2020-12", libraryOptions: LIBRARY_OPTIONS[standard.vendor] };
   const schema = jsonSchema ?? standard.jsonSchema?.input(options);
   if (!schema) return undefined;
-  if (typeof key !== "string") return schema;
-  return { ...schema, "x-key": `/${key.replaceAll("~", "~0").replaceAll("/", "~1")}` };
+  if (!key || typeof key === "function") return schema;
+  return { ...schema, "x-key": typeof key === "string" ? pointerTo(key) : key.map(pointerTo) };
+}
+
+function pointerTo(field: string): string {
+  return `/${field.replaceAll("~", "~0").replaceAll("/", "~1")}`;
 }
 
 /** Zod describes some inputs more narrowly than it checks them, so a node would refuse valid events. */
@@ -47,7 +53,8 @@ function loosenZod({
   zodSchema: ZodPart;
   jsonSchema: Record<string, unknown>;
 }): void {
-  const { checks = [], shape } = zodSchema._zod.def;
+  const { checks = [], shape, fn } = zodSchema._zod.def;
+  if (fn === isTicket) jsonSchema.type = "string";
   const keepsOnlyType = checks.some(isLostInJsonSchema);
   for (const keyword of Object.keys(jsonSchema)) {
     if (convertsInput(zodSchema) || (keepsOnlyType && keyword !== "type"))

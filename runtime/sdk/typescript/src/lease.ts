@@ -8,7 +8,7 @@ import { stringify } from "./json.js";
 import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from "./protocol.js";
 import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { type Cursor, PATIENCE_MS } from "./transport.js";
+import { type Cursor, PATIENCE_MS, type Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
 const HEARTBEAT_MS = 1_000;
@@ -20,6 +20,7 @@ const OVERDUE_AFTER_MS = 100;
 const OVERDUE = { outcome: "overdue" } as const;
 
 export interface LeaseHost extends RunHost {
+  readonly transport: Transport;
   readonly watchdog: Watchdog;
   remove(lease: Lease): void;
 }

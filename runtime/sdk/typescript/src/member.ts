@@ -8,6 +8,7 @@ import type { Journal } from "./journal.js";
 import { stringify } from "./json.js";
 import { Lease, type LeaseHost } from "./lease.js";
 import type { Logger } from "./log.js";
+import { Permits } from "./permits.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
 import { type LeaseResponse, route } from "./protocol.js";
 import type { ReadModels } from "./read-models.js";
@@ -15,7 +16,7 @@ import type { Registry } from "./registry.js";
 import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { PATIENCE_MS, type Transport } from "./transport.js";
+import { PATIENCE_MS, type Request, type Transport } from "./transport.js";
 import type { Watchdog } from "./watchdog.js";
 
 const LEASE_MS = 10_000;
@@ -30,6 +31,8 @@ const READ_MODEL_PAUSE_MS = 20;
 const TICK_MS = 10;
 /** How long a stop waits for the answer to the last lease request. */
 const LAST_ANSWER_MS = 1_000;
+/** Each read of a handler takes a connection, and a node has only so many for one client. */
+const READS_MAX = 64;
 
 /** The parts that the services of one instance share. */
 export interface Shared {
@@ -58,6 +61,7 @@ export class Member implements LeaseHost {
   readonly stragglers: Stragglers;
   readonly #declared: ReturnType<Plan["seal"]>;
   readonly #leases = new Set<Lease>();
+  readonly #reads = new Permits(READS_MAX);
   #link: "down" | "catching up" | "up" = "down";
   #instance: string | undefined;
   #hasSchemas = false;
@@ -94,6 +98,18 @@ export class Member implements LeaseHost {
 
   hasTimer(name: string): boolean {
     return this.plan.timer(name) !== undefined;
+  }
+
+  handlerOfAnswers(type: string): object | undefined {
+    return this.plan.answersTo(type);
+  }
+
+  read<T>(request: Request, timeoutMs: number): Promise<T> {
+    return this.#reads.with(() => this.transport.send<T>(request, monotonicMs() + timeoutMs));
+  }
+
+  warn(text: string): void {
+    this.transport.warn([text]);
   }
 
   offerSchema(type: EventType): void {

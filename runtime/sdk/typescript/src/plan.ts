@@ -3,10 +3,10 @@
 import type { GivenUp, ServiceCx } from "./cx.js";
 import type { Delivery } from "./delivery.js";
 import { PlanError } from "./errors.js";
-import type { EventType } from "./event.js";
+import type { EventType, RequestType } from "./event.js";
 import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./options.js";
 import type { Postgres } from "./postgres.js";
-import { type LeasedEvent, TIMER_TYPE, type TimerData } from "./protocol.js";
+import { ANSWERS_PREFIX, type LeasedEvent, TIMER_TYPE, type TimerData } from "./protocol.js";
 import type { StateCodec } from "./state.js";
 import { millis, optionalMillis } from "./time.js";
 
@@ -18,8 +18,10 @@ export const ANY_TIMER = "*";
 
 /** A handler without its types, which `Service` has checked. */
 export interface Handler {
-  /** Absent for timers, ticks and catch-alls, whose data is not validated. */
+  /** Absent for timers, ticks, answers and catch-alls, whose data is not validated. */
   type?: EventType;
+  /** For a handler of answers: the types of its requests, by name. */
+  requests?: ReadonlyMap<string, RequestType>;
   isBatch?: true;
   schedule?: Schedule;
   policy: Policy;
@@ -62,6 +64,8 @@ export class Plan {
   /** By topic or pattern. */
   readonly #catchAlls = new Map<string, Handler>();
   readonly #timers = new Map<string, Handler>();
+  /** By each type of their requests. */
+  readonly #answers = new Map<string, Handler>();
   /** By the type of their ticks. */
   readonly #schedules = new Map<string, Handler>();
   #hasStarted = false;
@@ -107,6 +111,18 @@ export class Plan {
     this.#add(this.#timers, name, handler);
   }
 
+  addAnswers(types: readonly RequestType[], handler: NewHandler): void {
+    if (!this.state) throw this.#error("only a stateful service asks, and gets answers");
+    if (types.length === 0) throw this.#error("onAnswers needs a type of request");
+    const requests = new Map(types.map((type) => [type.type, type]));
+    for (const { type, reply } of types) {
+      if (!reply) throw this.#error(`${type} declares no reply, so it has no answers`);
+      this.#checkNew(this.#answers.has(type), `the answer to ${type}`);
+    }
+    const timed = this.#withTimeout({ ...handler, requests });
+    for (const type of requests.keys()) this.#answers.set(type, timed);
+  }
+
   addSchedule(schedule: Schedule, handler: NewHandler): void {
     this.#add(this.#schedules, tickType(schedule), { ...handler, schedule });
   }
@@ -115,10 +131,18 @@ export class Plan {
     return this.#timers.get(name) ?? this.#timers.get(ANY_TIMER);
   }
 
+  answersTo(type: string): Handler | undefined {
+    return this.#answers.get(type);
+  }
+
   /** Chooses as the node does: the first handler of the type whose topic matches, or else the first catch-all. */
   handlerOf({ topic, type, data }: LeasedEvent): Handler | undefined {
-    // Any publisher can give an event the type of timers, but none can publish to their topic.
-    if (topic.startsWith("tidings.timers.")) return this.timer((data as TimerData).name);
+    // Any publisher can give an event the type of timers or answers, but none can publish to their topic.
+    if (topic.startsWith("tidings.timers.")) {
+      return type.startsWith(ANSWERS_PREFIX)
+        ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
+        : this.timer((data as TimerData).name);
+    }
     if (topic.startsWith("tidings.schedules.")) return this.#schedules.get(type);
     return firstMatch(this.#typed.get(type), topic) ?? firstMatch(this.#catchAlls, topic);
   }
@@ -147,6 +171,10 @@ export class Plan {
         ...this.#rulesOf(handler),
       })),
       ...this.#timerRules(),
+      ...[...this.#answers].map(([type, handler]) => ({
+        type: ANSWERS_PREFIX + type,
+        ...this.#rulesOf(handler),
+      })),
     ];
     return {
       workers: this.workers,
@@ -190,15 +218,23 @@ export class Plan {
 
   #add(handlers: Map<string, Handler>, name: string, handler: NewHandler): void {
     const subject = handler.type ? `${handler.type.type} in ${name}` : name;
-    if (this.#hasStarted) throw this.#error(`the handler for ${subject} was added after the start`);
-    if (handlers.has(name)) throw this.#error(`${subject} has two handlers`);
+    this.#checkNew(handlers.has(name), subject);
     if (handlers !== this.#timers && firstMatch(handlers, name)) {
       throw this.#error(
         `the handler for ${subject} would never run; add it before the wider pattern`,
       );
     }
+    handlers.set(name, this.#withTimeout(handler));
+  }
+
+  #checkNew(isKnown: boolean, subject: string): void {
+    if (this.#hasStarted) throw this.#error(`the handler for ${subject} was added after the start`);
+    if (isKnown) throw this.#error(`${subject} has two handlers`);
+  }
+
+  #withTimeout(handler: NewHandler): Handler {
     const timeoutMs = millis(handler.policy.timeout ?? this.options.timeout ?? "30s");
-    handlers.set(name, { ...handler, timeoutMs });
+    return { ...handler, timeoutMs };
   }
 
   #checkedCount(name: string, count: number, max: number): number {

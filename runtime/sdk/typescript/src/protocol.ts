@@ -1,8 +1,13 @@
 // The JSON of leases, reports and events, as docs/reference/http.md describes it.
 
-import type { Json } from "./json.js";
+import { type Json, stringify } from "./json.js";
+import type { Request } from "./transport.js";
 
 export const TIMER_TYPE = "tidings.timer.v1";
+/** With the type of the first request of an ask, it is the type of the event with the answers. */
+export const ANSWERS_PREFIX = "tidings.answers.";
+/** The most entries or keys in one page. */
+export const PAGE_ITEMS_MAX = 1_000;
 
 export interface NewEvent {
   topic: string;
@@ -31,6 +36,10 @@ export interface StoredState {
   version: number;
   /** Absent if the key has no state. */
   value?: Json;
+  /** Present in a lease if the key has entries. */
+  revision?: string;
+  /** The number of entries of each map that has any. */
+  maps?: Record<string, number>;
 }
 
 export interface LeasedEvent extends StoredEvent {
@@ -41,12 +50,72 @@ export interface LeasedEvent extends StoredEvent {
   state?: StoredState;
   given_up?: { reason: string; error: string };
   wants_reply?: boolean;
+  /** With `wants_reply`: the ticket without a deadline, and the time from which a deadline counts. */
+  ticket?: string;
+  asked_ms?: number;
+  /** The first page of an event with answers, if the node has read it. */
+  answers?: AnswersPage;
   /** The library adds this: the text of `data`, as the node has sent it. */
   dataText?: () => string;
 }
 
 export type TimerData = { name: string; due_ms: number };
 export type TickData = { name: string; due: string; due_ms: number };
+
+/** The data of an event with answers. */
+export type EndedAsk = {
+  ask: number | bigint;
+  requests: number;
+  late?: { start: number; end: number };
+};
+
+export interface AnswersPage {
+  context?: Json;
+  items: AnswerItem[];
+  next: number | null;
+}
+
+/** An item with the outcome `erased` has only its `index`. */
+export interface AnswerItem {
+  index: number;
+  group: string;
+  type: string;
+  key?: string;
+  data: Json;
+  outcome: string;
+  reply?: Json;
+  error?: string;
+}
+
+export interface StoredEntry {
+  name: string;
+  version: number;
+  value: Json;
+}
+
+export type EntrySelection =
+  | { names: string[] }
+  | { from?: string; to?: string | undefined; reverse?: boolean; limit: number };
+
+export interface EntryPage {
+  entries: StoredEntry[];
+  more: boolean;
+  count: number;
+  revision: string | null;
+  state?: StoredState;
+}
+
+/** A key with its state. The `version` is `null` if it has none. */
+export interface KeyState {
+  key: string;
+  version: number | null;
+  state: Json;
+}
+
+export interface KeyPage {
+  keys: KeyState[];
+  cursor?: string | null;
+}
 
 export interface LeaseResponse {
   instance: string;
@@ -58,6 +127,27 @@ export interface LeaseResponse {
   events: LeasedEvent[];
 }
 
+export interface NewAsk {
+  /** The type of the first request. */
+  type: string;
+  timeout_ms: number;
+  context?: Json;
+  n_emitted_before: number;
+  requests: (NewEvent & { group: string })[];
+}
+
+export interface MapChange {
+  clear: boolean;
+  version: number;
+  set: Record<string, Json>;
+  remove: string[];
+}
+
+export interface ReplyLater {
+  within_ms: number;
+  groups: string[];
+}
+
 /** The changes that are committed together with an ack. */
 export interface Effects {
   emit?: NewEvent[];
@@ -66,6 +156,10 @@ export interface Effects {
   timers?: Record<string, number | null>;
   expire_in_ms?: number | null;
   reply?: Json;
+  reply_later?: ReplyLater;
+  ticket_replies?: { ticket: string; reply: Json }[];
+  asks?: NewAsk[];
+  maps?: Record<string, MapChange>;
 }
 
 export interface Outcome extends Effects {
@@ -100,6 +194,13 @@ export interface PublishResponse {
   outcome: string;
   reply?: Json;
   error?: string;
+}
+
+export function entriesRequest(
+  group: string,
+  query: EntrySelection & { key: string; map: string },
+): Request {
+  return { method: "POST", path: route`/v1/groups/${group}/state/entries`, body: stringify(query) };
 }
 
 /** Builds the path of a route, and escapes each value in it. */

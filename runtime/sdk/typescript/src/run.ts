@@ -1,18 +1,13 @@
-// A run: the events that one worker handles in order, with the state that passes between them.
+// A run: the events that one worker handles in order, with the state and the entries that pass between them.
 
 import { Call, type CallHost, RELEASE, type Work } from "./call.js";
 import { logOf } from "./delivery.js";
 import type { Journal } from "./journal.js";
 import type { Handler } from "./plan.js";
 import { InboxCall } from "./postgres/inbox.js";
-import {
-  type LeasedEvent,
-  type Outcome,
-  type StoredState,
-  TIMER_TYPE,
-  type TimerData,
-} from "./protocol.js";
+import { type LeasedEvent, type Outcome, TIMER_TYPE, type TimerData } from "./protocol.js";
 import type { Registry } from "./registry.js";
+import { Row } from "./row.js";
 import { monotonicMs } from "./time.js";
 
 /** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
@@ -47,7 +42,7 @@ export class Run {
   #call: Work | undefined;
   #finished: Finished[] = [];
   // The events of a key are adjacent, so only the latest key matters.
-  #state: StoredState | undefined;
+  #row: Row | undefined;
   #failedKey: string | undefined;
 
   constructor(
@@ -103,7 +98,8 @@ export class Run {
         this.#record(event, handler ? RELEASE : this.#withoutHandler(event), 0);
         continue;
       }
-      if (event.key !== this.events[this.#next - 1]?.key || event.state) this.#state = event.state;
+      if (event.key !== this.events[this.#next - 1]?.key || event.state || !this.#row)
+        this.#row = this.host.plan.state && new Row(event.state);
       const events = this.#take(handler);
       for (const started of events)
         this.host.journal?.start(this.host.group, this.#worker, started);
@@ -130,7 +126,7 @@ export class Run {
       : new Call(this.host, handler, events);
     this.#call = call;
     this.owner.holdUntil(call.deadline);
-    const result = call.start(this.#state);
+    const result = call.start(this.#row);
     if (Array.isArray(result)) return this.#returned(call, result, isDiscarded);
     void result.then((outcomes) => {
       this.#returned(call, outcomes, isDiscarded);
@@ -144,11 +140,12 @@ export class Run {
     else this.#end(call, outcomes);
   }
 
-  #end({ events, startedAt }: Work, outcomes: Outcome[]): void {
+  #end({ events, startedAt, handover }: Work, outcomes: Outcome[]): void {
     this.#call = undefined;
     const durationUs = Math.ceil(((monotonicMs() - startedAt) * 1e3) / events.length);
     events.forEach((event, index) => {
       const outcome = this.#record(event, outcomes[index]!, durationUs);
+      if (outcome.outcome === "ack") this.#row?.apply(this.host.plan.state!, outcome, handover);
       this.host.journal?.end(this.host.group, this.#worker, event, outcome);
     });
   }
@@ -157,9 +154,6 @@ export class Run {
   #record(event: LeasedEvent, outcome: Outcome, durationUs: number): Outcome {
     if (this.#followsFailure(event)) outcome = RELEASE;
     if (outcome.outcome !== "ack" && outcome.outcome !== "skip") this.#failedKey = event.key;
-    if (outcome.delete_state) this.#state = undefined;
-    if (outcome.state !== undefined)
-      this.#state = { version: this.host.plan.state!.version, value: outcome.state };
     this.#finished.push({ event, outcome, durationUs });
     return outcome;
   }

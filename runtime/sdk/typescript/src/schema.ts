@@ -97,15 +97,26 @@ function validate(schema: Schema, json: Json, name: string): unknown {
   throw new DataError(issues.join("; "));
 }
 
+/** The JSON of a value, and the copy of that value which its proof has decoded. */
+export interface Proven {
+  readonly json: Json;
+  readonly decoded: unknown;
+}
+
 /** Encodes a decoded value, such as a state, and proves that decoding gives the same value again. */
-export function encodeOutput(schema: Schema, output: unknown, name: string): Json {
+export function prove(schema: Schema, output: unknown, name: string): Proven {
   try {
-    return provenJson(schema, output, output, name);
+    return proveInput(schema, output, output, name);
   } catch (error) {
     const input = reverse(schema, output);
     if (input === undefined) throw error;
-    return provenJson(schema, input, output, name);
+    return proveInput(schema, input, output, name);
   }
+}
+
+/** The JSON of {@link prove}. */
+export function encodeOutput(schema: Schema, output: unknown, name: string): Json {
+  return prove(schema, output, name).json;
 }
 
 /** The input for an output, if all transforms of the schema are codecs. */
@@ -117,10 +128,11 @@ function reverse(schema: Schema, output: unknown): unknown {
   }
 }
 
-function provenJson(schema: Schema, input: unknown, output: unknown, name: string): Json {
+function proveInput(schema: Schema, input: unknown, output: unknown, name: string): Proven {
   const json = toJson(input, name);
-  checkSame(output, decode(schema, json, name), name);
-  return json;
+  const decoded = decode(schema, json, name);
+  checkSame(output, decoded, name);
+  return { json, decoded };
 }
 
 function checkSame(written: unknown, read: unknown, path: string): void {

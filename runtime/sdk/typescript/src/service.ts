@@ -1,14 +1,16 @@
 // The typed builder of a service.
 
+import type { Answers } from "./answers.js";
 import type { Cx, GivenUp, HasDb, HookCx, Item, ServiceCx, StateCx, Tick, Timer } from "./cx.js";
 import { PlanError } from "./errors.js";
-import type { EventType } from "./event.js";
+import type { EventType, ReplyValue, RequestType } from "./event.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
 import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
 import type { PgPoolClient, Postgres } from "./postgres.js";
 import type { TickData, TimerData } from "./protocol.js";
-import type { Input, Output, Schema } from "./schema.js";
+import type { Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
+import type { HasTicket, Ticket } from "./ticket.js";
 
 type Awaitable<T> = T | PromiseLike<T>;
 type Without<Names extends string> = { [Name in Names]?: never };
@@ -20,16 +22,19 @@ type CxOf<State, Resources, Db> = IfStateful<
   WithDb<Cx<Resources>, Db>
 >;
 
-/** A handler replies on all its paths or on none, because other services may merely observe a request. */
+/** The handler of a request replies on all its paths, now or with a ticket. */
 type EventHandler<Data, Reply, Context> = Reply extends Schema
-  ? | ((data: Data, cx: Context) => Awaitable<Input<Reply>>)
-    | ((data: Data, cx: Context) => Awaitable<void>)
+  ? (
+      data: Data,
+      cx: Context & HasTicket<ReplyValue<Reply>>,
+    ) => Awaitable<ReplyValue<Reply> | Ticket<ReplyValue<Reply>>>
   : (data: Data, cx: Context) => unknown;
 
 export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy {
   /**
    * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
-   * are stored with the dead letter. If it fails, the dead letter is stored alone. It gets no state.
+   * and its replies to tickets are stored with the dead letter. If it fails, the dead letter is stored alone. It gets
+   * no state.
    */
   onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<Cx<Resources>, Db>) => unknown;
 }
@@ -65,7 +70,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 
   /**
    * Adds the handler of an event type. Returning acknowledges the event, and throwing retries it; see
-   * `Fatal`, `Skip` and `RetryIn`. If the type declares a `reply`, the return value is that reply.
+   * `Fatal`, `Skip` and `RetryIn`. If the type declares a `reply`, the handler must return that reply, or the
+   * ticket of `cx.ticket` to reply later. A service that only watches a request handles `type.withoutReply()`.
    *
    * Events with the same key are handled one after the other, and each at least once.
    */
@@ -89,7 +95,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
       State,
       "a stateful service cannot take batches",
       (
-        items: Item<Output<Data>, Reply extends Schema ? Input<Reply> : never>[],
+        items: Item<Output<Data>, Reply extends Schema ? ReplyValue<Reply> : never>[],
         cx: WithDb<ServiceCx<Resources>, Db>,
       ) => unknown
     >,
@@ -133,6 +139,31 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
       onDeadLetter:
         onDeadLetter && ((data, givenUp, cx) => onDeadLetter(timerOf(data), givenUp, cx)),
     });
+    return this;
+  }
+
+  /**
+   * Adds the handler of the answers to the asks with these types of request. It runs once for each ask, with the key
+   * that has asked, and again for answers that come late. A type of request belongs to one such handler.
+   *
+   * ```ts
+   * orders.onAnswers(Reserve, async (answers, cx) => {
+   *   for (const { request, reply } of await answers.all()) if (reply) cx.state.skus.push(request.sku);
+   * });
+   * ```
+   */
+  onAnswers<R extends RequestType>(
+    types: R | readonly R[],
+    handler: NoInfer<
+      IfStateful<
+        State,
+        (answers: Answers<R>, cx: StateCx<State, Resources>) => unknown,
+        "only a stateful service gets answers"
+      >
+    >,
+    options: NoInfer<HandlerOptions<Answers<R>, Resources>> = {},
+  ): this {
+    this.plan.addAnswers([types].flat() as RequestType[], untyped(handler, options));
     return this;
   }
 

@@ -1,20 +1,19 @@
-// The state of a key: its first value, its versions, and whether a handler has changed it.
+// The state of a key and its entries: their versions, and whether a handler has changed the state.
 
 import { isDeepStrictEqual } from "node:util";
 import { DataError } from "./errors.js";
 import { type Json, copy, stringify } from "./json.js";
 import type { StoredState } from "./protocol.js";
-import { type Output, type Schema, decode, encodeOutput } from "./schema.js";
+import { type Output, type Schema, decode, encodeOutput, prove } from "./schema.js";
 import {
   type UnknownField,
   addUnknown,
   findKeepable,
   findUnknown,
   hasSameFields,
-  textOf,
 } from "./unknown-fields.js";
 
-const STATE_BYTES_MAX = 256 * 1024;
+const VALUE_BYTES_MAX = 256 * 1024;
 
 /**
  * Always `never`. TypeScript checks `() => ({ status: "new" })` before it knows the schema, and would widen
@@ -42,7 +41,7 @@ export interface StateOptions<S extends Schema = Schema> {
   upgrade?: (version: number, json: unknown) => NoInfer<Output<S>>;
 }
 
-/** The state of a key for one handler call. */
+/** A state or an entry for one handler call. */
 export interface Loaded<State = unknown> {
   /** The call's own copy of the value. */
   readonly state: State;
@@ -52,59 +51,106 @@ export interface Loaded<State = unknown> {
   readonly unknown: readonly UnknownField[];
 }
 
-export class StateCodec<State = unknown> {
+/** The state after a call. */
+export interface StateChange {
+  /** The JSON to store, or `undefined` if nothing has changed. */
+  readonly json: Json | undefined;
+  /** The state for the next call, if the check of the new state has decoded it anyway. */
+  readonly next: Loaded | undefined;
+}
+
+interface CodecOptions {
+  /** Begins the paths in errors. */
+  readonly subject: "state" | "entry";
+  readonly schema: Schema;
+  readonly version: number | undefined;
+  readonly upgrade: ((version: number, json: unknown) => unknown) | undefined;
+}
+
+/** Decodes and encodes a stored value that has versions. */
+export class Codec<Value = unknown> {
   readonly version: number;
 
-  constructor(private readonly options: StateOptions) {
+  constructor(protected readonly options: CodecOptions) {
     this.version = options.version ?? 1;
   }
 
-  /** Decodes the stored state, or else the initial one. */
-  load(stored: StoredState | undefined): Loaded<State> {
-    const { state: schema, initial, upgrade } = this.options;
-    const { version, value } =
-      stored?.value === undefined
-        ? { version: this.version, value: encodeOutput(schema, initial(), "state") }
-        : { version: stored.version, value: stored.value };
+  decode(version: number, json: Json): Loaded<Value> {
+    const { subject, schema, upgrade } = this.options;
     if (version > this.version) {
       throw new DataError(
-        `the state has version ${version}, and this process knows only versions up to ${this.version}`,
+        `the ${subject} has version ${version}, and this process knows only versions up to ${this.version}`,
       );
     }
-    const state = this.#read(version, value);
-    if (version === this.version && hasSameFields(value, state))
-      return { state, unchanged: value, unknown: [] };
+    const state = this.#read(version, json);
+    if (version === this.version && hasSameFields(json, state))
+      return { state, unchanged: json, unknown: [] };
 
-    const known = encodeOutput(schema, state, "state");
-    const [lost] = version < this.version && !upgrade ? findUnknown(schema, value, known) : [];
-    if (lost)
-      throw new DataError(`${textOf(lost.path)} would be lost, so the service needs \`upgrade\``);
-    const unknown = version === this.version ? findKeepable(schema, value, known) : [];
+    const known = encodeOutput(schema, state, subject);
+    const [lost] = version < this.version && !upgrade ? findUnknown(schema, json, known) : [];
+    if (lost) {
+      const owner = subject === "state" ? "service" : "map";
+      throw new DataError(
+        `${[subject, ...lost.path].join(".")} would be lost, so the ${owner} needs \`upgrade\``,
+      );
+    }
+    const unknown = version === this.version ? findKeepable(schema, json, known, subject) : [];
     // A default or `upgrade` may make up a value, such as an id, which the next call must see too.
-    const isRepeatable = isDeepStrictEqual(this.#read(version, value), state);
+    const isRepeatable = isDeepStrictEqual(this.#read(version, json), state);
     return { state, unchanged: isRepeatable ? known : undefined, unknown };
   }
 
-  /** The JSON to store, or `undefined` if nothing has changed. */
-  encodeChange(state: unknown, { unchanged, unknown }: Loaded): Json | undefined {
-    const json = encodeOutput(this.options.state, state, "state");
-    if (isDeepStrictEqual(json, unchanged)) return undefined;
+  /** The JSON to store for a value, with the unknown fields of the value that it replaces. */
+  encode(value: Value, unknown: readonly UnknownField[]): Json {
+    const { subject, schema } = this.options;
+    return this.complete(encodeOutput(schema, value, subject), unknown);
+  }
+
+  /** Adds the unknown fields to proven JSON, and checks its size. */
+  protected complete(json: Json, unknown: readonly UnknownField[]): Json {
+    const { subject, schema } = this.options;
     if (unknown.length > 0) {
       addUnknown(json, unknown);
       // The handler may have chosen a variant that forbids unknown fields.
-      decode(this.options.state, json, "state");
+      decode(schema, json, subject);
     }
     const nBytes = Buffer.byteLength(stringify(json));
-    if (nBytes > STATE_BYTES_MAX) {
-      throw new DataError(`the new state has ${nBytes} bytes; the limit is ${STATE_BYTES_MAX}`);
+    if (nBytes > VALUE_BYTES_MAX) {
+      throw new DataError(
+        `the new ${subject} has ${nBytes} bytes; the limit is ${VALUE_BYTES_MAX}`,
+      );
     }
     return json;
   }
 
-  #read(version: number, json: Json): State {
-    const { state: schema, upgrade } = this.options;
+  #read(version: number, json: Json): Value {
+    const { subject, schema, upgrade } = this.options;
     if (version < this.version && upgrade)
-      json = encodeOutput(schema, upgrade(version, copy(json)), "state");
-    return decode(schema, json, "state") as State;
+      json = encodeOutput(schema, upgrade(version, copy(json)), subject);
+    return decode(schema, json, subject) as Value;
+  }
+}
+
+export class StateCodec<State = unknown> extends Codec<State> {
+  readonly #initial: () => unknown;
+
+  constructor({ state, initial, version, upgrade }: StateOptions) {
+    super({ subject: "state", schema: state, version, upgrade });
+    this.#initial = initial;
+  }
+
+  /** Decodes the stored state, or else the initial one. */
+  load(stored: StoredState | undefined): Loaded<State> {
+    if (stored?.value !== undefined) return this.decode(stored.version, stored.value);
+    const { json, decoded } = prove(this.options.schema, this.#initial(), "state");
+    return { state: decoded as State, unchanged: json, unknown: [] };
+  }
+
+  encodeChange(state: unknown, { unchanged, unknown }: Loaded): StateChange {
+    const { json, decoded } = prove(this.options.schema, state, "state");
+    // Only the stored JSON shows which unknown fields have ended with their objects.
+    const next = unknown.length > 0 ? undefined : { state: decoded, unchanged: json, unknown };
+    const isChanged = !isDeepStrictEqual(json, unchanged);
+    return { json: isChanged ? this.complete(json, unknown) : undefined, next };
   }
 }

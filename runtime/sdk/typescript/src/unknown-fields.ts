@@ -1,4 +1,4 @@
-// The fields of a stored state that its schema does not read, and that the next change would lose.
+// The fields of a stored state or entry that its schema does not read, and that the next change would lose.
 //
 // Such a field has either been renamed, or a later release has added it. If a field of the schema has got its default,
 // that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
@@ -39,7 +39,13 @@ export function findUnknown(schema: Schema, stored: Json, known: Json): UnknownF
 }
 
 /** As {@link findUnknown}. Throws a `DataError` unless a handler may run and the fields can be written back. */
-export function findKeepable(schema: Schema, stored: Json, known: Json): UnknownField[] {
+export function findKeepable(
+  schema: Schema,
+  stored: Json,
+  known: Json,
+  subject: string,
+): UnknownField[] {
+  const textOf = (path: Path) => [subject, ...path].join(".");
   const unknown = findUnknown(schema, stored, known);
   if (unknown.length === 0) return unknown;
   const [missing] = fieldsNotIn(known, stored, []);
@@ -66,10 +72,6 @@ export function addUnknown(json: Json, unknown: readonly UnknownField[]): void {
     if (isRecord(at(json, path.slice(0, -1))) && at(json, path) === undefined)
       put(json, path, value);
   }
-}
-
-export function textOf(path: Path): string {
-  return ["state", ...path].join(".");
 }
 
 /** The outermost fields of one value that another value lacks. */

@@ -12,11 +12,11 @@ import manifest from "../package.json" with { type: "json" };
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
 import { Add, Noted, until } from "./support.mts";
 
-const idle = () => service("counter").on(Add, () => {});
+const idle = () => service("counter").on(Add.withoutReply(), () => {});
 
 /** A service whose handler waits for its signal, and records the reason. */
 function waiting(reasons: string[], timeout = 60_000) {
-  return service("counter", { timeout }).on(Add, async (_, { signal }) => {
+  return service("counter", { timeout }).on(Add.withoutReply(), async (_, { signal }) => {
     reasons.push("started");
     await once(signal, "abort");
     reasons.push(signal.reason.name);
@@ -195,7 +195,7 @@ suite("faults", { concurrency: true }, () => {
     const node = await ScriptedNode.listen(t);
     const leaked = Promise.withResolvers<Cx>();
     node.grant(add("a", 1));
-    node.start(service("counter").on(Add, (_, cx) => leaked.resolve(cx)));
+    node.start(service("counter").on(Add.withoutReply(), (_, cx) => leaked.resolve(cx)));
     (await leaked.promise).emit(Noted, "late");
     assert.match(node.logger.text, /is an await missing/);
   });
@@ -215,7 +215,7 @@ suite("faults", { concurrency: true }, () => {
         await once(signal, "abort");
         steps.push("task ends");
       })
-      .on(Add, async () => {
+      .on(Add.withoutReply(), async () => {
         void instance.stop();
         await until(() => node.requests.some(({ body }) => body.state === "draining"));
         steps.push("handled");
@@ -273,7 +273,7 @@ suite("faults", { concurrency: true }, () => {
   test("a resource that keeps failing escalates", async (t) => {
     const counter = service("counter", { escalateAfter: 1 })
       .resource("pool", () => assert.fail())
-      .on(Add, () => {});
+      .on(Add.withoutReply(), () => {});
     await assert.rejects(
       (await ScriptedNode.listen(t)).start(counter).whenReady(),
       /pool of counter keeps failing/,

@@ -24,7 +24,7 @@ const adds = (key: string, ...amounts: number[]) => amounts.map((by) => ({ key, 
 test("only a handler that succeeds changes the state, also within a run", async () => {
   const Own = Add.in("lists");
   const lists = service("lists", { state: z.array(z.number()), initial: () => [] }).on(
-    Own,
+    Own.withoutReply(),
     ({ by }, cx) => {
       cx.state.push(by === 60 ? NaN : by);
       if (by === 20) cx.deleteState();
@@ -67,7 +67,7 @@ test("an ask gets its own reply, or learns why there is none", async () => {
 });
 
 test("timers, delays and the expiry follow the clock of the node", async () => {
-  const [Own, Note] = [Add.in("timed"), Noted.in("timed-notes")];
+  const [Own, Note] = [Add.in("timed").withoutReply(), Noted.in("timed-notes")];
   const timed = service("timed", COUNT)
     .on(Own, (_, cx) => {
       cx.state = cx.now().getTime();
@@ -103,7 +103,7 @@ test("a new version upgrades the state, to a date and a large integer", async ()
     initial: () => ({ sum: 0n, at: new Date(0) }),
     version: 2,
     upgrade: (version, json) => ({ sum: z.coerce.bigint().parse(json), at: new Date(version) }),
-  }).on(Own, (_, cx) => {
+  }).on(Own.withoutReply(), (_, cx) => {
     cx.state.sum += 2n ** 60n;
   });
   await node.start(next);
@@ -112,7 +112,7 @@ test("a new version upgrades the state, to a date and a large integer", async ()
 });
 
 test("bytes are published as they are, and a schema reads JSON of any content type", async () => {
-  const Own = Add.in("bytes");
+  const Own = Add.in("bytes").withoutReply();
   const seen: unknown[] = [];
   await node.start(
     service("bytes")
@@ -185,7 +185,7 @@ test("a hook sees each attempt, and a reaction follows the last one", async () =
 });
 
 test("an emit that is too large fails its attempt", async () => {
-  const Own = Add.in("large");
+  const Own = Add.in("large").withoutReply();
   await node.start(
     service("large", { retry: { attempts: 1 } }).on(Own, ({ by }, cx) =>
       cx.emit(Noted, "x".repeat(by)),
@@ -220,7 +220,11 @@ test("each process of a broadcast service has all events when it is ready", asyn
 });
 
 test("limits hold for the group and for each tenant", async () => {
-  const [Own, running, gate] = [Add.in("limited"), [] as string[], Promise.withResolvers<void>()];
+  const [Own, running, gate] = [
+    Add.in("limited").withoutReply(),
+    [] as string[],
+    Promise.withResolvers<void>(),
+  ];
   const limits = {
     limit: { concurrency: 2, perSecond: 1_000 },
     limitPerKeyPrefix: { separator: ":", concurrency: 1 },
@@ -238,7 +242,11 @@ test("limits hold for the group and for each tenant", async () => {
 });
 
 test("a trace continues through a publish and an emit", async () => {
-  const [Own, Note, spans] = [Add.in("traced"), Noted.in("traced"), new InMemorySpanExporter()];
+  const [Own, Note, spans] = [
+    Add.in("traced").withoutReply(),
+    Noted.in("traced"),
+    new InMemorySpanExporter(),
+  ];
   await node.start(
     service("traced")
       .on(Own, (_, cx) => cx.emit(Note, "a"))
@@ -276,6 +284,6 @@ test("a refused schema does not leave its previous version in force", async () =
 
 test("a missing binary and a refused plan say what is wrong", async () => {
   await assert.rejects(testNode({ binary: "/no/tidings" }), /TIDINGS_BIN/);
-  await assert.rejects(node.start(service("No Name").on(Add, () => {})), { status: 400 });
+  await assert.rejects(node.start(service("No Name").on(Add, () => 0)), { status: 400 });
   assert.doesNotMatch(logger.text, /not registered|ended early/);
 });

@@ -20,6 +20,7 @@ test("the code of the first page compiles and works", async (t) => {
   const run = (file: string) => execute(process.execPath, [file], { cwd, env, signal: t.signal });
 
   const [mailer, web, tests] = [run("mailer.mjs"), run("web.mjs"), run("ordering.test.mjs")];
+  const checkout = run("checkout.test.mjs");
   const mailed = once(mailer.child.stdout!, "data");
   const port = /port: (\d+)/.exec(String(await once(web.child.stdout!, "data")))![1];
   await until(async () => (await fetch(`http://127.0.0.1:${port}/readyz`)).ok);
@@ -29,5 +30,6 @@ test("the code of the first page compiles and works", async (t) => {
   for (const { child } of [mailer, web]) child.kill("SIGTERM");
   await Promise.all([mailer, web]);
   assert.match((await tests).stdout, /pass 2/);
+  assert.match((await checkout).stdout, /pass 2/);
   assert.match(readFileSync(`${cwd}/audit.log`, "utf8"), /order.placed.v1 7/);
 });

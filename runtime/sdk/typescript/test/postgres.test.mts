@@ -12,11 +12,13 @@ import {
   Fatal,
   Skip,
   type StatelessOptions,
+  type Ticket,
   event,
+  isTicket,
   postgres,
   service,
 } from "tidings";
-import { type TestNode, type TestNodeOptions, testNode } from "tidings/testing";
+import { type TestNode, type TestNodeOptions, testNode, testTicket } from "tidings/testing";
 import { z } from "zod";
 import { serve } from "./databases.mts";
 import {
@@ -123,6 +125,27 @@ test("through PgBouncer, a repeat changes nothing, and two sources may share an 
   });
 });
 
+test("a repeat defers its request again, and replies to its tickets again", async (t) => {
+  const data = z.custom<Ticket<number>>(isTicket);
+  const Passed = event({ topic: "passed", type: "passed.v1", key: null, data });
+  const deferring = ledger()
+    .on(Job, (_, cx) => {
+      const ticket = cx.ticket("1h");
+      cx.emit(Passed, ticket);
+      return ticket;
+    })
+    .on(Passed, async (ticket, cx) => {
+      await note(cx.db, "replied");
+      cx.replyTo(ticket, 7);
+    });
+  // The first outcome of each event is discarded, so both acks come from the inbox.
+  const node = await start(t, [deferring], { repeatEveryEvent: true });
+  assert.equal(await node.ask(deferring, Job, ""), 7);
+  await node.publish(Passed, testTicket());
+  assert.match((await node.deadLetters())[0]!.message, /is not a ticket/);
+  assert.deepEqual(await effects(), ["replied"]);
+});
+
 slowTest(
   "a kill between commit and ack doubles nothing, and loses neither event nor reply",
   async (t) => {
@@ -158,7 +181,7 @@ slowTest("a handler waits for the late commit or the rollback of an earlier atte
 });
 
 test("the outbox keeps the bytes of a payload and of its key", async (t) => {
-  const copying = ledger().on(Job, (_, cx) => {
+  const copying = ledger().on(Job.withoutReply(), (_, cx) => {
     for (const key of [cx.key, "other"])
       cx.emitRaw("copies", { type: "copy.v1", key, data: Buffer.from([0, 255]) });
   });
@@ -205,7 +228,7 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
     await noteAndEmit(name, cx);
     await cases[name]![0](cx);
   };
-  const node = await start(t, [ledger().on(Job, handle)]);
+  const node = await start(t, [ledger().on(Job.withoutReply(), handle)]);
   await node.publishAll(Job, Object.keys(cases));
   const dead = await node.deadLetters();
   for (const [name, [, error = /^$/]] of Object.entries(cases))
@@ -224,7 +247,9 @@ test("after a timeout or a lost lease, a handler holds no lock and cannot write"
     await mayEnd[call - 1]?.promise;
   };
   const node = await start(t, [
-    ledger({ timeout: "10m" }).on(Add, stubborn, { timeout: 300 }).on(Job, stubborn),
+    ledger({ timeout: "10m" })
+      .on(Add.withoutReply(), stubborn, { timeout: 300 })
+      .on(Job.withoutReply(), stubborn),
   ]);
   const isLocked = async () => (await locks("relation = 'effects'::regclass")).length > 0;
   await node.publish(Add, { key: "b", by: 1 });
@@ -265,7 +290,7 @@ test("a statement behind a migration ends soon after its handler, whatever the s
 slowTest(
   "a slow statement is the fault of its handler, and a wait for the pool is not",
   async (t) => {
-    const slow = ledger({ timeout: 200 }).on(Job, (_, cx) => {
+    const slow = ledger({ timeout: 200 }).on(Job.withoutReply(), (_, cx) => {
       cx.db.query("select pg_sleep(60)").catch(() => {});
     });
     const node = await start(t, [slow]);

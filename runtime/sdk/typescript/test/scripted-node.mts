@@ -67,6 +67,11 @@ export class ScriptedNode {
     this.#leases.push(events.map(complete));
   }
 
+  /** Gives each event a run of its own, so that no slow event gives another one back. */
+  grantApart(...events: object[]): void {
+    this.grant(...events.map((event, run) => ({ ...event, run })));
+  }
+
   /** Waits until each granted event has an outcome, and returns their names. */
   async settled(): Promise<string[]> {
     await until(() => this.outcomes.filter(Boolean).length === this.#nEvents);

@@ -2,7 +2,23 @@
 
 import { type } from "arktype";
 import pg from "pg";
-import { Client, type Cx, type DataOf, event, postgres, run, service } from "tidings";
+import {
+  type Answers,
+  Client,
+  type Cx,
+  type DataOf,
+  type HasTicket,
+  type ReplyOf,
+  type StateCx,
+  type Ticket,
+  event,
+  isTicket,
+  map,
+  postgres,
+  run,
+  service,
+} from "tidings";
+import { testAnswers, testCx } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
 import { Add, COUNT, Noted } from "./support.mts";
@@ -18,6 +34,9 @@ event({ ...names, data, key: ({ n }) => n.toFixed() });
 event({ ...names, data: v.object({ id: v.number() }), key: "id" });
 event({ ...names, data: type({ id: "string" }), key: "id" });
 event({ ...names, data: z.object({ id: z.coerce.bigint() }), key: "id" });
+event({ ...names, data, key: ["id", "n"] });
+// @ts-expect-error: a field of the key may be missing.
+event({ ...names, data, key: ["id", "note"] });
 // @ts-expect-error: the key is misspelled.
 event({ ...names, data, key: "di" });
 // @ts-expect-error: the key may be missing.
@@ -28,7 +47,13 @@ event({ ...names, data });
 const plain = service("plain");
 plain.on(Parsed, ({ n }) => n satisfies number);
 plain.on(Add, async ({ by }) => by);
+plain.on(Add.withoutReply(), async () => {});
+// @ts-expect-error: the reply is missing.
 plain.on(Add, async () => {});
+// @ts-expect-error: the reply is missing.
+plain.on(Add, () => {});
+// @ts-expect-error: the reply is missing, although a coercion would take anything.
+plain.on(event({ ...names, data, key: null, reply: z.coerce.bigint() }), () => {});
 // @ts-expect-error: the event has no such field.
 plain.on(Parsed, (parsed) => parsed.m);
 // @ts-expect-error: the reply is a number.
@@ -92,9 +117,83 @@ stored.task("poll", async (cx) => cx.db);
 // @ts-expect-error: the service has no database.
 plain.on(Noted, (_, cx) => cx.db);
 
+type Order = ReplyOf<typeof Pay>;
+const OrderTicket = z.custom<Ticket<Order>>(isTicket);
+const Passed = event({ ...names, key: null, data: z.object({ ticket: OrderTicket }) });
+const defer = (_: unknown, cx: StateCx<Order> & HasTicket<Order>) => cx.ticket("1m");
+orders.on(Pay, defer);
+defer(null, testCx<Order>());
+orders.on(Pay, async ({ n }, cx) => (n > 0 ? cx.ticket("1m", { groups: [plain, "b"] }) : cx.state));
+plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, { status: "paid", lines: [] }));
+plain.onBatch(Add, (items) => items.forEach((item) => item.reply(item.ticket("1m"))));
+v.parse(v.object({ t: v.custom<Ticket<number>>(isTicket) }), null).t satisfies Ticket<number>;
+type({ t: type("string").narrow(isTicket<number>) }).assert(null).t satisfies Ticket<number>;
+// @ts-expect-error: the ticket takes an order.
+plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, 1));
+// @ts-expect-error: this ticket takes a number.
+plain.on(Add, (_, cx) => (cx.emit(Passed, { ticket: cx.ticket("1m") }), 1));
+// @ts-expect-error: a string is no ticket.
+plain.on(Noted, (note, cx) => cx.replyTo(note, 1));
+// @ts-expect-error: the event is no request.
+plain.on(Noted, (_, cx) => cx.ticket("1m"));
+
+const Book = event({ topic: "t", type: "book.v1", key: null, data, reply: z.string() });
+orders.on(Noted, (key, cx) =>
+  cx.ask("a", Add, { key, by: 1 }, "1m").andAll(plain, Book, [{ id: key, n: "1" }]),
+);
+orders.onAnswers([Add, Book], async (answers, cx) => {
+  for (const answer of await answers.all()) {
+    if (answer.type === Book.type) answer.request.n satisfies number;
+    else if (answer.outcome === "replied") answer.reply satisfies number;
+    else if (answer.outcome === "dead_letter") answer.error satisfies string;
+  }
+  (await answers.of(Book))[0]?.reply satisfies string | undefined;
+  cx.replyTo(await answers.context(OrderTicket), cx.state);
+  // @ts-expect-error: the handler does not list this type.
+  await answers.of(Pay);
+  // @ts-expect-error: the reply may be missing.
+  (await answers.of(Add))[0]!.reply.toFixed();
+});
+const added = (_: Answers<typeof Add>) => {};
+orders.onAnswers(Add, added, { onDeadLetter: added });
+added(testAnswers(Add, [{ request: { key: "a", by: 1 }, reply: 1 }]));
+// @ts-expect-error: the reply is a number.
+testAnswers(Add, [{ request: { key: "a", by: 1 }, reply: "1" }]);
+// @ts-expect-error: the handler takes other answers.
+orders.onAnswers(Book, added);
+// @ts-expect-error: the type declares no reply.
+orders.on(Noted, (note, cx) => cx.ask("a", Noted, note, "1m"));
+// @ts-expect-error: a field is missing.
+orders.on(Noted, (key, cx) => cx.askAll("a", Add, [{ key }], "1m"));
+// @ts-expect-error: the service has no state.
+plain.on(Noted, (key, cx) => cx.ask("a", Add, { key, by: 1 }, "1m"));
+// @ts-expect-error: the service has no state.
+plain.onAnswers(Add, () => {});
+
+const ByTime = map("by-time", { name: ["integer", "string"], value: Order });
+const Counts = map("counts", { value: z.int() });
+orders.on(Noted, async (note, cx) => {
+  const byTime = cx.map(ByTime);
+  byTime.set([1, note], { status: "new", lines: [] });
+  (await byTime.range({ prefix: [1], to: [1, "b"] }))[0]?.[0][0] satisfies number | undefined;
+  (await cx.map(Counts).range({ prefix: note }))[0] satisfies [string, number] | undefined;
+  // @ts-expect-error: the name has two parts.
+  byTime.delete([1]);
+  // @ts-expect-error: the first part is a number.
+  await byTime.range({ prefix: [note] });
+  // @ts-expect-error: the value is a number.
+  cx.map(Counts).set(note, note);
+});
+// @ts-expect-error: the service has no state.
+plain.on(Noted, (_, cx) => cx.map(Counts));
+
 const client = new Client({ logger: console });
 (await client.ask(orders, Add, { key: "a", by: 1 })) satisfies number;
 (await client.state(orders, "7"))?.status satisfies "new" | "paid" | undefined;
+(await client.map(orders, ["a", 7], Counts).snapshot()).state?.lines satisfies string[] | undefined;
+for await (const [, order] of client.states(orders)) order?.lines satisfies string[] | undefined;
+// @ts-expect-error: a client only reads.
+client.map(orders, "7", Counts).set("a", 1);
 // @ts-expect-error: publishers give the input of the schema.
 await client.publish(Parsed, { id: "a", n: 1 });
 // @ts-expect-error: the type declares no reply.

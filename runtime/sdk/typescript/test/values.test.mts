@@ -3,11 +3,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type } from "arktype";
-import { type Json, type Schema, event, service } from "tidings";
+import { type Json, type Schema, event, joinKey, service, splitKey } from "tidings";
 import { testCx } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
 import { describe } from "../dist/errors.js";
+import { encodeEvent } from "../dist/event.js";
 import { encodeInput } from "../dist/input.js";
 import { parse, stringify, toJson } from "../dist/json.js";
 import { jsonSchemaOf } from "../dist/json-schema.js";
@@ -170,10 +171,10 @@ for (const [library, state] of Object.entries(OPTIONAL_NOTES)) {
   test(`${library} keeps a field of a later release, also beside an absent optional field`, () => {
     const codec = new StateCodec({ state, initial: () => ({ n: 0 }) });
     const loaded = codec.load({ version: 1, value: { n: 1, note: "", tier: 2n ** 60n } });
-    assert.equal(codec.encodeChange(loaded.state, loaded), undefined);
-    assert.deepEqual(codec.encodeChange({ n: 2 }, loaded), { n: 2, tier: 2n ** 60n });
+    assert.equal(codec.encodeChange(loaded.state, loaded).json, undefined);
+    assert.deepEqual(codec.encodeChange({ n: 2 }, loaded).json, { n: 2, tier: 2n ** 60n });
     const sparse = codec.load({ version: 1, value: { n: 1, tier: "gold" } });
-    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse), { n: 2, tier: "gold" });
+    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse).json, { n: 2, tier: "gold" });
   });
 }
 
@@ -198,7 +199,7 @@ test("a state that was only read is stored only if a value was made up", () => {
       const state = z.object({ n: z.int(), label });
       const codec = new StateCodec({ state, initial: () => ({ n: 0 }), version });
       const loaded = codec.load({ version: 1, value: { n: 1 } });
-      return codec.encodeChange(loaded.state, loaded) !== undefined;
+      return codec.encodeChange(loaded.state, loaded).json !== undefined;
     };
     assert.equal(isStored(z.string().default("")), false);
     assert.equal(isStored(z.string().default(() => crypto.randomUUID())), true);
@@ -247,6 +248,16 @@ test("a JSON Schema names the key, and is no stricter than its source", () => {
   assert.equal(jsonSchemaOf(event({ ...names, data, jsonSchema: false })), undefined);
 });
 
+test("a key of several fields is joined without ambiguity, and its schema names them", () => {
+  const data = z.object({ seller: z.string(), order: z.int() });
+  const Sold = event({ topic: "t", type: "t.v1", key: ["seller", "order"], data });
+  const { key } = encodeEvent(Sold, { seller: "a/b%2F", order: 7 }, {});
+  assert.equal(key, "a%2Fb%252F/7");
+  assert.deepEqual(splitKey(key), ["a/b%2F", "7"]);
+  assert.deepEqual((jsonSchemaOf(Sold) as Record<string, unknown>)["x-key"], ["/seller", "/order"]);
+  assert.throws(() => joinKey(["a", 0.5]), /a string or an integer/);
+});
+
 test("durations have units", () => {
   assert.deepEqual(["1.1s", "1h 30m", "250ms", 0.2].map(millis), [1_100, 5_400_000, 250, 1]);
   for (const wrong of ["10", "1y", "-1s", "", NaN, Infinity, -1])
@@ -259,7 +270,7 @@ test("the text of an error has each cause once", () => {
 });
 
 test("a plan that contradicts itself is refused", () => {
-  const handle = () => {};
+  const handle = () => 0;
   assert.throws(() => service("a").on(Add, handle).on(Add, handle), /two handlers/);
   assert.throws(() => service("a").onAny("*", handle).onAny("b.*", handle), /would never run/);
   assert.throws(() => service("a", { ignore: [Add.type] }).on(Add, handle), /handled and ignored/);

@@ -2,21 +2,20 @@
 
 import { Call, type CallHost, RELEASE, type Work, failed, outcomeOf } from "../call.js";
 import { Unavailable, describe } from "../errors.js";
-import { type Json, parse, stringify } from "../json.js";
 import type { Handler } from "../plan.js";
 import type { Postgres } from "../postgres.js";
 import type { LeasedEvent, Outcome } from "../protocol.js";
 import type { Registry } from "../registry.js";
 import { monotonicMs } from "../time.js";
 import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
-import { type Row, checkSize, toRows } from "./outbox.js";
+import { type Row, toRows } from "./outbox.js";
+import { fromColumn, toColumn } from "./replies.js";
 import * as sqlstate from "./sqlstate.js";
 import { type InboxRow, Transaction } from "./transaction.js";
 
 const CONFLICTS_MAX = 5;
 /** After a restart of the server, each idle connection of the pool may fail once. */
 const STALE_CONNECTIONS_MAX = 32;
-const REPLY_BYTES_MAX = 64 * 1024;
 /** The least time that the pool and the server get before the handler starts. */
 const PATIENCE_MS_MIN = 1_000;
 /** The timeouts of the server are this much longer than the timeout of the handler. */
@@ -163,22 +162,27 @@ export class InboxCall implements Work {
     return outcomes;
   }
 
-  /** Acknowledges the events that have been handled before. */
+  /** Acknowledges the events that have been handled before, with what their handlers have said about requests. */
   async #claim(transaction: Transaction): Promise<void> {
     const events = this.#openEvents();
     const claimed = await transaction.claim(events.map((event) => this.#keyOf(event)));
+    const handled = new Map<LeasedEvent, InboxKey>();
     for (const event of events) {
       const key = this.#keyOf(event);
-      const ack: Outcome = { outcome: "ack" };
       if (!claimed.has(identity(key))) {
-        const reply = event.wants_reply && (await transaction.read(key))?.reply;
-        if (reply) ack.reply = parse(reply) as Json;
-        this.#outcomes.set(event, ack);
+        handled.set(event, key);
       } else if (event.given_up) {
         // The last attempt may have committed after all, and then there is nothing to undo.
         const own = { ...key, consumer_group: this.host.group };
-        if (await transaction.isHandled(own)) this.#outcomes.set(event, ack);
+        if (await transaction.isHandled(own)) handled.set(event, own);
       }
+    }
+    const rows = await transaction.read([...handled.values()]);
+    for (const [event, key] of handled) {
+      const { ticket_replies, ...own } = fromColumn(rows.get(identity(key)));
+      const ack: Outcome = { outcome: "ack", ...(event.wants_reply && !event.given_up && own) };
+      if (ticket_replies) ack.ticket_replies = ticket_replies;
+      this.#outcomes.set(event, ack);
     }
   }
 
@@ -205,11 +209,8 @@ export class InboxCall implements Work {
     for (const [event, { emit = [], ...outcome }] of outcomes) {
       try {
         emitted.push(toRows(complete(emit, event, host.plan, host.now())));
-        if (outcome.reply !== undefined) {
-          const reply = stringify(outcome.reply);
-          checkSize("the reply", Buffer.byteLength(reply), REPLY_BYTES_MAX);
-          replies.push({ ...this.#keyOf(event), reply });
-        }
+        const reply = toColumn(outcome);
+        if (reply !== undefined) replies.push({ ...this.#keyOf(event), reply });
         outcomes.set(event, outcome);
       } catch (error) {
         const reason = `a node would refuse the result of the handler: ${describe(error)}`;

@@ -22,7 +22,7 @@ const NO_TRANSACTION =
 const EVENTS_BYTES_MAX = 1024 * 1024;
 const HEADERS_BYTES_MAX = 16 * 1024;
 const KEY_BYTES_MAX = 1024;
-const TOPIC_BYTES_MAX = 128;
+const NAME_BYTES_MAX = 128;
 const EVENT_FIXED_BYTES = 28;
 const HEADER_FIXED_BYTES = 4;
 
@@ -64,10 +64,15 @@ export function checkSize(subject: string, nBytes: number, nBytesMax: number): v
     throw new DataError(`${nBytes} bytes of ${subject} exceed ${nBytesMax} bytes`);
 }
 
+export function checkName(kind: "topic" | "group", name: string): void {
+  if (!/^[a-z0-9_-]+(\.[a-z0-9_-]+)*$/.test(name))
+    throw new DataError(`the ${kind} "${name}" may have only a-z, 0-9, _, - and single dots`);
+  checkSize(`the ${kind}`, name.length, NAME_BYTES_MAX);
+}
+
 /** Returns the size of the event in the log, without its data. */
 function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEvent): number {
-  if (!/^[a-z0-9_-]+(\.[a-z0-9_-]+)*$/.test(topic))
-    throw new DataError(`the topic "${topic}" may have only a-z, 0-9, _, - and single dots`);
+  checkName("topic", topic);
   for (const [name, word] of Object.entries({ id, type })) {
     if (!/^[!-~]{1,255}$/.test(word))
       throw new DataError(`the ${name} "${word}" must have 1 to 255 visible ASCII characters`);
@@ -78,7 +83,6 @@ function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEven
   if (!texts.every((text) => typeof text === "string" && text.isWellFormed()))
     throw new DataError("each header must be a well-formed string");
   const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + Buffer.byteLength(texts.join(""));
-  checkSize("the topic", topic.length, TOPIC_BYTES_MAX);
   checkSize("the key", Buffer.byteLength(key), KEY_BYTES_MAX);
   checkSize("the headers", nHeaderBytes, HEADERS_BYTES_MAX);
   return EVENT_FIXED_BYTES + Buffer.byteLength(id + type + key) + nHeaderBytes;

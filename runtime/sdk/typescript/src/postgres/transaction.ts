@@ -73,8 +73,10 @@ export class Transaction {
     return claimed.size === 0;
   }
 
-  async read(key: InboxKey): Promise<InboxRow | undefined> {
-    return (await this.#query<InboxRow>(READ, [key]))[0];
+  /** The column `reply` of these rows, by their identities. */
+  async read(keys: InboxKey[]): Promise<Map<string, string | null>> {
+    const rows = keys.length > 0 ? await this.#query<InboxRow>(READ, keys) : [];
+    return new Map(rows.map((row) => [identity(row), row.reply]));
   }
 
   /** Proves that the handler has left the transaction alive. An error is its fault. */

@@ -3,8 +3,14 @@
 import type { HasDb, StateCx } from "../cx.js";
 import { Delivery, type Host } from "../delivery.js";
 import { type DataOf, type EventType, newEventId } from "../event.js";
+import type { Json } from "../json.js";
 import { defaultLogger } from "../log.js";
 import { dataOf } from "../payload.js";
+import type { NewEvent } from "../protocol.js";
+import { Row } from "../row.js";
+import type { Ticket, TicketOptions } from "../ticket.js";
+import type { Duration } from "../time.js";
+import { NO_STORE, testTicket } from "./answers.js";
 
 type Settable =
   | "state"
@@ -29,11 +35,29 @@ export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
   db?: Db;
 }
 
-/** A context that shows the effects of its handler. */
+/** An ask that a handler has made. */
+export interface TestAsk {
+  timeoutMs: number;
+  context: Json | undefined;
+  requests: { group: string; type: string; key: string | undefined; data: Json }[];
+}
+
+/**
+ * A context that shows the effects of its handler. Its maps are in memory: fill them with `cx.map` before the call,
+ * and read them in the same way afterwards.
+ */
 export interface TestCx<State, Resources, Db = unknown>
   extends StateCx<State, Resources>, HasDb<Db> {
   /** The emitted events of a type, as their handlers would get them. */
   emitted<E extends EventType>(type: E): DataOf<E>[];
+  /** The requests of a type in all asks, as their handlers would get them. */
+  asked<E extends EventType>(type: E): DataOf<E>[];
+  readonly asks: TestAsk[];
+  ticket<Reply>(within: Duration, options?: TicketOptions): Ticket<Reply>;
+  /** The tickets that the handler has made. */
+  readonly tickets: { ticket: string; withinMs: number; groups: string[] }[];
+  /** The JSON of the first reply to a ticket, or `undefined` if there is none. */
+  repliedTo(ticket: Ticket<never>): Json | undefined;
   /** The delay of each set timer in milliseconds, and `null` for each cancelled one. */
   readonly timers: Record<string, number | null>;
   /** The delay of the expiry, `null` if it was cancelled, and `undefined` if it is unchanged. */
@@ -42,12 +66,32 @@ export interface TestCx<State, Resources, Db = unknown>
 }
 
 class TestDelivery extends Delivery implements TestCx<unknown, {}> {
-  emitted<E extends EventType>({ topic, type, data }: E): DataOf<E>[] {
-    const events =
-      this.effects.emit?.filter((event) => event.topic === topic && event.type === type) ?? [];
-    return events.map((event) => dataOf({ data: null, ...event }, data) as DataOf<E>);
+  emitted<E extends EventType>(type: E): DataOf<E>[] {
+    return dataOfType(this.effects.emit ?? [], type);
   }
 
+  asked<E extends EventType>(type: E): DataOf<E>[] {
+    return dataOfType(this.effects.asks?.flatMap((ask) => ask.requests) ?? [], type);
+  }
+
+  repliedTo(ticket: string): Json | undefined {
+    return this.effects.ticket_replies?.find((reply) => reply.ticket === ticket)?.reply;
+  }
+
+  get asks() {
+    return (this.effects.asks ?? []).map(({ timeout_ms, context, requests }) => ({
+      timeoutMs: timeout_ms,
+      context,
+      requests: requests.map(({ group, type, key, data = null }) => ({ group, type, key, data })),
+    }));
+  }
+  get tickets() {
+    return Array.from(this.deferrals ?? [], ([ticket, { within_ms, groups }]) => ({
+      ticket,
+      withinMs: within_ms,
+      groups,
+    }));
+  }
   get timers() {
     return this.effects.timers ?? {};
   }
@@ -57,6 +101,15 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   get isStateDeleted() {
     return this.effects.delete_state ?? false;
   }
+}
+
+function dataOfType<E extends EventType>(
+  events: NewEvent[],
+  { topic, type, data }: E,
+): DataOf<E>[] {
+  return events
+    .filter((event) => event.topic === topic && event.type === type)
+    .map((event) => dataOf({ data: null, ...event }, data) as DataOf<E>);
 }
 
 /**
@@ -82,9 +135,19 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     logger: defaultLogger(),
     now: () => new Date(now),
     hasTimer: () => true,
+    handlerOfAnswers: () => host,
     offerSchema: () => {},
+    read: NO_STORE.read,
+    warn: (text) => host.logger.warn({}, text),
   };
-  const call = { signal, db: options.db, nEvents: 1, hasReturned: false, replySchema: undefined };
+  const call = {
+    signal,
+    timeoutMs: 0,
+    db: options.db,
+    nEvents: 1,
+    hasReturned: false,
+    replySchema: undefined,
+  };
   const cx = new TestDelivery(host, call, {
     id: options.eventId ?? newEventId(),
     type: options.eventType ?? "test.v1",
@@ -97,7 +160,10 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     time: now.toISOString(),
     data: null,
     run: 0,
+    ticket: testTicket(),
+    asked_ms: now.getTime(),
   });
+  cx.row = new Row(undefined);
   cx.state = options.state;
   return cx as unknown as TestCx<State, Resources, Db>;
 }

@@ -1,10 +1,10 @@
 // A real node for one test, with services and a clock that the test moves.
 
-import { Client, type HasState } from "../client.js";
+import { Client } from "../client.js";
 import { RequestError } from "../errors.js";
 import type { DataOf, EventType } from "../event.js";
 import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
-import { type Json, stringify } from "../json.js";
+import { stringify } from "../json.js";
 import { type Logger, defaultLogger } from "../log.js";
 import { dataOf, isTombstone } from "../payload.js";
 import { type StoredEvent, route } from "../protocol.js";
@@ -74,7 +74,7 @@ export class TestNode extends Client implements AsyncDisposable {
     throw new Error(`the services are not ready after ${START_MS} ms; their log says why`);
   }
 
-  /** Moves the clock, and handles each timer, scheduled event and retry on the way. Returns the new time. */
+  /** Moves the clock, and handles each timer, deadline, scheduled event and retry on the way. Returns the new time. */
   async advance(duration: Duration): Promise<Date> {
     const body = stringify({ ms: millis(duration) });
     const request = { method: "POST", path: "/v1/test/advance", body } as const;
@@ -113,15 +113,6 @@ export class TestNode extends Client implements AsyncDisposable {
     return (await this.#get<{ dead_letters: DeadLetter[] }>(path)).dead_letters;
   }
 
-  override async state<State = Json>(
-    service: string | HasState<State>,
-    key: string,
-    options?: Parameters<Client["state"]>[2],
-  ): Promise<State | undefined> {
-    await this.settle();
-    return super.state(service, key, options);
-  }
-
   /** Stops the services and the node, which deletes its data. */
   async stop(): Promise<void> {
     await Promise.all(this.#instances.map((instance) => instance.stop()));
@@ -131,6 +122,10 @@ export class TestNode extends Client implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
+  }
+
+  protected override beforeRead(): Promise<void> {
+    return this.settle();
   }
 
   #get<T>(path: string): Promise<T> {

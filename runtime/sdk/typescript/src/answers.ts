@@ -1,0 +1,180 @@
+// The answers to an ask, as their handler reads them. The first page usually comes with the event.
+
+import { describe } from "./errors.js";
+import type { RequestType } from "./event.js";
+import type { Json } from "./json.js";
+import { type AnswerItem, type AnswersPage, type EndedAsk, route } from "./protocol.js";
+import type { CallReader } from "./reader.js";
+import { type Output, type Schema, decode } from "./schema.js";
+
+/** How a request has ended. Only `replied` has a `reply`. */
+export type AnswerOutcome<Reply> =
+  | { readonly outcome: "replied"; readonly reply: Reply; readonly error?: undefined }
+  | {
+      /** The asked service has given the request up, or its reply does not match the schema. */
+      readonly outcome: "dead_letter" | "undecodable";
+      readonly reply?: undefined;
+      readonly error: string;
+    }
+  | {
+      /**
+       * After `timeout`, the request may still be handled, and its answer then comes as a late one. With `expired`,
+       * nobody has replied to its ticket in time. With `unavailable`, its answer is not known.
+       */
+      readonly outcome: "timeout" | "no_reply" | "expired" | "unavailable";
+      readonly reply?: undefined;
+      readonly error?: undefined;
+    };
+
+/** One request of an ask, with its outcome. With several types, `answer.type === BookHotel.type` narrows it. */
+export type Answer<R extends RequestType> = R extends RequestType
+  ? {
+      readonly type: R["type"];
+      /** The place of the request in its ask, from 0. */
+      readonly index: number;
+      /** The service that was asked. */
+      readonly group: string;
+      readonly key: string;
+      readonly request: Output<R["data"]>;
+    } & AnswerOutcome<Output<R["reply"]>>
+  : never;
+
+/**
+ * The answers to one ask, in the order of its requests: `Answers<typeof BookFlight | typeof BookHotel>`. The lists
+ * leave out a request whose key was erased. If a read fails, so does the call, even if it catches the error.
+ */
+export interface Answers<R extends RequestType> {
+  /**
+   * Whether these answers came after the timeout, so that an earlier call has seen them as `timeout`. Each late
+   * answer comes once, in the order of arrival, and the handler can undo its effect.
+   */
+  readonly isLate: boolean;
+  /** The number of these answers. */
+  readonly size: number;
+  all(): Promise<Answer<R>[]>;
+  /** The answers to the requests of one type. */
+  of<One extends R>(type: One): Promise<Answer<One>[]>;
+  /** Reads a large ask in pages of at most 1,000 answers, which it does not keep. */
+  pages(): AsyncGenerator<Answer<R>[], void>;
+  /** Whether each of these answers is a reply, which an erased one is not. Look at `isLate` first. */
+  haveAllReplied(): Promise<boolean>;
+  /** The value of `withContext`. Without one, the schema gets `undefined`. */
+  context<S extends Schema>(schema: S): Promise<Output<S>>;
+}
+
+type AnyAnswer = Answer<RequestType>;
+
+export class PagedAnswers implements Answers<RequestType> {
+  readonly #ended: EndedAsk;
+  readonly #types: ReadonlyMap<string, RequestType>;
+  readonly #reader: CallReader;
+  #first: AnswersPage | undefined;
+  #all: Promise<AnyAnswer[]> | undefined;
+
+  constructor(
+    ended: EndedAsk,
+    first: AnswersPage | undefined,
+    types: ReadonlyMap<string, RequestType>,
+    reader: CallReader,
+  ) {
+    this.#ended = ended;
+    this.#first = first;
+    this.#types = types;
+    this.#reader = reader;
+  }
+
+  get isLate(): boolean {
+    return Boolean(this.#ended.late);
+  }
+
+  get size(): number {
+    const { late, requests } = this.#ended;
+    return late ? late.end - late.start : requests;
+  }
+
+  all(): Promise<AnyAnswer[]> {
+    return (this.#all ??= this.#readAll());
+  }
+
+  async of<One extends RequestType>({ type }: One): Promise<Answer<One>[]> {
+    return (await this.all()).filter((answer) => answer.type === type) as Answer<One>[];
+  }
+
+  async *pages(): AsyncGenerator<AnyAnswer[], void> {
+    let page = (this.#first ??= await this.#read(0));
+    for (;;) {
+      yield this.#decodePage(page);
+      if (typeof page.next !== "number") return;
+      page = await this.#read(page.next);
+    }
+  }
+
+  async haveAllReplied(): Promise<boolean> {
+    let nReplied = 0;
+    for await (const page of this.#all ? [this.#all] : this.pages())
+      nReplied += page.filter(({ outcome }) => outcome === "replied").length;
+    return nReplied === this.size;
+  }
+
+  async context<S extends Schema>(schema: S): Promise<Output<S>> {
+    const { context } = (this.#first ??= await this.#read(0));
+    return this.#decode(schema, context, "context");
+  }
+
+  /** It does not use `pages`, because a generator costs several promises for the only page of a small ask. */
+  async #readAll(): Promise<AnyAnswer[]> {
+    let page = (this.#first ??= await this.#read(0));
+    const answers = this.#decodePage(page);
+    while (typeof page.next === "number") {
+      page = await this.#read(page.next);
+      answers.push(...this.#decodePage(page));
+    }
+    return answers;
+  }
+
+  #read(from: number): Promise<AnswersPage> {
+    const { ask, late } = this.#ended;
+    const path =
+      route`/v1/groups/${this.#reader.group}/asks/${String(ask)}/answers?from=${from}` +
+      (late ? route`&late_from=${late.start}&late_to=${late.end}` : "");
+    return this.#reader.read({ method: "GET", path });
+  }
+
+  #decodePage({ items }: AnswersPage): AnyAnswer[] {
+    return items.filter((item) => item.outcome !== "erased").map((item) => this.#decodeItem(item));
+  }
+
+  #decodeItem({
+    index,
+    group,
+    type,
+    key = "",
+    data,
+    outcome,
+    reply,
+    error,
+  }: AnswerItem): AnyAnswer {
+    const known = this.#types.get(type);
+    // Another version of the service may have asked. The retry goes to another process.
+    if (!known) throw this.#reader.fail("retry", `this handler takes no answers to ${type}`);
+    const request = this.#decode(known.data, data, "request");
+    let decoded;
+    if (outcome === "replied") {
+      try {
+        decoded = decode(known.reply, reply ?? null, "reply");
+      } catch (cause) {
+        outcome = "undecodable";
+        error = describe(cause);
+      }
+    }
+    return { type, index, group, key, request, outcome, reply: decoded, error } as AnyAnswer;
+  }
+
+  #decode(schema: Schema, json: Json | undefined, name: string): unknown {
+    try {
+      return decode(schema, json as Json, name);
+    } catch (cause) {
+      throw this.#reader.fail("undecodable", `cannot decode the ${name} of an ask`, cause);
+    }
+  }
+}
