@@ -1,10 +1,11 @@
-"""Compares the libraries with Restate (a counter for each key) and JetStream (a Python consumer).
+"""Compares the libraries with Restate (counters and a fan-out) and JetStream (a Python consumer).
 
 benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
 """
 
 import argparse
 import asyncio
+import functools
 import json
 import os
 import shutil
@@ -15,14 +16,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from time import perf_counter
+from typing import Any
 
 import nats
 import tidings
-from load import Request, call, load
+from load import Exchange, Request, call, load
 from processes import Process, Processes, cpu_us, leave_network, memory_mib, ports, wait_until
 
 HERE = Path(__file__).resolve().parent
 N_KEYS = 1_000
+N_ASKED = 10
 N_WARM_UP = 2_048
 FETCH_SIZES = (32, 256)
 
@@ -32,6 +35,7 @@ TARGETS = {
     "1,000 keys: events/s": 1.5,
     "send, 64 callers: events/s": 8,
     "ask, 64 callers: events/s": 4,
+    "ask ten keys, 64 callers: requests/s": 4,
 }
 
 Options = argparse.Namespace
@@ -49,11 +53,16 @@ class Stopwatch:
         self.cpu_before = {role: cpu_us(pid) for role, pid in self.pids.items()}
         self.began = perf_counter()
 
-    def figures(self, n_events: int) -> Figures:
-        figures = {"events/s": n_events / (perf_counter() - self.began)}
+    def figures(self, count: int, unit: str = "event") -> Figures:
+        figures = {f"{unit}s/s": count / (perf_counter() - self.began)}
         for role, pid in self.pids.items():
-            figures[f"{role} CPU, µs/event"] = (cpu_us(pid) - self.cpu_before[role]) / n_events
+            figures[f"{role} CPU, µs/{unit}"] = (cpu_us(pid) - self.cpu_before[role]) / count
         return figures
+
+
+def latencies(exchanges: list[Exchange]) -> Figures:
+    times = sorted(exchange.seconds * 1e3 for exchange in exchanges)
+    return {"p50, ms": times[len(times) // 2], "p99, ms": times[len(times) * 99 // 100]}
 
 
 def named(name: str, figures: Figures) -> Figures:
@@ -77,13 +86,20 @@ class Counter:
     progress_port: int
     send: Callable[[str, int], Request]
     ask: Callable[[str, int], Request]
-    count_in: Callable[[bytes], int]
+    # Adds one to each of some keys, and replies with their counts. The text names the request.
+    ask_all: Callable[[str, list[str]], Request]
+    reply_in: Callable[[bytes], Any]
 
     def n_handled(self) -> int:
         return int(call(self.progress_port, "/handled"))
 
+    def check_total(self, n_sent: int) -> None:
+        asks = (self.ask(f"k{number}", 0) for number in range(N_KEYS))
+        n_counted = sum(self.reply_in(exchange.body) for exchange in load(self.port, asks, 64, 60))
+        assert n_counted == n_sent, f"{n_sent} events were sent, but the counters have {n_counted}"
 
-def tidings_counter(processes: Processes, options: Options) -> Figures:
+
+def tidings_counter(processes: Processes, options: Options) -> Counter:
     server, port = serve_tidings(processes, options)
     progress = next(ports)
     handler = processes.spawn(
@@ -101,13 +117,17 @@ def tidings_counter(processes: Processes, options: Options) -> Figures:
     def ask(key: str, by: int) -> Request:
         return send(key, by, "?reply_from=counter&wait_ms=30000")
 
-    def count_in(body: bytes) -> int:
-        return int(json.loads(body)["reply"])
+    def ask_all(key: str, keys: list[str]) -> Request:
+        event = {"type": "add_all.v1", "key": key, "data": {"key": key, "keys": keys}}
+        return "/v1/topics/sums/events?reply_from=fan-out&wait_ms=30000", event
 
-    return measure_counter(Counter(server, handler, port, progress, send, ask, count_in), options)
+    def reply_in(body: bytes) -> Any:
+        return json.loads(body)["reply"]
+
+    return Counter(server, handler, port, progress, send, ask, ask_all, reply_in)
 
 
-def restate_counter(processes: Processes, options: Options) -> Figures:
+def restate_counter(processes: Processes, options: Options) -> Counter:
     ingress, admin, fabric, service, progress = (next(ports) for _ in range(5))
     [binary] = options.restate.glob("@restatedev/restate-server-linux-*/bin/restate-server")
     server = processes.spawn(
@@ -142,7 +162,10 @@ def restate_counter(processes: Processes, options: Options) -> Figures:
     def ask(key: str, by: int) -> Request:
         return f"/counter/{key}/add", {"key": key, "by": by}
 
-    return measure_counter(Counter(server, handler, ingress, progress, send, ask, int), options)
+    def ask_all(key: str, keys: list[str]) -> Request:
+        return "/fanOut/addAll", {"key": key, "keys": keys}
+
+    return Counter(server, handler, ingress, progress, send, ask, ask_all, json.loads)
 
 
 def measure_counter(counter: Counter, options: Options) -> Figures:
@@ -162,10 +185,8 @@ def measure_counter(counter: Counter, options: Options) -> Figures:
         figures = stopwatch.figures(len(exchanges))
         n_sent += len(exchanges)
         if request is counter.ask:
-            assert all(counter.count_in(exchange.body) > 0 for exchange in exchanges)
-            times = sorted(exchange.seconds * 1e3 for exchange in exchanges)
-            figures["p50, ms"] = times[len(times) // 2]
-            figures["p99, ms"] = times[len(times) * 99 // 100]
+            assert all(counter.reply_in(exchange.body) > 0 for exchange in exchanges)
+            figures |= latencies(exchanges)
         return figures
 
     n_sent = 0
@@ -176,11 +197,35 @@ def measure_counter(counter: Counter, options: Options) -> Figures:
     figures |= named("ask, 64 callers", measure(counter.ask, 64, keys(50_000)))
     figures |= named("ask, 64 callers, one key", measure(counter.ask, 64, keys(50_000, 1)))
     figures |= named("send, 64 callers", measure(counter.send, 64, keys(50_000)))
-    counts = load(counter.port, (counter.ask(key, 0) for key in keys(N_KEYS)), 64, 60)
-    n_counted = sum(counter.count_in(exchange.body) for exchange in counts)
-    assert n_counted == n_sent, f"{n_sent} events were sent, but the counters have {n_counted}"
+    counter.check_total(n_sent)
     figures["server memory at the peak, MiB"] = memory_mib(counter.server, "VmHWM")
     figures["handler memory at the peak, MiB"] = memory_mib(counter.handler, "VmHWM")
+    return figures
+
+
+def measure_fan_out(counter: Counter, options: Options) -> Figures:
+    def request(number: int) -> Request:
+        keys = [f"k{(number * N_ASKED + idx) % N_KEYS}" for idx in range(N_ASKED)]
+        return counter.ask_all(f"r{number % N_KEYS}", keys)
+
+    def measure(n_callers: int, n_requests: int, seconds: float) -> Figures:
+        nonlocal n_sent
+        stopwatch = Stopwatch(counter.server.pid, counter.handler.pid)
+        exchanges = load(counter.port, map(request, range(n_requests)), n_callers, seconds)
+        figures = stopwatch.figures(len(exchanges), "request")
+        n_sent += N_ASKED * len(exchanges)
+        for exchange in exchanges:
+            counts = counter.reply_in(exchange.body)
+            assert len(counts) == N_ASKED and min(counts) > 0, f"a reply lacks a count: {counts}"
+        return figures | latencies(exchanges)
+
+    n_sent = 0
+    wait_until(lambda: call(counter.port, *counter.ask("k0", 0)))
+    wait_until(lambda: call(counter.port, *counter.ask_all("r0", [])))
+    measure(64, 1_000, 60)  # warms up the JavaScript compiler, equally for both systems
+    figures = named("ask ten keys, 1 caller", measure(1, 1_000, options.seconds))
+    figures |= named("ask ten keys, 64 callers", measure(64, 50_000, options.seconds))
+    counter.check_total(n_sent)
     return figures
 
 
@@ -255,10 +300,12 @@ async def jetstream_backlog(processes: Processes, options: Options, n_keys: int)
     return max(results, key=lambda figures: figures["events/s"])
 
 
-def counter_round(options: Options) -> Iterator[Figures]:
-    for measure in (tidings_counter, restate_counter):
+def counter_round(
+    measure: Callable[[Counter, Options], Figures], options: Options
+) -> Iterator[Figures]:
+    for start in (tidings_counter, restate_counter):
         with Processes() as processes:
-            yield measure(processes, options)
+            yield measure(start(processes, options), options)
 
 
 def consumer_round(options: Options) -> Iterator[Figures]:
@@ -299,14 +346,14 @@ def parse_options() -> Options:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tidings", type=absolute, help="a release build of the command")
     parser.add_argument("--restate", type=absolute, help="the node_modules that has Restate")
-    parser.add_argument("--only", choices=["counter", "consumer"])
+    parser.add_argument("--only", choices=["counter", "fan-out", "consumer"])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=3, help="of each load on the counter")
+    parser.add_argument("--seconds", type=float, default=3, help="of each load on the counters")
     parser.add_argument("--backlog", type=int, default=30_000, help="the events for the consumer")
     options = parser.parse_args()
     if options.only != "consumer" and not options.restate:
-        parser.error("the counter needs --restate")
-    if options.only != "counter" and not shutil.which("nats-server"):
+        parser.error("the counter and the fan-out need --restate")
+    if options.only in (None, "consumer") and not shutil.which("nats-server"):
         parser.error("the consumer needs nats-server on the PATH")
     return options
 
@@ -314,10 +361,12 @@ def parse_options() -> Options:
 def main() -> None:
     options, n_missed = parse_options(), 0
     leave_network()
-    if options.only != "counter":
+    if options.only in (None, "consumer"):
         n_missed += compare("a consumer in Python", "JetStream", consumer_round, options)
-    if options.only != "consumer":
-        n_missed += compare("a counter in TypeScript", "Restate", counter_round, options)
+    for name, measure in (("counter", measure_counter), ("fan-out", measure_fan_out)):
+        if options.only in (None, name):
+            one_round = functools.partial(counter_round, measure)
+            n_missed += compare(f"a {name} in TypeScript", "Restate", one_round, options)
     sys.exit(1 if n_missed else 0)
 
 
