@@ -1,6 +1,7 @@
 //! The handle through which services, publishers and probes use their process, whether it is a node or an instance.
 
 mod read_models;
+mod reads;
 mod schemas;
 mod service_tree;
 mod summaries;
@@ -15,13 +16,12 @@ use tidings_types::cell::{CellSettings, ForeignKey, partition_key};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, NodeId, ProcessId};
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::name::{CredentialName, GroupOwner};
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
-use crate::cluster::{Cluster, KeyQuery, KeyReading, ReadStateError};
+use crate::cluster::Cluster;
 use crate::delivery::member_lease::MemberLease;
 use crate::delivery::running_file::RunningFile;
 use crate::error::CommandError;
@@ -160,20 +160,6 @@ impl ProcessHandle {
         Ok(reply)
     }
 
-    /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything
-    /// that the cluster had committed when this was called.
-    ///
-    /// # Errors
-    /// See [`ReadStateError`].
-    pub async fn read_key(
-        &self,
-        group: GroupName,
-        key: String,
-        event: Option<(TopicName, Offset)>,
-    ) -> Result<KeyReading, ReadStateError> {
-        self.0.cluster.read_key(KeyQuery { group, key, event }).await
-    }
-
     /// Checks that the groups of this cluster handle the event with this key and id. It only reads memory.
     ///
     /// # Errors
@@ -185,6 +171,16 @@ impl ProcessHandle {
             }
             _ => Ok(()),
         }
+    }
+
+    /// The number of this cell; 0 in a cluster that is no cell.
+    pub fn cell_number(&self) -> u16 {
+        self.0.catalog.cell.borrow().as_ref().map_or(0, |settings| settings.cell.number)
+    }
+
+    /// Whether this cell shares a topic with other cells.
+    pub fn is_shared_topic(&self, topic: &str) -> bool {
+        self.0.catalog.cell.borrow().as_ref().is_some_and(|it| it.topics.contains(topic))
     }
 
     /// Makes sure that [`Self::check_key`] knows the cell, which an instance otherwise learns with its next heartbeat.
