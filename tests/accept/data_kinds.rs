@@ -113,17 +113,23 @@ fn case(kind: DataKind) -> Case {
             content: Content::Address,
             limit: Limit::Memory,
         },
+        // The key has nothing but its ask. The search of the files finds the address in the rows of that ask.
+        DataKind::Asks => Case {
+            plant: Shop::ask,
+            read: |sample| format!("state get customers {}", sample.key),
+            content: Content::OnlyKey,
+            limit: Limit::Share("state of customers"),
+        },
         DataKind::States => Case {
             plant: handled,
             read: |_| "state ls customers".to_owned(),
             content: Content::Address,
             limit: Limit::Share("state of customers"),
         },
-        // The search of the files finds the address in the entry.
         DataKind::Entries => Case {
             plant: |shop, sample| shop.handle(sample, "entry"),
-            read: |_| "state ls customers".to_owned(),
-            content: Content::OnlyKey,
+            read: |sample| format!("state entries customers {} addresses", sample.key),
+            content: Content::Address,
             limit: Limit::Share("state of customers"),
         },
         DataKind::Timers => Case {
@@ -215,6 +221,13 @@ impl Shop {
     fn fail(&self, sample: &Sample) {
         self.handle(sample, "fail");
         self.node.wait_for_text(&format!("event show {}", sample.id()), "cannot reach");
+    }
+
+    fn ask(&self, sample: &Sample) {
+        let key = &sample.key;
+        let data = sample.moved("");
+        self.node.run(&format!("publish customers {data} --type customer.doubted.v1 --key {key}"));
+        self.node.wait_for_text(&format!("state get customers {key}"), "1 of 2");
     }
 
     fn insert_invalid_row(&self, Sample { key, address }: &Sample) {

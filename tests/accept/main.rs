@@ -48,6 +48,7 @@ mod handlers;
 mod history;
 mod inbox;
 mod instances;
+mod key_commands;
 mod languages;
 mod launcher;
 mod lone_node;

@@ -128,11 +128,11 @@ fn a_credential_only_reads_keys(cluster: &Cluster) {
     let own = cluster.run("credential create own --consume carts=items");
     let other = cluster.run("credential create other --consume mail=items");
     with(&own, "state get carts .").text();
+    with(&own, "state ls carts").text();
     assert_contains(&with(&other, "state get carts .").error(), "T0218");
     for line in [
         "state set carts . 1",
         "state rm carts .",
-        "state ls carts",
         "state ls carts --timers",
         "group seek carts --reset-state",
     ] {

@@ -18,6 +18,22 @@ struct Sent {
     address: String,
 }
 
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "customers", type = "customer.doubted.v1", key = customer)]
+struct Doubted {
+    customer: String,
+    address: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "customers", type = "address.check.v1", key = customer, reply = String)]
+struct Check {
+    customer: String,
+    address: String,
+    /// Whether its handler takes a ticket, which nobody answers.
+    is_slow: bool,
+}
+
 const ADDRESSES: Map<String, String> = Map::new("addresses");
 
 pub(crate) struct Customers;
@@ -26,7 +42,7 @@ impl Service for Customers {
     const GROUP: &'static str = "customers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::moved).on(Self::reminded)
+        plan.on(Self::moved).on(Self::reminded).on(Self::doubted).on(Self::check).on(Self::checked)
     }
 }
 
@@ -57,6 +73,32 @@ impl Customers {
     }
 
     async fn reminded(&mut self, _: &mut String, _: Timer, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+
+    /// Leaves an open ask, with the address in its context, its requests and a reply. The key gets no row.
+    async fn doubted(&mut self, _: &mut String, doubted: Doubted, cx: &mut StateCx) -> Handled {
+        let Doubted { customer, address } = doubted;
+        let check =
+            |is_slow| Check { customer: customer.clone(), address: address.clone(), is_slow };
+        cx.ask_all("customers", [false, true].map(check), 600.mins()).with_context(&address);
+        Ok(())
+    }
+
+    async fn check(
+        &mut self,
+        _: &mut String,
+        check: Check,
+        cx: &mut StateCx,
+    ) -> Handled<Reply<String>> {
+        Ok(if check.is_slow {
+            Reply::Later(cx.ticket(600.mins()))
+        } else {
+            Reply::Now(check.address)
+        })
+    }
+
+    async fn checked(&mut self, _: &mut String, _: Answers<Check>, _: &mut StateCx) -> Handled {
         Ok(())
     }
 }

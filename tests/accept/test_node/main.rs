@@ -16,6 +16,7 @@ mod ledger;
 mod marks;
 mod pages;
 mod parcels;
+mod trips;
 
 #[expect(clippy::print_stdout, reason = "it is written as users write their programs")]
 mod welcome {
@@ -103,6 +104,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "ledger" => ledger::add_to(node)?,
         "marks" => marks::add_to(node)?,
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
+        "trips" => node.service(|| trips::Trips).service(|| trips::Hotels),
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),

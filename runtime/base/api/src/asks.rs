@@ -150,7 +150,7 @@ open_enum! {
     }
 }
 
-/// An ask of a key that still waits for answers, or whose answers are not handled yet.
+/// An ask of a key that still waits for answers, in time or late.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]

@@ -41,11 +41,41 @@ pub struct ChainEventInfo {
     /// The timers that handlers of the event have set, and that have not fired yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_timers: Vec<PendingTimerInfo>,
+    /// Present if the publisher of the event waits for the answer of a group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<ChainRequestInfo>,
+    /// Present if the event stands for the answers of an ask. Its cause is the event whose handler has asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answers: Option<ChainAnswersInfo>,
     /// The cause, if the chain has the event whose handler emitted this event, or set this timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
     /// The state of the event in each group that subscribes to the topic. Their `emitted` is empty.
     pub groups: Vec<GroupDeliveryInfo>,
+}
+
+/// The request that an event of a chain is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ChainRequestInfo {
+    /// The group that is asked.
+    pub group: String,
+    /// Set while the request waits for a reply to its ticket: when that ticket expires, RFC 3339.
+    pub ticket_expires_at: Option<String>,
+}
+
+/// The answers for which an event of a chain stands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ChainAnswersInfo {
+    /// The type of the first request of the ask.
+    pub request_type: String,
+    /// The number of its requests.
+    pub requests: u32,
+    /// Whether its deadline has ended the ask.
+    pub timed_out: bool,
+    /// The number of answers in the event, if they have come after the deadline. Otherwise 0.
+    pub late: u32,
 }
 
 /// A timer with which a chain will continue.

@@ -96,6 +96,7 @@ open_enum! {
         ScheduledEvents = "scheduled_events",
         DeadLetters = "dead_letters",
         Requests = "requests",
+        Asks = "asks",
         States = "states",
         Entries = "entries",
         Timers = "timers",

@@ -34,6 +34,8 @@ pub struct GroupInfo {
     pub unavailable: Option<String>,
     /// Error text of an event that is retrying.
     pub last_error: Option<String>,
+    /// Requests to this group whose handlers have taken a ticket that nobody has answered yet.
+    pub open_tickets: u64,
     /// Nodes and instances that run its workers.
     pub members: Vec<String>,
     /// Workers on all nodes and instances.

@@ -28,10 +28,12 @@ pub struct KeyedStateInfo {
     pub unreadable: Option<UnreadableStateInfo>,
     /// Entries in the maps of all keys.
     pub entries: u64,
-    /// Asks that still wait for answers, or whose answers are not handled yet.
+    /// Asks that still wait for answers, in time or late.
     pub open_asks: u64,
-    /// Requests to this group that wait for a reply to their ticket.
-    pub open_tickets: u64,
+    /// The memory of all its asks. An ask keeps some of it until the events with its answers are handled.
+    pub ask_memory_bytes: u64,
+    /// The group's share of the memory for asks. Beyond it, handlers that ask wait.
+    pub ask_memory_bytes_max: u64,
     /// Set while the state of a key has reached half of its limit.
     pub large: Option<LargeStateInfo>,
 }
@@ -83,7 +85,7 @@ pub struct KeyStateInfo {
     /// The maps of the key that have entries. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maps: Vec<MapInfo>,
-    /// At most 100 open asks of the key. Absent if there are none.
+    /// The oldest open asks of the key, at most 100. Absent if there are none, and without `with_asks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskInfo>,
 }
@@ -166,6 +168,10 @@ pub struct ReadStateQuery {
     pub after: Option<String>,
     /// The cluster that has given out the offset. 409 if a restore has undone its events.
     pub cluster: Option<String>,
+    /// Whether the response has the open asks of the key, which costs a search of all asks. A key that has nothing but
+    /// asks then exists too.
+    #[serde(default)]
+    pub with_asks: bool,
 }
 
 /// The key whose state is changed.
@@ -203,6 +209,10 @@ pub struct KeyPageQuery {
     /// The most keys or timers on the page. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
+    /// Whether a page of keys has their open asks, which costs a search of all asks. It then also has the keys that have
+    /// nothing but asks.
+    #[serde(default)]
+    pub with_asks: bool,
 }
 
 /// The terms of a reset.

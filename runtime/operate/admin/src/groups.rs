@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
-    BacklogInfo, GroupInfo, GroupState, HandlerMsInfo, KeyedStateInfo, PatternScopeInfo, PausedBy,
-    SubscriptionInfo, UnreadableStateInfo, time_text,
+    BacklogInfo, GroupInfo, GroupState, HandlerMsInfo, KeyedStateInfo, LargeStateInfo,
+    PatternScopeInfo, PausedBy, SubscriptionInfo, UnreadableStateInfo, time_text,
 };
 use tidings_node::handle::reports::Scope;
-use tidings_state_machine::{GroupView, StateMachine, StateTotals, SubscriptionView};
+use tidings_state_machine::{
+    GroupView, RequestTotals, StateMachine, StateTotals, SubscriptionView,
+};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::GROUP_DEAD_LETTER_BYTES_DEFAULT;
+use tidings_types::limits::{GROUP_DEAD_LETTER_BYTES_DEFAULT, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
 
@@ -216,13 +218,14 @@ impl Admin {
         let details = self
             .node
             .read_state(move |state| {
-                ids.iter()
-                    .map(|&id| (last_error(state, id), pattern_scope(state, id)))
-                    .collect::<Vec<_>>()
+                let details = |&id| {
+                    (last_error(state, id), pattern_scope(state, id), state.request_totals(id))
+                };
+                ids.iter().map(details).collect::<Vec<_>>()
             })
             .await?;
         let mut infos = Vec::with_capacity(groups.len());
-        for (group, (last_error, pattern_scope)) in groups.iter().zip(details) {
+        for (group, (last_error, pattern_scope, requests)) in groups.iter().zip(details) {
             let oldest = self.oldest(group).await.unwrap_or_default();
             let info = self.group_info(group, view);
             infos.push(GroupInfo {
@@ -231,7 +234,8 @@ impl Admin {
                 pattern_scope,
                 reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
-                keyed_state: self.keyed_state_info(group, view).await,
+                open_tickets: requests.n_open_tickets,
+                keyed_state: self.keyed_state_info(group, requests, view).await,
                 ..info
             });
         }
@@ -241,9 +245,11 @@ impl Admin {
     async fn keyed_state_info(
         &self,
         group: &GroupView,
+        requests: RequestTotals,
         view: &ClusterView,
     ) -> Option<KeyedStateInfo> {
-        let StateTotals { n_keys: keys, n_bytes: bytes, n_timers: timers, .. } = group.state?;
+        let StateTotals { n_keys: keys, n_entries: entries, n_bytes: bytes, n_timers: timers } =
+            group.state?;
         // The leader sees no attempt of an event that an operator gives up.
         let has_failed =
             group.n_redriven > 0 || group.subscriptions.iter().any(|it| it.n_failed > 0);
@@ -251,13 +257,23 @@ impl Admin {
             Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
             _ => None,
         };
+        // A node without a leader may have missed the erasure of that key.
+        let large = group.large_states.first().filter(|_| view.leader().is_some());
         Some(KeyedStateInfo {
             keys,
             bytes,
             bytes_max: group.state_bytes_max,
             timers,
             unreadable,
-            ..KeyedStateInfo::default()
+            entries,
+            open_asks: requests.n_open_asks,
+            ask_memory_bytes: requests.ask_memory_bytes,
+            ask_memory_bytes_max: requests.ask_memory_bytes_max,
+            large: large.map(|large| LargeStateInfo {
+                key: String::from_utf8_lossy(&large.key).into_owned(),
+                bytes: large.n_bytes,
+                limit: STATE_BYTES_MAX as u64,
+            }),
         })
     }
 

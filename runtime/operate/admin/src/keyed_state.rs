@@ -1,12 +1,13 @@
 //! Keyed state: read, list, set and remove the state of keys.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_api::{KeyStateInfo, StateEditInfo, TimerInfo, json};
+use tidings_api::{AskInfo, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
 use tidings_node_core::StateEdit;
-use tidings_state_machine::{EventState, GroupView, StateMachine};
+use tidings_state_machine::{EventState, GroupView, OpenAsk, StateMachine};
 use tidings_store::Page;
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::{Row, RowTimer, row_bytes};
@@ -22,6 +23,8 @@ use crate::error::{FindError, StateError};
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The target size of a page. A page ends with the row that passes this size.
 const PAGE_BYTES: usize = 1 << 20;
+/// The size with which an ask counts on a page.
+const ASK_BYTES: usize = 256;
 /// Timers that one page searches for a prefix.
 const SEARCHED_TIMERS_MAX: usize = 10_000;
 
@@ -34,27 +37,41 @@ pub struct StateQuery {
     pub cursor: Bytes,
     /// The most items on the page, at least 1.
     pub limit: usize,
+    /// Whether a page of keys has their open asks, and the keys that have nothing else.
+    pub with_asks: bool,
 }
 
 impl Admin {
-    /// The state and the timers of a key. With `after`, it first waits until the group has settled that event.
+    /// The state, the timers and the maps of a key. With `after`, it first waits until the group has settled that event.
+    /// Its asks come only on request, because their search holds up the node's other work.
     ///
     /// # Errors
-    /// If the group is not stateful, the key has neither state nor timers, the group does not read the event or has
+    /// If the group is not stateful, the key has none of these, the group does not read the event or has
     /// not settled it after 3 s, or the store cannot be read.
     pub async fn key_state(
         &self,
         name: &GroupName,
         key: &str,
         after: Option<(TopicName, Offset)>,
+        with_asks: bool,
     ) -> Result<KeyStateInfo, StateError> {
         let bytes = checked_key(key)?;
         let group = self.find_owner(name, key).await?;
         if let Some((topic, offset)) = after {
             self.wait_until_settled(&group, topic, offset).await?;
         }
-        let row = self.state_row(group.id, bytes).await?.ok_or_else(|| no_state(name, key))?;
-        Ok(KeyStateInfo::new(key.as_bytes(), row))
+        let id = group.id;
+        let row = self.state_row(id, bytes.clone()).await?;
+        let asks = if with_asks {
+            let asks = self.node.read_state(move |state| state.asks_of(id, &bytes));
+            asks.await.map_err(FindError::from)?
+        } else {
+            Vec::new()
+        };
+        if row.is_none() && asks.is_empty() {
+            return Err(no_state(name, key));
+        }
+        Ok(key_info(key.as_bytes(), row.unwrap_or_default(), asks))
     }
 
     /// A page of keys with their states, in the order of their bytes, and the cursor of the next page.
@@ -64,29 +81,48 @@ impl Admin {
     pub async fn key_states(
         &self,
         name: &GroupName,
-        StateQuery { prefix, cursor, limit }: StateQuery,
+        StateQuery { prefix, cursor, limit, with_asks }: StateQuery,
     ) -> Result<(Vec<KeyStateInfo>, Option<Bytes>), StateError> {
-        let table = Table::State(self.find_stateful(name).await?.id);
+        let group = self.find_stateful(name).await?.id;
         let end = end_of_prefix(&prefix);
         let start = cursor.max(prefix);
         if end.as_ref().is_some_and(|end| *end <= start) {
             return Ok((Vec::new(), None));
         }
-        let Page { mut rows, mut has_more } =
-            self.scan(table, KeyRange { start, end }, limit).await?;
+        let range = KeyRange { start, end };
+        let Page { rows, mut has_more } =
+            self.scan(Table::State(group), range.clone(), limit).await?;
+        // The keys after a full page of rows belong to the next page.
+        let end = rows.last().filter(|_| has_more).map(|(key, _)| successor(key)).or(range.end);
+        let range = KeyRange { start: range.start, end };
+        let mut asks = if with_asks {
+            let asks =
+                self.node.read_state(move |state| state.asks_by_key(group, &range, limit + 1));
+            asks.await.map_err(FindError::from)?
+        } else {
+            BTreeMap::new()
+        };
+        let mut rows: BTreeMap<_, _> =
+            rows.into_iter().map(|(key, row)| (key, Some(row))).collect();
+        for key in asks.keys() {
+            rows.entry(key.clone()).or_default();
+        }
         // The store has counted the compressed sizes.
         let mut n_bytes = 0;
-        rows.retain(|(_, row)| {
-            let fits = n_bytes < PAGE_BYTES;
-            n_bytes += row_bytes(row);
-            has_more |= !fits;
-            fits
-        });
-        let cursor = rows.last().filter(|_| has_more).map(|(key, _)| successor(key));
-        let describe = |(key, row): (Bytes, Bytes)| {
-            Row::parse(row).map(|row| KeyStateInfo::new(&key, row)).map_err(unreadable)
-        };
-        Ok((rows.into_iter().map(describe).collect::<Result<_, _>>()?, cursor))
+        let mut keys = Vec::new();
+        let mut last_key = None;
+        for (key, row) in rows {
+            if keys.len() == limit || n_bytes >= PAGE_BYTES {
+                has_more = true;
+                break;
+            }
+            let asks = asks.remove(&key).unwrap_or_default();
+            n_bytes += row.as_deref().map_or(0, row_bytes) + asks.len() * ASK_BYTES;
+            let row = row.map(Row::parse).transpose().map_err(unreadable)?;
+            keys.push(key_info(&key, row.unwrap_or_default(), asks));
+            last_key = Some(key);
+        }
+        Ok((keys, last_key.filter(|_| has_more).map(|key| successor(&key))))
     }
 
     /// A page of the timers that have not fired, the next timer first, and the cursor of the next page. With a
@@ -97,7 +133,7 @@ impl Admin {
     pub async fn timers(
         &self,
         name: &GroupName,
-        StateQuery { prefix, cursor, limit }: StateQuery,
+        StateQuery { prefix, cursor, limit, .. }: StateQuery,
     ) -> Result<(Vec<TimerInfo>, Option<Bytes>), StateError> {
         let table = Table::Timers(self.find_stateful(name).await?.id);
         let n_rows_max = if prefix.is_empty() { limit } else { SEARCHED_TIMERS_MAX };
@@ -115,7 +151,7 @@ impl Admin {
         Ok((timers, cursor))
     }
 
-    /// Replaces the state of a key with this JSON, byte for byte, and keeps its timers. The default `version` is the stored
+    /// Replaces the state of a key with this JSON, byte for byte, and keeps its timers and entries. The default `version` is the stored
     /// version, or else 1. A handler of the key that runs meanwhile runs again. Only the leader can do this.
     ///
     /// # Errors
@@ -140,7 +176,7 @@ impl Admin {
         Ok(StateEditInfo { key: key.to_owned(), version: Some(version), existed })
     }
 
-    /// Removes the state and the timers of a key. Only the leader can do this.
+    /// Removes the state, the timers and the entries of a key. Its asks stay. Only the leader can do this.
     ///
     /// # Errors
     /// If the group is not stateful, the key has neither state nor timers, or the command fails.
@@ -214,6 +250,20 @@ impl Admin {
             })
             .await
     }
+}
+
+fn key_info(key: &[u8], row: Row, asks: Vec<OpenAsk>) -> KeyStateInfo {
+    let ask_info = |ask: OpenAsk| AskInfo {
+        id: ask.ask,
+        request_type: ask.request_type,
+        caused_by: ask.cause_id,
+        requests: ask.n_requests,
+        answered: ask.n_answered,
+        deadline: time_text(ask.deadline_ms),
+        has_ended: ask.has_ended,
+        waits_for: ask.awaited_groups.iter().map(ToString::to_string).collect(),
+    };
+    KeyStateInfo { asks: asks.into_iter().map(ask_info).collect(), ..KeyStateInfo::new(key, row) }
 }
 
 fn checked_key(key: &str) -> Result<Bytes, StateError> {

@@ -19,7 +19,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tidings_actors::telemetry::metrics::duration_histogram;
-use tidings_api::{BacklogInfo, GroupInfo, WaitInfo, WaitingCountInfo, printable};
+use tidings_api::{BacklogInfo, GroupInfo, KeyedStateInfo, WaitInfo, WaitingCountInfo, printable};
 
 use crate::lock::lock;
 
@@ -43,6 +43,13 @@ pub(crate) struct PeerLabel {
 pub(crate) struct OutcomeLabel {
     pub(crate) group: String,
     pub(crate) outcome: &'static str,
+}
+
+/// Labels of the answers of a group to tickets that have done nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct MissedTicketLabel {
+    pub(crate) group: String,
+    pub(crate) reason: &'static str,
 }
 
 /// Labels of a problem. Its subject is a service, a node or `cluster`.
@@ -90,6 +97,7 @@ impl Default for RequestMetrics {
 pub(crate) struct AttemptMetrics {
     pub(crate) handler_seconds: Family<OutcomeLabel, Histogram>,
     pub(crate) attempts: Family<OutcomeLabel, Counter>,
+    pub(crate) missed_tickets: Family<MissedTicketLabel, Counter>,
 }
 
 impl Default for AttemptMetrics {
@@ -97,6 +105,7 @@ impl Default for AttemptMetrics {
         Self {
             handler_seconds: Family::new_with_constructor(duration_histogram),
             attempts: Family::default(),
+            missed_tickets: Family::default(),
         }
     }
 }
@@ -148,11 +157,17 @@ impl Metrics {
         r.register("handler_duration_seconds", text, of_attempts.handler_seconds.clone());
         let text = "Attempts to handle an event; ignored means that its type has no handler";
         r.register("attempts", text, of_attempts.attempts.clone());
+        let text = "Answers to tickets that have done nothing; every node counts all of them";
+        r.register("missed_tickets", text, of_attempts.missed_tickets.clone());
         r.register("group_lag_events", "Events not settled", self.group_lag.clone());
         let text = "Age of the oldest event that is not settled, by its publisher's clock";
         r.register("group_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
-        r.register("group_state_keys", "Keys with a state or a timer", self.state_keys.clone());
-        let text = "Size of the keys, states and timers";
+        r.register(
+            "group_state_keys",
+            "Keys with a state, a timer or an entry",
+            self.state_keys.clone(),
+        );
+        let text = "Size of the keys, states, timers, entries and asks";
         r.register("group_state_bytes", text, self.state_bytes.clone());
         let text = "Timers that are set, including expiries";
         r.register("group_state_timers", text, self.state_timers.clone());
@@ -223,12 +238,22 @@ type Sample = (Vec<(&'static str, String)>, u64);
 /// Name, help text, and the samples of one group.
 type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
-const GROUP_GAUGES: [GaugeOf<GroupInfo>; 3] = [
+const GROUP_GAUGES: [GaugeOf<GroupInfo>; 4] = [
     ("group_state", "1 for the state that the group has now", |group| {
         vec![(vec![("state", group.state.to_string())], 1)]
     }),
     ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),
     ("retrying_events", "Failed events with another attempt to come", |it| plain(it.retrying)),
+    ("group_open_tickets", "Requests that wait for a reply to their ticket", |it| {
+        plain(it.open_tickets)
+    }),
+];
+
+const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
+    ("group_state_entries", "Entries in the maps of all keys", |it| plain(it.entries)),
+    ("group_open_asks", "Asks that wait for answers", |it| plain(it.open_asks)),
+    ("group_ask_memory_bytes", "Memory of the asks", |it| plain(it.ask_memory_bytes)),
+    ("group_ask_memory_limit_bytes", "Share of that memory", |it| plain(it.ask_memory_bytes_max)),
 ];
 
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
@@ -278,6 +303,7 @@ impl Collector for GroupMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let groups = lock(&self.0);
         encode_gauges(&mut encoder, &GROUP_GAUGES, &groups, |group| Some(group))?;
+        encode_gauges(&mut encoder, &STATE_GAUGES, &groups, |group| group.keyed_state.as_ref())?;
         encode_gauges(&mut encoder, &BACKLOG_GAUGES, &groups, |group| group.backlog.as_ref())
     }
 }

@@ -2,8 +2,9 @@
 
 use tidings_api::{
     BridgeDirection, CircuitBreakerInfo, DrainState, GroupState, InstanceServiceInfo,
-    InstanceState, KeyedStateInfo, Membership, NodeRole, NodeWorkersInfo, ProblemKind, WaitInfo,
-    WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo, WorkersState,
+    InstanceState, KeyedStateInfo, LargeStateInfo, Membership, NodeRole, NodeWorkersInfo,
+    ProblemKind, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
+    WorkersState,
 };
 
 use super::*;
@@ -333,4 +334,71 @@ fn a_loss_at_a_broker_is_more_than_a_warning() {
     let found: Vec<_> =
         found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.detail)).collect();
     assert_eq!(found, [(3, "events_lost", "It has lost."), (1, "bridge_warning", "It may lose.")]);
+}
+
+fn with_large_state(key: &str) -> GroupInfo {
+    let large = Some(LargeStateInfo { key: key.to_owned(), bytes: 130 << 10, limit: 256 << 10 });
+    GroupInfo {
+        keyed_state: Some(KeyedStateInfo { large, ..KeyedStateInfo::default() }),
+        ..group("sellers")
+    }
+}
+
+#[test]
+fn a_large_state_names_its_key() {
+    for (key, command) in
+        [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings group show sellers")]
+    {
+        let [found] =
+            problems(&nodes(ALL_UP), &[], &[with_large_state(key)], &[]).try_into().unwrap();
+        assert_eq!(
+            (found.severity, found.kind.as_str(), &*found.command),
+            (2, "large_state", command)
+        );
+        assert!(found.detail.contains(&format!("{key:?} has 130 of at most 256 KiB")), "{found:?}");
+    }
+}
+
+/// A faster handler would not help a key whose time goes into its state.
+#[test]
+fn a_hot_key_with_a_large_state_needs_a_map() {
+    for (large_key, advice) in [("acme:\u{1b}", "in a map"), ("other", "make the handler faster")] {
+        let backlog = Some(waiting_for(WaitReason::EarlierEvent));
+        let sellers = GroupInfo {
+            lag: 600,
+            oldest_unsettled_ms: 60_000,
+            backlog,
+            ..with_large_state(large_key)
+        };
+        let [hot, large] = problems(&nodes(ALL_UP), &[], &[sellers], &[]).try_into().unwrap();
+        assert_eq!([hot.kind.as_str(), large.kind.as_str()], ["hot_key", "large_state"]);
+        assert!(hot.detail.contains(advice), "{hot:?}");
+    }
+}
+
+/// The leader makes an ask without room wait like an event whose database is down.
+#[test]
+fn asks_without_room_are_no_outage() {
+    let roomy = KeyedStateInfo {
+        bytes: 9,
+        ask_memory_bytes: 89,
+        ask_memory_bytes_max: 100,
+        ..KeyedStateInfo::default()
+    };
+    for (state, kind) in [
+        (KeyedStateInfo { ask_memory_bytes: 90, ..roomy.clone() }, "asks_full"),
+        (KeyedStateInfo { bytes_max: Some(9), ..roomy.clone() }, "state_full"),
+        (roomy, "failing"),
+    ] {
+        let unavailable = Some("no room".to_owned());
+        let orders = GroupInfo {
+            lag: 1,
+            retrying: 1,
+            unavailable,
+            keyed_state: Some(state),
+            ..group("orders")
+        };
+        let [found] = problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
+        assert_eq!((found.kind.as_str(), found.error.as_deref()), (kind, Some("no room")));
+    }
 }

@@ -10,7 +10,7 @@ use tidings_api::AttemptOutcome;
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_node::observer::Observer;
 use tidings_node_core::{NodeNote, Notice, PauseReason};
-use tidings_types::effect::Effect;
+use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::layout::acks::FailureClass;
@@ -18,9 +18,10 @@ use tidings_types::seam::Clock;
 use tracing::{info, warn};
 
 use crate::lock::lock;
-use crate::metrics::{AttemptMetrics, OutcomeLabel};
+use crate::metrics::{AttemptMetrics, MissedTicketLabel, OutcomeLabel};
 use crate::recorder::deliveries::{Deliveries, GroupRecord, Pause, PauseCause, operator_pause};
 use crate::recorder::incidents::Incidents;
+use crate::recorder::missed_tickets::{REASONS, reason_label};
 use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
 use crate::recorder::recent_durations::RecentDurations;
 
@@ -28,6 +29,7 @@ pub(crate) mod cycles;
 pub(crate) mod deliveries;
 pub(crate) mod emitted_duplicates;
 pub(crate) mod incidents;
+pub(crate) mod missed_tickets;
 pub(crate) mod recent_attempts;
 mod recent_durations;
 pub(crate) mod recent_rate;
@@ -108,6 +110,9 @@ impl Recorder {
             Effect::DuplicateEmitted { group, topic, ref event } => {
                 lock(&self.deliveries).of(group).duplicates.add(topic, event, clock.now())
             }
+            Effect::TicketMissed { group, why } => {
+                self.ticket_missed(group, group_text(group), why, clock.now())
+            }
             Effect::GroupRemoved { group } => self.remove_group(group),
             Effect::Paused { group, is_paused: true } => {
                 let reason = operator_pause(&group_text(group));
@@ -121,6 +126,15 @@ impl Recorder {
         }
     }
 
+    fn ticket_missed(&self, group: GroupId, name: String, why: MissedTicket, now: Duration) {
+        let labels = MissedTicketLabel { group: name, reason: reason_label(why) };
+        self.metrics.missed_tickets.get_or_create(&labels).inc();
+        let mut deliveries = lock(&self.deliveries);
+        let record = deliveries.of(group);
+        record.missed_tickets.add(why, now);
+        record.metric_label = labels.group;
+    }
+
     fn remove_group(&self, group: GroupId) {
         let Some(record) = lock(&self.deliveries).remove(group) else { return };
         for outcome in AttemptOutcome::KNOWN {
@@ -128,6 +142,10 @@ impl Recorder {
                 OutcomeLabel { group: record.metric_label.clone(), outcome: outcome.as_str() };
             self.metrics.attempts.remove(&labels);
             self.metrics.handler_seconds.remove(&labels);
+        }
+        for reason in REASONS.map(reason_label) {
+            let labels = MissedTicketLabel { group: record.metric_label.clone(), reason };
+            self.metrics.missed_tickets.remove(&labels);
         }
     }
 

@@ -28,6 +28,7 @@ use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
 use crate::problems::failed_events::with_own_errors;
 use crate::problems::losses::{loss_incident, loss_problems};
+use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::{
     disk, drop_explained, duplicates, problems, retention, sort, unread_sources,
@@ -164,6 +165,8 @@ impl Admin {
         problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
         problems.extend(self.node.read_state(move |it| expiring_credentials(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
+        let loads = self.node.read_state(StateMachine::caller_loads).await?;
+        problems.extend(loads.iter().filter_map(requests_full));
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         let cell = self.node.read_state(|state| state.cell_settings()).await?;
         if let Some(settings) = &cell
@@ -233,13 +236,15 @@ impl Admin {
         Ok(shortest.into_iter().chain(forgotten).chain(replies).collect())
     }
 
-    /// The problems with the events that a group emits.
+    /// The problems with the events and answers that a group emits.
     fn emit_problems(&self, group: &GroupInfo, view: &ClusterView) -> Vec<ProblemInfo> {
         let delivery = view.delivery(&group.name);
         let duplicate = delivery
             .duplicate
             .map(|it| duplicates::emitted(group, &it, &self.reader.topic_text(it.topic)));
-        duplicate.into_iter().chain(delivery.cycle.map(|it| event_cycle(group, &it))).collect()
+        let cycle = delivery.cycle.map(|it| event_cycle(group, &it));
+        let missed = delivery.missed_tickets.map(|counts| missed_tickets(group, counts));
+        duplicate.into_iter().chain(cycle).chain(missed).collect()
     }
 
     /// The last hour, since this node was started.

@@ -3,7 +3,7 @@
 // The longest story runs straight down, and side effects branch off. So a saga of twenty steps still fits a phone.
 
 import { h } from './dom.js';
-import { clock, duration, eventLink, printable, until } from './format.js';
+import { clock, count, duration, eventLink, printable, until } from './format.js';
 import {
   byAttention,
   durationOrResult,
@@ -26,13 +26,18 @@ export function chainOf({ topic, event }) {
   const { value } = get(path);
   const canGrow = (step) =>
     step.pending_timers ||
+    step.request?.ticket_expires_at ||
     step.groups.some((group) => group.state !== 'settled') ||
     state.tick.time_ms - Date.parse(step.stored_at) < RECENT_MS;
   if (value && !value.events.some(canGrow)) return get(path, 60e3);
   return get(path, value?.gaps.length ? 15e3 : 2000);
 }
 
-export const stepName = (step) => (step.timer ? `timer ${printable(step.timer)}` : step.type);
+export function stepName({ timer, answers, type }) {
+  if (timer) return `timer ${printable(timer)}`;
+  if (!answers) return type;
+  return `${answers.late ? count(answers.late, 'late answer') : 'answers'} to ${answers.request_type}`;
+}
 
 /** A position needs no search, but a topic at a broker has no offsets here. */
 export const stepLink = (step) =>
@@ -43,7 +48,8 @@ export function chainView({ value: chain, error }, current) {
   const section = (...parts) => h('section.chain', h('h2', 'Chain of events'), parts);
   if (!chain) return section(h('p.soft', error?.detail ?? 'Searching…'));
   const { events, gaps } = chain;
-  if (events.length === 1 && !events[0].pending_timers && !gaps.length)
+  const goesOn = (step) => step.pending_timers || step.request?.ticket_expires_at;
+  if (events.length === 1 && !goesOn(events[0]) && !gaps.length)
     return section(h('p.soft', 'No event has led to this event, and none has followed from it.'));
   const roots = events.filter((step) => !step.cause);
   return section(
@@ -100,6 +106,9 @@ function stepView(step, isCurrent) {
             active.length ? `${passiveWords(passive)} by ${passive.length}` : passiveText(passive),
           )
         : null,
+      step.request?.ticket_expires_at
+        ? h('span.soft', `its ticket is open, and expires ${until(step.request.ticket_expires_at)}`)
+        : null,
       groups.length ? null : h('span.soft', 'no subscribers'),
     ),
   );
@@ -111,9 +120,11 @@ const passiveWords = (groups) =>
 /** The log knows only whole milliseconds. */
 const delay = (ms) => (ms < 10 ? `${ms} ms` : duration(ms));
 
-function originOf({ timer, topic, cause, published_by: client }) {
+function originOf({ timer, answers, request, topic, cause, published_by: client }) {
   if (timer) return cause ? `set by ${cause.group}` : '';
+  if (answers) return count(answers.requests, 'request') + (answers.timed_out ? ', timed out' : '');
   const publisher = client ?? cause?.group;
+  if (request) return `${publisher ?? 'a caller'} asks ${request.group}, in ${topic}`;
   return publisher ? `from ${publisher}, in ${topic}` : `in ${topic}`;
 }
 

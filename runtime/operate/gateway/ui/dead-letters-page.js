@@ -1,5 +1,6 @@
 // Dead letters: what failed for good, and how can it be mended?
 
+import { answersView, hasAnswers } from './answers-view.js';
 import { h } from './dom.js';
 import { inSteps, openDiscard, openRedrive, run } from './dialogs.js';
 import { command, count, eventLink, number, offsetOf, position, quote, since } from './format.js';
@@ -136,6 +137,7 @@ function letterView(letter) {
   const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
   const where = position(topic, event);
   const failsAgain = !isEdited && !original && ['fatal', 'undecodable'].includes(reason);
+  const remedy = hasAnswers(topic, event) ? 'the handler' : 'the payload or the handler';
   const redrive = () =>
     run(
       async () => {
@@ -170,7 +172,7 @@ function letterView(letter) {
       value: text,
       rows: Math.min(16, text.split('\n').length + 1),
       spellcheck: 'false',
-      readonly: !isJson || isMisplaced(letter),
+      readonly: !isJson || isMisplaced(letter) || hasAnswers(topic, event),
       'aria-label': 'Payload',
       class: error ? 'bad' : '',
       oninput: edit,
@@ -180,8 +182,9 @@ function letterView(letter) {
       : original
         ? h('p.soft', 'Edited. As published: ', h('span.code.as-sent', payloadLine(original)))
         : null,
+    answersView(topic, event),
     failsAgain
-      ? h('p.soft', 'It will fail again unless you change the payload or the handler.')
+      ? h('p.soft', `It will fail again unless you change ${remedy}.`)
       : null,
     isMisplaced(letter)
       ? h(

@@ -1,5 +1,6 @@
 // One event: what did each service do with it, and which events followed?
 
+import { answersView } from './answers-view.js';
 import { chainOf, chainView, stepLink, stepName } from './chain-view.js';
 import { h } from './dom.js';
 import {
@@ -61,7 +62,7 @@ export function eventPage(idOrTopic, offset) {
     cause
       ? h(
           'p.cause',
-          step.timer ? 'Set by ' : 'Emitted by ',
+          verbOf(step),
           h('a', { href: `#/services/${step.cause.group}` }, step.cause.group),
           ' while it handled ',
           h(
@@ -74,7 +75,7 @@ export function eventPage(idOrTopic, offset) {
       : null,
     h(
       'div.columns.event',
-      h('div', traceView(history), chainView(chain, step)),
+      h('div', traceView(history), answersView(topic, event), chainView(chain, step)),
       h(
         'section',
         h(
@@ -97,6 +98,11 @@ export function eventPage(idOrTopic, offset) {
       ),
     ),
   );
+}
+
+function verbOf({ timer, request, answers }) {
+  if (timer) return 'Set by ';
+  return request || answers ? 'Asked by ' : 'Emitted by ';
 }
 
 /** Only an event that came over HTTP names its publisher. Otherwise the only known publisher of its topic is a good guess. */

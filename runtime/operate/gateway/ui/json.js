@@ -3,8 +3,16 @@
 
 /** A string, a punctuation mark, or any other value of a valid JSON text. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
-/** The fields of responses that hold events. The `data` of an event is its payload. */
-const EVENT_FIELDS = ['event', 'events', 'original'];
+/** The fields with the JSON of users, by the field of the response that holds their object. */
+const PAYLOAD_FIELDS = new Map([
+  ['event', ['data']],
+  ['events', ['data']],
+  ['original', ['data']],
+  ['keys', ['state']],
+  ['entries', ['value']],
+  ['items', ['data', 'reply']],
+  [null, ['context']],
+]);
 /** Deeper levels are not indented further, or the size of the text could grow quadratically. */
 const INDENT_LEVELS_MAX = 32;
 
@@ -68,7 +76,7 @@ class Reader {
 }
 
 /**
- * The value of a response of the node. The `data` of each event and the `state` of each key are strings
+ * The value of a response of the node. Payloads, states, entries and answers are strings
  * with their JSON text, and an integer that JavaScript would round is a `JsonText`.
  * Throws if it is not JSON.
  */
@@ -83,8 +91,7 @@ function readValue(reader, field) {
   if (reader.next[0] === '{') {
     const readField = (token) => {
       const name = JSON.parse(token);
-      const isPayload =
-        (name === 'data' && EVENT_FIELDS.includes(field)) || (name === 'state' && field === 'keys');
+      const isPayload = PAYLOAD_FIELDS.get(field)?.includes(name);
       return [name, isPayload ? reader.valueText() : readValue(reader, name)];
     };
     return withExactPayload(Object.fromEntries(reader.members(readField)));

@@ -169,8 +169,11 @@ export function servicePage(name) {
         ? [
             fact('Keys with state', number(main.keyed_state.keys), bytes(main.keyed_state.bytes)),
             fact('Timers', number(main.keyed_state.timers)),
+            main.keyed_state.entries ? fact('Entries', number(main.keyed_state.entries)) : null,
+            main.keyed_state.open_asks ? fact('Open asks', number(main.keyed_state.open_asks)) : null,
           ]
         : null,
+      main.open_tickets ? fact('Open tickets', number(main.open_tickets)) : null,
       main.handler_ms
         ? fact('Handler', duration(main.handler_ms.p50), `p99 ${duration(main.handler_ms.p99)}`)
         : null,

@@ -1,15 +1,18 @@
-// The state and the timers that stateful services have for a key.
+// The state, the timers, the maps and the open asks that stateful services have for a key.
 
 import { h } from './dom.js';
-import { bytes, command, printable, quote, until } from './format.js';
-import { indent } from './json.js';
+import { bytes, command, count, eventLink, list, number, printable, quote, until } from './format.js';
+import { compact, indent } from './json.js';
+import { pagerView, startOf } from './pager.js';
 import { get, state } from './store.js';
+
+const PAGE_ENTRIES = 20;
 
 export const statefulGroups = () => state.tick.groups.filter((group) => group.keyed_state);
 
 /** Lists the key itself, or else a longer key or none. So a key without a state is no error. */
 export const statePath = (group, key) =>
-  `/v1/groups/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1`;
+  `/v1/groups/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1&with_asks=true`;
 
 /** A section for each group that has the key. */
 export const stateViews = (key) =>
@@ -23,7 +26,7 @@ export const stateViews = (key) =>
 
 function stateView(
   group,
-  { key, version, state: json, state_base64: base64, bytes: size, timers },
+  { key, version, state: json, state_base64: base64, bytes: size, timers, maps = [], asks = [] },
 ) {
   const row = ({ name, due_at: due }) =>
     h(
@@ -38,7 +41,7 @@ function stateView(
     h(
       'div.title',
       h('h2', 'State in ', h('a', { href: `#/services/${group}` }, h('u', group))),
-      h('span.soft', version === null ? 'only timers' : `version ${version}, ${bytes(size)}`),
+      h('span.soft', version === null ? 'no state' : `version ${version}, ${bytes(size)}`),
     ),
     version === null ? null : h('pre.data', base64 ?? indent(json)),
     timers.length
@@ -48,6 +51,58 @@ function stateView(
           h('tbody', timers.map(row)),
         )
       : null,
+    asks.length ? asksView(asks) : null,
     h('code.command', command(`tidings state get ${group} ${quote(printable(key))}`)),
+    maps.map((map) => entriesView(group, key, map)),
+  );
+}
+
+function asksView(asks) {
+  const row = (ask) =>
+    h(
+      'tr',
+      { key: ask.id },
+      h('td.code', h('a', { href: eventLink({ id: ask.caused_by }) }, h('u', ask.request_type))),
+      h('td', `${number(ask.answered)} of ${number(ask.requests)}`),
+      h('td', list(ask.waits_for)),
+      h('td', { title: ask.deadline }, ask.has_ended ? 'passed; answers come late' : until(ask.deadline)),
+    );
+  return h(
+    'table',
+    h('thead', h('tr', h('th', 'Open ask'), h('th', 'Answered'), h('th', 'Waits for'), h('th', 'Deadline'))),
+    h('tbody', asks.map(row)),
+  );
+}
+
+/** One page of a map. */
+function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) {
+  const id = JSON.stringify([group, map]);
+  const body = { key, map, from: startOf(id), limit: PAGE_ENTRIES };
+  const { value: page, error } = get(`/v1/groups/${group}/state/entries`, 2000, body);
+  const row = ({ name, version, value }) =>
+    h(
+      'tr',
+      { key: name },
+      h('td.code', printable(name)),
+      h('td.soft.wide-only', version),
+      h('td.fill.code.payload', value === undefined ? 'not JSON' : compact(value)),
+    );
+  const words = [key, map].map((text) => quote(printable(text))).join(' ');
+  return h(
+    'div.entries',
+    { key: id },
+    h(
+      'div.title',
+      h('h2', `Map ${printable(map)}`),
+      h('span.soft', `${count(nEntries, 'entry', 'entries')}, ${bytes(size)}`),
+    ),
+    error ? h('p.notice.bad', `The entries could not be read: ${error.detail}`) : null,
+    h(
+      'table',
+      h('thead', h('tr', h('th', 'Name'), h('th.wide-only', 'Version'), h('th', 'Value'))),
+      h('tbody', page?.entries.map(row)),
+    ),
+    pagerView(id, page?.more ? `${page.entries.at(-1).name}\0` : null),
+    h('code.command', command(`tidings state entries ${group} ${words}`)),
   );
 }

@@ -55,11 +55,12 @@ const responses = new Map();
 
 /**
  * The last response to a GET, as { value, error }. It is requested again when it is older than `maxAge` milliseconds, but only
- * while something on the page asks for it.
+ * while something on the page asks for it. A read with a `body` is a POST.
  */
-export function get(path, maxAge = Infinity) {
-  const known = responses.get(path) ?? { at: -Infinity, isPending: false };
-  responses.set(path, known);
+export function get(path, maxAge = Infinity, body = undefined) {
+  const name = body ? `${path} ${stringify(body)}` : path;
+  const known = responses.get(name) ?? { at: -Infinity, isPending: false };
+  responses.set(name, known);
   const isDue = performance.now() - known.at >= Math.min(maxAge, 3600e3) - 50;
   if (isDue && !known.isPending && state.link === 'live') {
     known.isPending = true;
@@ -67,7 +68,7 @@ export function get(path, maxAge = Infinity) {
       Object.assign(known, { error: null }, result, { at: performance.now(), isPending: false });
       updateSoon();
     };
-    request('GET', path).then(
+    request(body ? 'POST' : 'GET', path, body).then(
       (value) => settle({ value }),
       (error) => settle(error.status === 404 ? { value: undefined, error } : { error }),
     );
@@ -281,6 +282,9 @@ const STATES = {
   no_handler: 'lacks a handler',
   undecodable: 'cannot decode',
   unreadable_state: 'cannot read state',
+  large_state: 'has a large state',
+  asks_full: 'too many asks',
+  requests_full: 'too many requests',
   limited: 'at its limit',
   backlog_large: 'large backlog',
   backlog_full: 'stopped reading',

@@ -5,6 +5,10 @@
 mod event_text;
 mod event_tree;
 
+mod answers;
+
+mod entries;
+
 mod cluster_flags;
 
 mod backup_text;

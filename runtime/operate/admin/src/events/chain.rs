@@ -3,7 +3,7 @@
 //! An emitted event names its cause in a header, so the way back is a series of lookups by id. The way
 //! forward needs a search of all topics. Most consequences are stored a moment after their cause, and some
 //! after days of retries. So the search is repeated with a growing horizon, and says which horizon it has reached.
-//! A timer counts as a consequence of the event whose handler has set it.
+//! A timer counts as a consequence of the event whose handler has set it, and so do the answers of an ask.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -18,8 +18,10 @@ use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 use crate::error::FindError;
+use crate::events::chain::asks::{REQUESTS_MAX, is_further_request};
 use crate::events::search::Cause;
 
+mod asks;
 mod timers;
 
 const EVENTS_MAX: usize = 100;
@@ -234,6 +236,12 @@ impl Admin {
                 if !is_consequence {
                     return None;
                 }
+                if is_further_request(&stored.event) {
+                    chain.gaps.insert(format!(
+                        "only the first {REQUESTS_MAX} requests of an ask are followed"
+                    ));
+                    return None;
+                }
                 chain.add(self.reader.topic_text(stored.topic), stored).is_none().then_some(())
             };
             let full = self.scan_stored_within(spans, times.clone(), deadline, add_until_full);
@@ -323,6 +331,8 @@ impl Admin {
             published_by: event.shown_publisher().map(str::to_owned),
             timer: self.timer_of(stored).map(|timer| timer.name),
             pending_timers,
+            request: self.request_of(stored).await?,
+            answers: self.answers_of(stored),
             cause,
             groups,
         })

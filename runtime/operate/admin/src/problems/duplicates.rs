@@ -36,7 +36,7 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
     let n_mib = ALL_REQUESTS_BYTES_MAX >> 20;
     ProblemInfo {
         detail: format!(
-            "The cluster keeps {n_mib} MiB of requests and replies, and the share of the largest caller covers \
+            "The cluster keeps {n_mib} MiB of requests and replies. Open requests come first, and the share of the largest caller covers \
              {window_s} s instead of {whole_s} s. A request that is repeated after that time does not get its \
              first answer. Smaller replies are kept longer."
         ),

@@ -1,15 +1,16 @@
 //! The problems of one group: why its events wait, and which command helps.
 
 use tidings_api::{
-    BacklogInfo, EventTypeInfo, GroupInfo, GroupState, NodeWorkersInfo, PausedBy, ProblemInfo,
-    ProblemKind, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason, WorkersState, printable,
-    shell_quote,
+    BacklogInfo, EventTypeInfo, GroupInfo, GroupState, LargeStateInfo, NodeWorkersInfo, PausedBy,
+    ProblemInfo, ProblemKind, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason, WorkersState,
+    printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 
+use crate::problems::requests::is_nearly_full;
 use crate::problems::text::{count, quoted};
 
 /// Consecutive failed first attempts after which a group is failing, even if no single event type has
@@ -43,6 +44,7 @@ impl GroupProblems<'_> {
             problems.extend(self.without_handler());
             problems.extend(self.dead_letters_full());
             problems.extend(self.state_full());
+            problems.extend(self.asks_full());
         }
         if problems.is_empty() {
             problems.extend(self.behind());
@@ -51,6 +53,7 @@ impl GroupProblems<'_> {
             problems.extend(self.failing_member(member));
             problems.extend(self.flapping_member(member));
         }
+        problems.extend(self.large_state());
         problems.extend(self.read_model_behind());
         problems.extend(self.undecodable());
         problems.extend(self.reading_limit());
@@ -215,6 +218,10 @@ impl GroupProblems<'_> {
         let title = format!("{service} is failing");
         let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
+            // An ask without room waits as if a system were down, and has a problem that says more.
+            if self.asks_full().is_some() || self.is_state_at_limit() {
+                return None;
+            }
             let detail = format!(
                 "{} A system that it needs is unavailable. The events use no attempts, and go on soon after it is back.",
                 self.pending()
@@ -298,13 +305,8 @@ impl GroupProblems<'_> {
             count(*keys, "key waits", "keys wait"),
             key.as_deref().map_or_else(|| "the key".to_owned(), quoted),
         );
-        let command = match key.as_deref() {
-            // Other keys cannot be copied from a terminal, or look like a flag.
-            Some(key) if printable(key) == key && !key.starts_with('-') => {
-                format!("tidings state get {name} {}", shell_quote(key))
-            }
-            _ => format!("tidings event show {event}"),
-        };
+        let command = key.as_deref().and_then(|key| state_command(name, key));
+        let command = command.unwrap_or_else(|| format!("tidings event show {event}"));
         let title = format!("{service} cannot read the state of some keys");
         let problem = self.problem(3, ProblemKind::UnreadableState, title, detail);
         Some(ProblemInfo { error: Some(error.clone()), command, ..problem })
@@ -389,8 +391,20 @@ impl GroupProblems<'_> {
         })
     }
 
+    fn is_state_at_limit(&self) -> bool {
+        let state = self.group.keyed_state.as_ref();
+        state.is_some_and(|it| it.bytes_max.is_some_and(|n_bytes| it.bytes >= n_bytes))
+    }
+
     fn state_full(&self) -> Option<ProblemInfo> {
-        let waiting = self.backlog.waiting_for(WaitReason::StateLimit).next()?;
+        let keys_wait = match self.backlog.waiting_for(WaitReason::StateLimit).next() {
+            Some(waiting) => count(waiting.keys, "key waits", "keys wait"),
+            // The backlog counts a key whose ask has no room among the retries.
+            None if self.group.unavailable.is_some() && self.is_state_at_limit() => {
+                "Keys wait".to_owned()
+            }
+            None => return None,
+        };
         let name = &self.group.name;
         let state = self.group.keyed_state.as_ref()?;
         let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| state.bytes >= n_bytes) {
@@ -406,16 +420,67 @@ impl GroupProblems<'_> {
             ),
         };
         let detail = format!(
-            "{name} has reached {limit}. {} with an event that makes its state larger. Nothing is lost, and all \
+            "{name} has reached {limit}. {keys_wait} with an event that makes its state larger. Nothing is lost, and all \
              other keys go on. {remedy}, or let the service delete or expire states.",
-            count(waiting.keys, "key waits", "keys wait"),
         );
-        Some(self.problem(
-            3,
-            ProblemKind::StateFull,
-            format!("{} has no room for more state", self.group.service),
-            detail,
-        ))
+        let title = format!("{} has no room for more state", self.group.service);
+        let error = self.group.unavailable.clone();
+        Some(ProblemInfo { error, ..self.problem(3, ProblemKind::StateFull, title, detail) })
+    }
+
+    fn asks_full(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, service, keyed_state, unavailable, .. } = self.group;
+        let state = keyed_state.as_ref();
+        let state =
+            state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
+        let detail = format!(
+            "Its asks use {} of {} MiB of memory, and {} open. Beyond that share, an event whose handler asks waits, \
+             and uses no attempt. An ask keeps its room until each request has an answer, also after its timeout, and \
+             until the events with its answers are handled. So look for an asked service that is down or behind, and \
+             for dead letters with answers: `tidings dead ls {name}`.",
+            state.ask_memory_bytes >> 20,
+            state.ask_memory_bytes_max >> 20,
+            count(state.open_asks, "ask is", "asks are"),
+        );
+        let title = format!("{service} has too many asks");
+        Some(ProblemInfo {
+            error: unavailable.clone(),
+            command: "tidings group ls".to_owned(),
+            ..self.problem(3, ProblemKind::AsksFull, title, detail)
+        })
+    }
+
+    fn large_state(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, service, keyed_state, .. } = self.group;
+        let LargeStateInfo { key, bytes, limit } = keyed_state.as_ref()?.large.as_ref()?;
+        let detail = format!(
+            "The state of the key {} has {} of at most {} KiB. Each change stores all of it again, and an event that takes \
+             it beyond the limit becomes a dead letter or pauses its key. Keep the growing part in a map, whose entries \
+             are stored one by one.",
+            quoted(key),
+            bytes >> 10,
+            limit >> 10,
+        );
+        let title = format!("A state of {service} nears its limit");
+        let mut problem = self.problem(2, ProblemKind::LargeState, title, detail);
+        if let Some(command) = state_command(name, key) {
+            problem.command = command;
+        }
+        Some(problem)
+    }
+
+    /// What helps a hot key. A large state makes each of its events slow, whatever the handler does.
+    fn hot_key_advice(&self) -> &'static str {
+        let large = self.group.keyed_state.as_ref().and_then(|state| state.large.as_ref());
+        // The backlog has only the start of each key.
+        let is_waiting = |large: &LargeStateInfo| {
+            self.backlog.keys.iter().any(|it| large.key.starts_with(&it.key))
+        };
+        if large.is_some_and(is_waiting) {
+            "the state of such a key is large and is stored with each change, so keep its growing part in a map"
+        } else {
+            "make the handler faster, or choose finer keys"
+        }
     }
 
     /// One problem for each event type, with the nodes that cannot decode it.
@@ -504,8 +569,9 @@ impl GroupProblems<'_> {
             Some(WaitReason::EarlierEvent) if !is_scanning => {
                 let detail = format!(
                     "{} The events of one key are handled one after the other, so more workers do \
-                     not help: make the handler faster, or choose finer keys.{}",
+                     not help: {}.{}",
                     self.pending(),
+                    self.hot_key_advice(),
                     self.largest_keys(reason)
                 );
                 self.problem(3, ProblemKind::HotKey, format!("{service} has a hot key"), detail)
@@ -567,6 +633,12 @@ impl GroupProblems<'_> {
         });
         sentences.collect()
     }
+}
+
+/// The command that shows a key; `None` if the key cannot be copied from a terminal, or looks like a flag.
+fn state_command(group: &str, key: &str) -> Option<String> {
+    let can_be_typed = printable(key) == key && !key.starts_with('-');
+    can_be_typed.then(|| format!("tidings state get {group} {}", shell_quote(key)))
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {

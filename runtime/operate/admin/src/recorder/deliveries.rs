@@ -10,6 +10,7 @@ use tidings_types::id::{GroupId, TopicId};
 
 use crate::recorder::cycles::{Cycle, Cycles};
 use crate::recorder::emitted_duplicates::{EmittedDuplicate, EmittedDuplicates};
+use crate::recorder::missed_tickets::{MissedCounts, MissedTickets};
 use crate::recorder::recent_durations::RecentDurations;
 use crate::recorder::recent_rate::RecentRate;
 use crate::recorder::waiting_events::{WaitingEvents, WaitingSummary};
@@ -25,6 +26,7 @@ pub(crate) struct GroupRecord {
     pub(crate) attempts: AttemptSummary,
     pub(crate) cycles: Cycles,
     pub(crate) duplicates: EmittedDuplicates,
+    pub(crate) missed_tickets: MissedTickets,
     pub(crate) waiting: WaitingEvents,
     /// The name under which its attempts are counted. The node has forgotten it when it reports the removal.
     pub(crate) metric_label: String,
@@ -98,6 +100,7 @@ pub(crate) struct DeliverySummary {
     pub(crate) ignored_per_second: f64,
     pub(crate) cycle: Option<Cycle>,
     pub(crate) duplicate: Option<EmittedDuplicate>,
+    pub(crate) missed_tickets: Option<MissedCounts>,
     pub(crate) unreadable: Option<WaitingSummary>,
     pub(crate) unavailable: Option<WaitingSummary>,
 }
@@ -192,6 +195,7 @@ impl GroupRecord {
             ignored_per_second: attempts.ignored.per_second(now),
             cycle: self.cycles.summary(now),
             duplicate: self.duplicates.summary(now),
+            missed_tickets: self.missed_tickets.summary(now),
             unreadable: self.waiting.unreadable.summary(now),
             unavailable: self.waiting.unavailable.summary(now),
         }

@@ -23,14 +23,14 @@ use crate::problem::Problem;
 pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateInfo> {
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
-    let ReadStateQuery { key, after, cluster } = call.query;
+    let ReadStateQuery { key, after, cluster, with_asks } = call.query;
     let after = after.as_deref().map(event).transpose()?;
     if let Some((topic, offset)) = &after
         && cluster.is_some()
     {
         api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
     }
-    ok_cleared(clearance, &api.admin().key_state(&name, &key, after).await?)
+    ok_cleared(clearance, &api.admin().key_state(&name, &key, after, with_asks).await?)
 }
 
 fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
@@ -57,7 +57,12 @@ fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
     }
     let cursor = URL_SAFE_NO_PAD.decode(query.cursor);
     let cursor = cursor.map_err(|_| bad_query("`cursor` is not the cursor of a response"))?;
-    Ok(StateQuery { prefix: query.prefix.into(), cursor: cursor.into(), limit })
+    Ok(StateQuery {
+        prefix: query.prefix.into(),
+        cursor: cursor.into(),
+        limit,
+        with_asks: query.with_asks,
+    })
 }
 
 fn cursor_text(cursor: Option<Bytes>) -> Option<String> {

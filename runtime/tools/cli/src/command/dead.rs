@@ -5,6 +5,7 @@ mod selection;
 mod bulk;
 
 use clap::Subcommand;
+use serde::Serialize;
 use tidings::api::routes::{
     EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, ShowDeadLetter,
 };
@@ -16,6 +17,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
+use crate::command::answers::FirstAnswers;
 use crate::command::dead::bulk::Action;
 use crate::command::dead::selection::{DeadLetterArgs, DeadLetterFilterArgs};
 use crate::command::event::tell;
@@ -85,6 +87,15 @@ pub(crate) enum Command {
     },
 }
 
+/// A dead letter, and the answers if its event stands for some.
+#[derive(Serialize)]
+struct Found {
+    #[serde(flatten)]
+    dead_letter: DeadLetterInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answers: Option<FirstAnswers>,
+}
+
 const HEADER: [&str; 7] = ["GROUP", "EVENT", "TYPE", "REASON", "ATTEMPTS", "SINCE", "MESSAGE"];
 const MESSAGE_CHARS_SHOWN: usize = 60;
 
@@ -100,8 +111,13 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let offset = event.position().to_string();
             let dead_letter =
                 server.call(ShowDeadLetter::request(&group, &event.topic, &offset)).await?;
-            output.one(&dead_letter, show)?;
-            output.next(&[&remedy(&dead_letter)]);
+            let answers = FirstAnswers::of(&server, &dead_letter.topic, &dead_letter.event).await;
+            let found = Found { dead_letter, answers };
+            output.one(&found, |Found { dead_letter, answers }| match answers {
+                Some(answers) => format!("{}\n\n{}", show(dead_letter), answers.text()),
+                None => show(dead_letter),
+            })?;
+            output.next(&[&remedy(&found.dead_letter)]);
         }
         Command::Edit { group, event, payload, base64 } => {
             let offset = event.position().to_string();

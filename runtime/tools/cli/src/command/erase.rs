@@ -28,7 +28,7 @@ const NAMED_MAX: usize = 10;
 /// erasure.
 const EXPORT: &str = "tidings backup export DIR";
 
-/// Erase the events, dead letters, replies and state of keys, such as a customer's
+/// Erase the events, dead letters, replies, asks and state of keys, such as a customer's
 ///
 /// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
 /// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data;

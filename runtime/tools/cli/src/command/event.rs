@@ -14,6 +14,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
 
+use crate::command::answers::FirstAnswers;
 use crate::command::event_text::{self, status_line};
 use crate::command::{event_tree, reply, scheduled};
 
@@ -45,6 +46,20 @@ struct Found {
     #[serde(flatten)]
     history: DeliveryHistoryInfo,
     chain: ChainInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answers: Option<FirstAnswers>,
+}
+
+impl Found {
+    /// Adds the chain, and the answers if the event stands for some.
+    async fn complete(
+        server: &NodeClient,
+        history: DeliveryHistoryInfo,
+        query: &ChainQuery,
+    ) -> Result<Self, CliError> {
+        let answers = FirstAnswers::of(server, &history.topic, &history.event).await;
+        Ok(Self { history, chain: server.call(ShowChain::request(query)).await?, answers })
+    }
 }
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
@@ -73,7 +88,7 @@ async fn look_up(context: &Context, args: Args) -> Result<(), CliError> {
     }
     let found = find(&server, &args.id.unwrap_or_default(), args.topic).await?;
     output.one(&found, show)?;
-    let Found { history, chain } = &found;
+    let Found { history, chain, .. } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
     match history.groups.iter().find(|group| group.state == DeliveryState::Dead) {
         Some(GroupDeliveryInfo { group, .. }) => {
@@ -110,20 +125,17 @@ async fn find(server: &NodeClient, id: &str, only: Option<String>) -> Result<Fou
                 let topic = Some(topic);
                 let offset = Some(offset);
                 let query = ChainQuery { topic, offset, ..ChainQuery::default() };
-                return Ok(Found {
-                    history,
-                    chain: server.call(ShowChain::request(&query)).await?,
-                });
+                return Found::complete(server, history, &query).await;
             }
         }
     }
     let query = IdQuery { topic: only, related: None };
     let history = server.call(ShowEvent::request(id, &query)).await?;
     let query = ChainQuery { id: Some(id.to_owned()), topic: query.topic, ..ChainQuery::default() };
-    Ok(Found { history, chain: server.call(ShowChain::request(&query)).await? })
+    Found::complete(server, history, &query).await
 }
 
-fn show(Found { history, chain }: &Found) -> String {
+fn show(Found { history, chain, answers }: &Found) -> String {
     let mut text = event_text::event(&history.topic, &history.event);
     for (name, value) in &history.event.headers {
         text.push_str(&format!("\n  {name}: {value}"));
@@ -152,8 +164,14 @@ fn show(Found { history, chain }: &Found) -> String {
     if !history.note.is_empty() {
         text.push_str(&format!("\n({})", history.note));
     }
-    let has_timers = chain.events.iter().any(|event| !event.pending_timers.is_empty());
-    if chain.events.len() > 1 || has_timers || !chain.gaps.is_empty() {
+    if let Some(answers) = answers {
+        text.push_str(&format!("\n\n{}", answers.text()));
+    }
+    let goes_on = chain.events.iter().any(|event| {
+        let has_ticket = event.request.as_ref().is_some_and(|it| it.ticket_expires_at.is_some());
+        has_ticket || !event.pending_timers.is_empty()
+    });
+    if chain.events.len() > 1 || goes_on || !chain.gaps.is_empty() {
         let shown = (history.topic.as_str(), history.event.id.as_str());
         text.push_str(&format!("\n\n{}", event_tree::chain(chain, Some(shown))));
     }

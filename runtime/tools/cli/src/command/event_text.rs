@@ -1,7 +1,11 @@
 //! Formats events for people.
 
+use serde_json::value::RawValue;
 use tidings::api::{EventInfo, GroupDeliveryInfo, SettledAs, printable};
 use tidings_command::output::count_noun;
+
+/// Characters of a value in a list.
+const EXCERPT_CHARS: usize = 80;
 
 /// Two lines: one about the event, one with its payload.
 pub(crate) fn event(topic: &str, event: &EventInfo) -> String {
@@ -19,6 +23,19 @@ pub(crate) fn content(event: &EventInfo) -> String {
         (None, Some(encoded)) => format!("base64:{encoded}"),
         (None, None) => "null".to_owned(),
     }
+}
+
+/// Puts JSON on one line, because the output has one value on each line. JSON can have line breaks only between its
+/// tokens.
+pub(crate) fn on_one_line(json: &RawValue) -> Box<RawValue> {
+    RawValue::from_string(json.get().replace(['\n', '\r'], " "))
+        .expect("only white space has changed")
+}
+
+/// The start of a text, for a cell of a list.
+pub(crate) fn excerpt(text: &str) -> String {
+    let start: String = text.chars().take(EXCERPT_CHARS).collect();
+    if start.len() < text.len() { start + "…" } else { start }
 }
 
 /// The state of an event in one group.

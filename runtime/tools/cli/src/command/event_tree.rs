@@ -1,13 +1,15 @@
 //! Draws a chain as a tree: below each event its groups, and below each group the events that it has emitted.
 //!
-//! Timers stand below the group that has set them. Groups that did nothing with an event share one line.
+//! Timers and answers stand below the group that waits for them. Groups that did nothing with an event share one line.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings::api::{
-    AttemptOutcome, ChainEventInfo, ChainInfo, GroupDeliveryInfo, SettledAs, printable,
+    AttemptOutcome, ChainAnswersInfo, ChainEventInfo, ChainInfo, ChainRequestInfo,
+    GroupDeliveryInfo, SettledAs, printable,
 };
+use tidings_command::output::count_noun;
 use tidings_types::offset::EventPosition;
 
 use crate::command::event_text::status_line;
@@ -84,9 +86,30 @@ fn event_line(event: &ChainEventInfo) -> String {
         None => stored_at.clone(),
     };
     let publisher = event.published_by.as_ref().map(|it| format!("  by {it}")).unwrap_or_default();
-    match &event.timer {
-        Some(timer) => format!("timer {}{key}  {time}  id {id}", printable(timer)),
-        None => format!("{topic} @{position}{key}  {kind}  {time}{publisher}  id {id}"),
+    let request = event.request.as_ref().map(request_text).unwrap_or_default();
+    match (&event.timer, &event.answers) {
+        (Some(timer), _) => format!("timer {}{key}  {time}  id {id}", printable(timer)),
+        (None, Some(answers)) => format!("{}{key}  {time}  id {id}", answers_text(answers)),
+        (None, None) => {
+            format!("{topic} @{position}{key}  {kind}  {time}{publisher}{request}  id {id}")
+        }
+    }
+}
+
+fn request_text(ChainRequestInfo { group, ticket_expires_at }: &ChainRequestInfo) -> String {
+    let ticket = ticket_expires_at.as_ref().map(|at| format!(", whose ticket is open until {at}"));
+    format!("  asks {}{}", printable(group), ticket.unwrap_or_default())
+}
+
+fn answers_text(answers: &ChainAnswersInfo) -> String {
+    let kind = printable(&answers.request_type);
+    let requests = count_noun(answers.requests.into(), "request");
+    if answers.late > 0 {
+        format!("{} to {kind}", count_noun(answers.late.into(), "late answer"))
+    } else if answers.timed_out {
+        format!("answers to {kind} ({requests}, timed out)")
+    } else {
+        format!("answers to {kind} ({requests})")
     }
 }
 
@@ -154,6 +177,30 @@ mod tests {
             "└─ saga: handled",
             "   ├─ timer grace  +2.0s  id e",
             "   └─ timer unpaid  fires at night",
+        ];
+        assert_eq!(chain(&info, None), expected.join("\n"));
+    }
+
+    #[test]
+    fn requests_and_answers_stand_below_the_group_that_asks() {
+        let cause = json!({"index": 0, "group": "orders", "after_ms": 5});
+        let mut request = event("stock", cause.clone(), json!([]));
+        request["request"] = json!({"group": "stock", "ticket_expires_at": "night"});
+        let answers = |late: u32| {
+            let mut answers = event("tidings.timers.orders", cause.clone(), json!([]));
+            answers["answers"] =
+                json!({"request_type": "a.v1", "requests": 2, "timed_out": true, "late": late});
+            answers
+        };
+        let placed = event("orders", json!(null), json!([group("orders", "settled", json!([]))]));
+        let events = [placed, request, answers(0), answers(1)];
+        let info = serde_json::from_value(json!({"events": events, "gaps": []})).unwrap();
+        let expected = [
+            "orders @0  a.v1  noon  id e",
+            "└─ orders: handled",
+            "   ├─ stock @0  a.v1  +5ms  asks stock, whose ticket is open until night  id e",
+            "   ├─ answers to a.v1 (2 requests, timed out)  +5ms  id e",
+            "   └─ 1 late answer to a.v1  +5ms  id e",
         ];
         assert_eq!(chain(&info, None), expected.join("\n"));
     }

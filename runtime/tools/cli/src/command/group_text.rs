@@ -1,7 +1,8 @@
 //! Formats the state, the backlog and the event types of a group for people.
 
 use tidings::api::{
-    BacklogInfo, EventTypeInfo, GroupInfo, KeyedStateInfo, UnreadableStateInfo, printable,
+    BacklogInfo, EventTypeInfo, GroupInfo, KeyedStateInfo, LargeStateInfo, UnreadableStateInfo,
+    printable,
 };
 use tidings_command::output::{count, count_noun, table};
 use tidings_config::quantity::show_size;
@@ -11,6 +12,9 @@ use tidings_config::quantity::show_size;
 pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
     let mut paragraphs: Vec<_> =
         patterns(group).into_iter().chain(group.keyed_state.iter().map(keyed_state)).collect();
+    if group.open_tickets > 0 {
+        paragraphs.push(format!("open tickets: {}", count(group.open_tickets)));
+    }
     let is_explained = group.keyed_state.as_ref().is_some_and(|state| state.unreadable.is_some());
     let error = group.last_error.as_deref().filter(|_| !is_explained);
     paragraphs.extend(error.map(|error| format!("last error: {}", printable(error))));
@@ -63,7 +67,7 @@ fn patterns(group: &GroupInfo) -> Option<String> {
 }
 
 fn keyed_state(state: &KeyedStateInfo) -> String {
-    let KeyedStateInfo { keys, bytes, timers, unreadable, .. } = state;
+    let KeyedStateInfo { keys, bytes, timers, entries, unreadable, large, .. } = state;
     let mut text = format!(
         "state: {}, {}, {}; limit: {}",
         count_noun(*keys, "key"),
@@ -71,6 +75,25 @@ fn keyed_state(state: &KeyedStateInfo) -> String {
         count_noun(*timers, "timer"),
         state_limit(state)
     );
+    if *entries > 0 {
+        text.push_str(&format!("\nentries in maps: {}", count(*entries)));
+    }
+    if state.ask_memory_bytes > 0 {
+        text.push_str(&format!(
+            "\nopen asks: {}   memory: {} of {} KiB",
+            count(state.open_asks),
+            count(state.ask_memory_bytes.div_ceil(1_024)),
+            count(state.ask_memory_bytes_max / 1_024),
+        ));
+    }
+    if let Some(LargeStateInfo { key, bytes, limit }) = large {
+        let key = printable(key);
+        text.push_str(&format!(
+            "\nthe state of {key} has {} of at most {} bytes",
+            count(*bytes),
+            count(*limit)
+        ));
+    }
     if let Some(UnreadableStateInfo { keys, key, event, error }) = unreadable {
         let example = key.as_deref().unwrap_or(event);
         text.push_str(&format!(

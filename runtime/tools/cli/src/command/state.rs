@@ -6,17 +6,20 @@ use clap::Subcommand;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ListStates, ListTimers, RemoveState, SetState, ShowState};
 use tidings::api::{
-    EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, NewState, ReadStateQuery, StateEditInfo,
-    TimerInfo, printable, shell_quote,
+    AskInfo, EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, MapInfo, NewState, ReadStateQuery,
+    StateEditInfo, TimerInfo, printable, shell_quote,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 
+use crate::command::event_text::{excerpt, on_one_line};
+use crate::command::{answers, entries};
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the state and the timers of a key
+    /// Show the state, the timers, the maps and the open asks of a key
     Get {
         #[command(flatten)]
         key: Key,
@@ -26,7 +29,11 @@ pub(crate) enum Command {
     },
     /// List keys with their states, or timers
     Ls(ListArgs),
-    /// Replace the state of a key; its timers stay
+    /// List the entries in a map of a key
+    Entries(entries::Args),
+    /// List the requests of an ask that has ended, with their answers
+    Answers(answers::Args),
+    /// Replace the state of a key; its timers and maps stay
     #[command(disable_version_flag = true)]
     Set {
         #[command(flatten)]
@@ -38,7 +45,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N")]
         version: Option<u32>,
     },
-    /// Remove the state and the timers of a key
+    /// Remove the state, the timers and the maps of a key; its asks stay
     Rm {
         #[command(flatten)]
         key: Key,
@@ -71,12 +78,12 @@ pub(crate) struct ListArgs {
     cursor: Option<String>,
 }
 
-const KEY_HEADER: [&str; 5] = ["KEY", "VERSION", "BYTES", "TIMERS", "STATE"];
+const KEY_HEADER: [&str; 7] = ["KEY", "VERSION", "BYTES", "TIMERS", "ENTRIES", "ASKS", "STATE"];
+const MAP_HEADER: [&str; 3] = ["MAP", "ENTRIES", "BYTES"];
+const ASK_HEADER: [&str; 6] = ["ASK", "TYPE", "ANSWERED", "WAITS-FOR", "DEADLINE", "CAUSE"];
 const TIMER_HEADER: [&str; 3] = ["DUE-AT", "TIMER", "KEY"];
 /// The most items that a node puts on a page.
 const PAGE_ITEMS_MAX: usize = 1_000;
-/// Characters of a state in a list.
-const EXCERPT_CHARS: usize = 80;
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let client = context.client()?;
@@ -84,11 +91,15 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     match command {
         Command::Get { key, after } => {
             let after = after.map(|event| event.to_string());
-            let query = ReadStateQuery { key: key.key, after, cluster: None };
-            let found = client.call(ShowState::request(&key.group, &query)).await?;
-            output.one(&on_one_line(found), show)?;
+            let query = ReadStateQuery { key: key.key, after, cluster: None, with_asks: true };
+            let found =
+                with_state_on_one_line(client.call(ShowState::request(&key.group, &query)).await?);
+            output.one(&found, show)?;
+            suggest(output, &key.group, &found);
         }
         Command::Ls(args) => list(&client, output, &args).await?,
+        Command::Entries(args) => entries::run(&client, output, args).await?,
+        Command::Answers(args) => answers::run(&client, output, &args).await?,
         Command::Set { key, json, version } => {
             let query = KeyQuery { key: key.key.clone() };
             let body = NewState { state: read_state(json)?, version };
@@ -107,7 +118,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let done =
                 client.call(RemoveState::request(&key.group, &KeyQuery { key: key.key })).await?;
             output.one(&done, |done| {
-                format!("state and timers of {} removed", printable(&done.key))
+                format!("state, timers and maps of {} removed", printable(&done.key))
             })?;
             output.next(&[&format!("tidings state ls {}", key.group)]);
         }
@@ -115,7 +126,20 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     Ok(())
 }
 
-fn get_command(group: &str, key: &str) -> String {
+/// Suggests the entries of the first map of a key, and the chain of its oldest ask.
+fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
+    let word = |text: &str| shell_quote(&printable(text));
+    let entries = info.maps.first().map(|map| {
+        format!("tidings state entries {group} {} {}", word(&info.key), word(&map.name))
+    });
+    let chain = info.asks.first().map(|ask| format!("tidings event show {}", word(&ask.caused_by)));
+    let commands: Vec<_> = entries.iter().chain(&chain).map(String::as_str).collect();
+    if !commands.is_empty() {
+        output.next(&commands);
+    }
+}
+
+pub(super) fn get_command(group: &str, key: &str) -> String {
     format!("tidings state get {group} {}", shell_quote(&printable(key)))
 }
 
@@ -144,14 +168,19 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
         (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
     {
         let limit = Some(n_left.min(PAGE_ITEMS_MAX));
-        let query = KeyPageQuery { prefix: prefix.clone(), cursor: from.clone(), limit };
+        let query = KeyPageQuery {
+            prefix: prefix.clone(),
+            cursor: from.clone(),
+            limit,
+            with_asks: !args.timers,
+        };
         cursor = if args.timers {
             let page = client.call(ListTimers::request(group, &query)).await?;
             timers.extend(page.timers);
             page.cursor
         } else {
             let page = client.call(ListStates::request(group, &query)).await?;
-            keys.extend(page.keys.into_iter().map(on_one_line));
+            keys.extend(page.keys.into_iter().map(with_state_on_one_line));
             page.cursor
         };
     }
@@ -170,21 +199,15 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
     Ok(())
 }
 
-/// Puts the state on one line, because the output has one value on each line. JSON can have line breaks only between
-/// its tokens.
-fn on_one_line(info: KeyStateInfo) -> KeyStateInfo {
-    let state = info.state.map(|state| {
-        let line = state.get().replace(['\n', '\r'], " ");
-        RawValue::from_string(line).expect("only white space has changed")
-    });
-    KeyStateInfo { state, ..info }
+fn with_state_on_one_line(info: KeyStateInfo) -> KeyStateInfo {
+    KeyStateInfo { state: info.state.as_deref().map(on_one_line), ..info }
 }
 
 fn state_text(info: &KeyStateInfo) -> String {
     match (&info.state_base64, info.version) {
         (Some(base64), _) => format!("not JSON; in base64: {base64}"),
         (None, Some(_)) => info.state.as_deref().map_or("null", RawValue::get).to_owned(),
-        (None, None) => "(only timers)".to_owned(),
+        (None, None) => "(no state)".to_owned(),
     }
 }
 
@@ -193,22 +216,43 @@ fn show(info: &KeyStateInfo) -> String {
     if let Some(version) = info.version {
         text.push_str(&format!("\nversion {version}, {}", count_noun(info.bytes, "byte")));
     }
-    if !info.timers.is_empty() {
-        text.push_str(&format!(
-            "\n\n{}",
-            table(&TIMER_HEADER, info.timers.iter().map(timer_cells))
-        ));
-    }
+    let mut add_table = |header: &[&str], rows: Vec<Vec<String>>| {
+        if !rows.is_empty() {
+            text.push_str(&format!("\n\n{}", table(header, rows.into_iter())));
+        }
+    };
+    add_table(&TIMER_HEADER, info.timers.iter().map(timer_cells).collect());
+    add_table(&MAP_HEADER, info.maps.iter().map(map_cells).collect());
+    add_table(&ASK_HEADER, info.asks.iter().map(ask_cells).collect());
     text
 }
 
 fn key_cells(info: &KeyStateInfo) -> Vec<String> {
-    let mut state = state_text(info);
-    if let Some((end, _)) = state.char_indices().nth(EXCERPT_CHARS) {
-        state.replace_range(end.., "…");
-    }
     let version = info.version.map_or_else(|| "-".to_owned(), |version| version.to_string());
-    vec![info.key.clone(), version, count(info.bytes), info.timers.len().to_string(), state]
+    vec![
+        info.key.clone(),
+        version,
+        count(info.bytes),
+        info.timers.len().to_string(),
+        count(info.maps.iter().map(|map| map.entries).sum()),
+        info.asks.len().to_string(),
+        excerpt(&state_text(info)),
+    ]
+}
+
+fn map_cells(MapInfo { name, entries, bytes }: &MapInfo) -> Vec<String> {
+    vec![name.clone(), count(*entries), count(*bytes)]
+}
+
+fn ask_cells(ask: &AskInfo) -> Vec<String> {
+    vec![
+        ask.id.to_string(),
+        ask.request_type.clone(),
+        format!("{} of {}", count(ask.answered.into()), count(ask.requests.into())),
+        ask.waits_for.join(", "),
+        if ask.has_ended { "passed; answers come late".to_owned() } else { ask.deadline.clone() },
+        ask.caused_by.clone(),
+    ]
 }
 
 fn timer_cells(TimerInfo { key, name, due_at }: &TimerInfo) -> Vec<String> {
