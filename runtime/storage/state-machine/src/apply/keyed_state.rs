@@ -19,6 +19,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
+use super::asks::TransactionAsks;
 use super::dead_letters::forget_topic;
 use super::entries::write_entries;
 use super::{append_records, check_emitted, check_records, emit_records};
@@ -49,6 +50,9 @@ pub(super) fn apply_key_transactions(
     for transaction in transactions {
         end += transaction.encoded_bytes();
         let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
+        let Some(mut asks) = TransactionAsks::check(state, &transaction.key, &emitted) else {
+            continue;
+        };
         let KeyTransaction { key, events, write, emitted: sections } = transaction;
         let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
         let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
@@ -56,7 +60,9 @@ pub(super) fn apply_key_transactions(
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
             handles_own_events = handles_own_events || handles_any(state, group, records);
-            emit_records(state, at, records, group, effects);
+            asks.apply_section(state, group, records, effects, |state, effects| {
+                emit_records(state, at, records, group, effects);
+            });
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
@@ -99,7 +105,7 @@ fn check(
 }
 
 /// Whether the group will get one of these events, and has a handler for it.
-fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
+pub(super) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
     let reader = state
         .groups
         .get(&group)
@@ -210,6 +216,7 @@ pub(super) fn reset_state(
     found.large_states = LargeStates::default();
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
+    state.remove_asks_of(group, effects);
     Ok(CommandReply::Done)
 }
 
