@@ -88,13 +88,12 @@ fn a_key_shows_what_it_waits_for(node: &Node) {
     assert_eq!(column(&rest, "key"), json!(["rome"]));
     node.wait_for_text("group show trips", "entries in maps: 24 open asks: 1");
     node.wait_for_text("group show hotels", "open tickets: 1");
-    let metrics = node.text("/metrics");
     for line in [
         r#"state_entries{group="trips"} 24"#,
         r#"open_asks{group="trips"} 1"#,
         r#"open_tickets{group="hotels"} 1"#,
     ] {
-        assert_contains(&metrics, line);
+        wait_until(secs(30), || node.text("/metrics").contains(line));
     }
 }
 

@@ -349,7 +349,7 @@ fn a_large_state_names_its_key() {
     for (key, command) in
         [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings group show sellers")]
     {
-        let [found] =
+        let [found]: [ProblemInfo; 1] =
             problems(&nodes(ALL_UP), &[], &[with_large_state(key)], &[]).try_into().unwrap();
         assert_eq!(
             (found.severity, found.kind.as_str(), &*found.command),
@@ -370,7 +370,8 @@ fn a_hot_key_with_a_large_state_needs_a_map() {
             backlog,
             ..with_large_state(large_key)
         };
-        let [hot, large] = problems(&nodes(ALL_UP), &[], &[sellers], &[]).try_into().unwrap();
+        let [hot, large]: [ProblemInfo; 2] =
+            problems(&nodes(ALL_UP), &[], &[sellers], &[]).try_into().unwrap();
         assert_eq!([hot.kind.as_str(), large.kind.as_str()], ["hot_key", "large_state"]);
         assert!(hot.detail.contains(advice), "{hot:?}");
     }
@@ -398,7 +399,8 @@ fn asks_without_room_are_no_outage() {
             keyed_state: Some(state),
             ..group("orders")
         };
-        let [found] = problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
+        let [found]: [ProblemInfo; 1] =
+            problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
         assert_eq!((found.kind.as_str(), found.error.as_deref()), (kind, Some("no room")));
     }
 }

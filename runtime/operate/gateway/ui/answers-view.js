@@ -20,7 +20,10 @@ export function answersView(topic, event) {
   const group = topic.slice(TIMER_TOPICS.length);
   const from = startOf(event.id) ?? 0;
   const range = late ? `&late_from=${late.start}&late_to=${late.end}` : '';
-  const { value, error } = get(`/v1/groups/${group}/asks/${ask}/answers?from=${from}${range}`, 15e3);
+  const { value, error } = get(
+    `/v1/groups/${group}/asks/${ask}/answers?from=${from}${range}`,
+    15e3,
+  );
   const section = (...parts) =>
     h('section.answers', { key: 'answers' }, h('h2', late ? 'Late answers' : 'Answers'), parts);
   if (error?.status === 404)
@@ -28,7 +31,9 @@ export function answersView(topic, event) {
   if (!value) return section(h('p.soft', error?.detail ?? 'Loading…'));
   const flag = late ? ` --late ${late.start}..${late.end}` : '';
   return section(
-    value.context === undefined ? null : [h('p.soft', 'Context'), h('pre.data', indent(value.context))],
+    value.context === undefined
+      ? null
+      : [h('p.soft', 'Context'), h('pre.data', indent(value.context))],
     h(
       'table',
       h('thead', h('tr', h('th', 'Asked'), h('th', 'Key'), h('th', 'Outcome'), h('th', 'Answer'))),

@@ -183,9 +183,7 @@ function letterView(letter) {
         ? h('p.soft', 'Edited. As published: ', h('span.code.as-sent', payloadLine(original)))
         : null,
     answersView(topic, event),
-    failsAgain
-      ? h('p.soft', `It will fail again unless you change ${remedy}.`)
-      : null,
+    failsAgain ? h('p.soft', `It will fail again unless you change ${remedy}.`) : null,
     isMisplaced(letter)
       ? h(
           'p.soft',

@@ -170,7 +170,9 @@ export function servicePage(name) {
             fact('Keys with state', number(main.keyed_state.keys), bytes(main.keyed_state.bytes)),
             fact('Timers', number(main.keyed_state.timers)),
             main.keyed_state.entries ? fact('Entries', number(main.keyed_state.entries)) : null,
-            main.keyed_state.open_asks ? fact('Open asks', number(main.keyed_state.open_asks)) : null,
+            main.keyed_state.open_asks
+              ? fact('Open asks', number(main.keyed_state.open_asks))
+              : null,
           ]
         : null,
       main.open_tickets ? fact('Open tickets', number(main.open_tickets)) : null,

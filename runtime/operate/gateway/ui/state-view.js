@@ -1,7 +1,17 @@
 // The state, the timers, the maps and the open asks that stateful services have for a key.
 
 import { h } from './dom.js';
-import { bytes, command, count, eventLink, list, number, printable, quote, until } from './format.js';
+import {
+  bytes,
+  command,
+  count,
+  eventLink,
+  list,
+  number,
+  printable,
+  quote,
+  until,
+} from './format.js';
 import { compact, indent } from './json.js';
 import { pagerView, startOf } from './pager.js';
 import { get, state } from './store.js';
@@ -65,11 +75,18 @@ function asksView(asks) {
       h('td.code', h('a', { href: eventLink({ id: ask.caused_by }) }, h('u', ask.request_type))),
       h('td', `${number(ask.answered)} of ${number(ask.requests)}`),
       h('td', list(ask.waits_for)),
-      h('td', { title: ask.deadline }, ask.has_ended ? 'passed; answers come late' : until(ask.deadline)),
+      h(
+        'td',
+        { title: ask.deadline },
+        ask.has_ended ? 'passed; answers come late' : until(ask.deadline),
+      ),
     );
   return h(
     'table',
-    h('thead', h('tr', h('th', 'Open ask'), h('th', 'Answered'), h('th', 'Waits for'), h('th', 'Deadline'))),
+    h(
+      'thead',
+      h('tr', h('th', 'Open ask'), h('th', 'Answered'), h('th', 'Waits for'), h('th', 'Deadline')),
+    ),
     h('tbody', asks.map(row)),
   );
 }

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use bytes::Bytes;
 use tidings_types::ask::ANSWERS_TYPE_PREFIX;
 use tidings_types::effect::Effect;
 use tidings_types::erasure::ErasureScope;
@@ -19,7 +20,7 @@ use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::headers::{self, CAUSE};
 use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
-use tidings_types::store::{StoreWrite, Table};
+use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use crate::kept_ask::{Item, ItemStage, KeptAsk};
 use crate::request_table::AskId;
@@ -54,6 +55,10 @@ pub struct RequestTotals {
     pub n_open_asks: u64,
     /// The requests to the group whose handlers have taken a ticket that nobody has answered.
     pub n_open_tickets: u64,
+    /// The memory of all its asks, also of those that only wait until their events are settled.
+    pub ask_memory_bytes: u64,
+    /// The memory from which its handlers wait if they ask. Handlers of answers have more.
+    pub ask_memory_bytes_max: u64,
 }
 
 /// An open ask, as the leader needs it for its next event or its queued requests.
@@ -88,28 +93,52 @@ pub struct QueuedView<'a> {
 impl StateMachine {
     /// The oldest open asks of a key, at most 100. It visits all asks.
     pub fn asks_of(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
-        let describe = |ask: &KeptAsk| {
-            let view = view_of(ask).filter(|it| it.event.key == key)?;
-            let event = view.event;
-            let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
-            let awaited = BTreeSet::from_iter(awaited).into_iter();
-            let request_type = event.kind.strip_prefix(ANSWERS_TYPE_PREFIX).unwrap_or_default();
-            let cause_id = headers::find(event.headers, CAUSE).unwrap_or_default();
-            Some(OpenAsk {
-                ask: view.ask,
-                request_type: request_type.to_owned(),
-                cause_id: String::from_utf8_lossy(cause_id).into_owned(),
-                n_requests: view.n_requests,
-                n_answered: view.n_requests - view.n_awaited,
-                deadline_ms: event.time_ms,
-                has_ended: view.late.is_some(),
-                awaited_groups: awaited
-                    .filter_map(|id| Some(self.groups.get(&id)?.name.clone()))
-                    .collect(),
-            })
+        let own = self.asks.iter().filter(|ask| open_key(ask, group).is_some_and(|it| it == key));
+        own.filter_map(|ask| self.describe_ask(ask)).take(LISTED_ASKS_MAX).collect()
+    }
+
+    /// [`Self::asks_of`] for the first keys of a range that have open asks. It visits all asks once.
+    pub fn asks_by_key(
+        &self,
+        group: GroupId,
+        keys: &KeyRange,
+        n_keys_max: usize,
+    ) -> BTreeMap<Bytes, Vec<OpenAsk>> {
+        let mut found = BTreeMap::<&Bytes, Vec<&KeptAsk>>::new();
+        for ask in self.asks.iter() {
+            if let Some(key) = open_key(ask, group).filter(|key| keys.contains(key)) {
+                found.entry(key).or_default().push(ask);
+                if found.len() > n_keys_max {
+                    found.pop_last();
+                }
+            }
+        }
+        let describe = |(key, asks): (&Bytes, Vec<&KeptAsk>)| {
+            let asks = asks.into_iter().filter_map(|ask| self.describe_ask(ask));
+            (key.clone(), asks.take(LISTED_ASKS_MAX).collect())
         };
-        let own = self.asks.iter().filter(|ask| ask.group == group);
-        own.filter_map(describe).take(LISTED_ASKS_MAX).collect()
+        found.into_iter().map(describe).collect()
+    }
+
+    fn describe_ask(&self, ask: &KeptAsk) -> Option<OpenAsk> {
+        let view = view_of(ask)?;
+        let event = view.event;
+        let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
+        let awaited = BTreeSet::from_iter(awaited).into_iter();
+        let request_type = event.kind.strip_prefix(ANSWERS_TYPE_PREFIX).unwrap_or_default();
+        let cause_id = headers::find(event.headers, CAUSE).unwrap_or_default();
+        Some(OpenAsk {
+            ask: view.ask,
+            request_type: request_type.to_owned(),
+            cause_id: String::from_utf8_lossy(cause_id).into_owned(),
+            n_requests: view.n_requests,
+            n_answered: view.n_requests - view.n_awaited,
+            deadline_ms: event.time_ms,
+            has_ended: view.late.is_some(),
+            awaited_groups: awaited
+                .filter_map(|id| Some(self.groups.get(&id)?.name.clone()))
+                .collect(),
+        })
     }
 
     /// The numbers of a group's open asks and tickets.
@@ -117,6 +146,8 @@ impl StateMachine {
         RequestTotals {
             n_open_asks: self.asks.n_open.of(&group) as u64,
             n_open_tickets: self.requests.n_tickets.of(&group) as u64,
+            ask_memory_bytes: self.asks.n_bytes.of(&group) as u64,
+            ask_memory_bytes_max: self.asks.share_bytes(group, false) as u64,
         }
     }
 
@@ -307,6 +338,11 @@ impl StateMachine {
         let table = Table::Asks(ask.group);
         effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: rows_of(id.get()) }));
     }
+}
+
+/// The key that has asked; `None` unless the ask is an open ask of this group.
+fn open_key(ask: &KeptAsk, group: GroupId) -> Option<&Bytes> {
+    ask.progress.as_ref().filter(|_| ask.group == group).map(|progress| &progress.key)
 }
 
 /// `None` unless the ask is open.

@@ -193,6 +193,7 @@ pub use losses::{Loss, LossCause, LossRecord};
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
 
+pub use request_table::CallerLoad;
 pub use retention::{Expired, HeldBack};
 pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;

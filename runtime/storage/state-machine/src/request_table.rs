@@ -17,6 +17,7 @@ use tidings_types::answer::Answer;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
+use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::agenda::Agenda;
@@ -113,6 +114,17 @@ pub(crate) struct RequestTable {
     answered_bytes: usize,
 }
 
+/// The open requests of one caller to one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallerLoad {
+    pub group: GroupName,
+    /// The name of the credential; `None` for operators and for the programs that are nodes.
+    pub caller: Option<String>,
+    pub n_open: u64,
+    /// The number from which further requests are refused. It falls while other callers have open requests.
+    pub n_open_max: u64,
+}
+
 /// The answered requests of one caller. No share and no queue is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Share {
@@ -169,13 +181,31 @@ impl RequestTable {
     ) -> bool {
         let n_new = request_bytes(caller, None);
         let caller = caller.map(Arc::from);
-        let of_caller = self.open_bytes.of(&caller);
-        let of_group = self.open_bytes_by_group.of(&(caller, group));
-        let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
-        let group_max = caller_max.saturating_sub(of_caller - of_group) / 2;
-        let has_room = of_group + *n_added_bytes + n_new <= group_max;
+        let of_group = self.open_bytes_by_group.of(&(caller.clone(), group));
+        let has_room = of_group + *n_added_bytes + n_new <= self.open_bytes_max(&caller, of_group);
         *n_added_bytes += if has_room { n_new } else { 0 };
         has_room
+    }
+
+    /// The room of a caller for open requests to a group, to which it has `of_group` bytes of them.
+    fn open_bytes_max(&self, caller: &Caller, of_group: usize) -> usize {
+        let of_caller = self.open_bytes.of(caller);
+        let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
+        caller_max.saturating_sub(of_caller - of_group) / 2
+    }
+
+    /// The open requests of each caller to each group. `name_of` gives the name of a group.
+    pub(crate) fn loads(&self, name_of: impl Fn(GroupId) -> Option<GroupName>) -> Vec<CallerLoad> {
+        let loads = self.open_bytes_by_group.iter().filter_map(|((caller, group), n_bytes)| {
+            let each_bytes = request_bytes(caller.as_deref(), None);
+            Some(CallerLoad {
+                group: name_of(*group)?,
+                caller: caller.as_deref().map(str::to_owned),
+                n_open: (n_bytes / each_bytes) as u64,
+                n_open_max: (self.open_bytes_max(caller, n_bytes) / each_bytes) as u64,
+            })
+        });
+        loads.collect()
     }
 
     /// The unsettled requests for a group among these events.

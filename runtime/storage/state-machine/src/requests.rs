@@ -29,7 +29,7 @@ use tidings_types::ticket::{Ticket, request_identity};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::Fingerprint;
-use crate::request_table::{Asker, Request, Stage};
+use crate::request_table::{Asker, CallerLoad, Request, Stage};
 use crate::state::StateMachine;
 
 /// Old answers that one entry forgets, and tickets that one command expires, so that the first entry after a pause does
@@ -82,6 +82,19 @@ impl StateMachine {
         };
         let request = self.requests.get(position).filter(is_own);
         request.map_or(Some(Answer::Unavailable), |request| request.answer().cloned())
+    }
+
+    /// The wall time at which the request at this position expires; `None` unless it waits for a reply to its ticket.
+    pub fn ticket_deadline_ms(&self, position: TopicOffset) -> Option<u64> {
+        match self.requests.get(position)?.stage {
+            Stage::Deferred { deadline_ms, .. } => Some(deadline_ms),
+            Stage::Unsettled | Stage::Answered { .. } => None,
+        }
+    }
+
+    /// The open requests of each caller to each group, with the share of that caller.
+    pub fn caller_loads(&self) -> Vec<CallerLoad> {
+        self.requests.loads(|group| Some(self.groups.get(&group)?.name.clone()))
     }
 
     /// How long answers are kept at this cluster time, for the groups in which that is less than the

@@ -317,4 +317,9 @@ fn a_full_share_refuses_only_the_new_requests_of_its_caller_to_its_group() {
         assert_eq!(reply.result.as_ref().unwrap().n_events, 3);
     }
     assert_eq!(answer(&state, "web", 1, "a"), None, "the oldest open request is not evicted");
+
+    // The requests to another group, and those of another caller, have lowered the share since it was filled.
+    let full = state.caller_loads().into_iter().filter(|it| it.n_open >= it.n_open_max);
+    let full: Vec<_> = full.map(|it| (it.group.to_string(), it.caller)).collect();
+    assert_eq!(full, [("group".to_owned(), Some("web".to_owned()))]);
 }

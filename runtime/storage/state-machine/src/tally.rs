@@ -15,6 +15,10 @@ impl<K: Ord> Tally<K> {
         self.amounts.get(holder).copied().unwrap_or_default()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, usize)> {
+        self.amounts.iter().map(|(holder, &amount)| (holder, amount))
+    }
+
     pub(crate) const fn sum(&self) -> usize {
         self.sum
     }
