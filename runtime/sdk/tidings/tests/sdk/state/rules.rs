@@ -51,7 +51,7 @@ async fn key_has_a_row_only_while_it_needs_one() {
         state_after::<Accounts>(node.publisher(), told("ann", [note("a"), timer])).await,
         lines(&["a"])
     );
-    assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 35 }));
+    assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 35, .. }));
 
     assert_eq!(
         state_after::<Accounts>(node.publisher(), told("ann", [Step::Delete, note("b")])).await,
