@@ -202,11 +202,15 @@ impl<T> Answers<T> {
 }
 
 impl<T: Requests> Answers<T> {
-    /// Whether each request has a reply. It is false after any [`NoAnswer`], and if an asked key was erased.
+    /// Whether each request has got a reply in time. It is false after any [`NoAnswer`], if an asked key was erased, and
+    /// for [late](Self::is_late) answers.
     ///
     /// # Errors
     /// See [`Answers`].
     pub async fn have_all_replied(&self) -> Handled<bool> {
+        if self.is_late() {
+            return Ok(false);
+        }
         let has_reply = |item: &AnswerItem| match (&item.request, &item.answer) {
             (Some(request), Some(answer::Answer::Replied(json))) => {
                 !T::is_undecodable(&request.kind, json)

@@ -56,7 +56,7 @@ export interface Answers<R extends RequestType> {
   of<One extends R>(type: One): Promise<Answer<One>[]>;
   /** Reads a large ask in pages of at most 1,000 answers, which it does not keep. */
   pages(): AsyncGenerator<Answer<R>[], void>;
-  /** Whether each of these answers is a reply, which an erased one is not. Look at `isLate` first. */
+  /** Whether each request has got a reply in time. It is false for late and for erased answers. */
   haveAllReplied(): Promise<boolean>;
   /** The value of `withContext`. Without one, the schema gets `undefined`. */
   context<S extends Schema>(schema: S): Promise<Output<S>>;
@@ -110,6 +110,7 @@ export class PagedAnswers implements Answers<RequestType> {
   }
 
   async haveAllReplied(): Promise<boolean> {
+    if (this.isLate) return false;
     let nReplied = 0;
     for await (const page of this.#all ? [this.#all] : this.pages())
       nReplied += page.filter(({ outcome }) => outcome === "replied").length;

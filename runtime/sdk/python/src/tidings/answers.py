@@ -118,8 +118,10 @@ class Answers(Sequence[Answer[_Request]]):
 
     @property
     def have_all_replied(self) -> bool:
-        """Whether each request has a reply. That is false if the key of a request was erased."""
-        return not self._has_erased and all(answer.outcome == "replied" for answer in self)
+        """Whether each request has got a reply in time; false for late or erased answers."""
+        if self.is_late or self._has_erased:
+            return False
+        return all(answer.outcome == "replied" for answer in self)
 
     def of(self, request_type: type[_Chosen]) -> list[Answer[_Chosen]]:
         """The answers to the requests of one type."""
