@@ -30,7 +30,10 @@ pub struct KeyedStateInfo {
     pub entries: u64,
     /// Asks that still wait for answers, in time or late.
     pub open_asks: u64,
-    /// The memory of all its asks. An ask keeps some of it until the events with its answers are handled.
+    /// The part of `bytes` for asks that only wait until the events with their answers are handled, or are no longer
+    /// dead letters. It does not count towards `bytes_max`.
+    pub answer_bytes: u64,
+    /// The memory of its open asks.
     pub ask_memory_bytes: u64,
     /// The group's share of the memory for asks. Beyond it, handlers that ask wait.
     pub ask_memory_bytes_max: u64,

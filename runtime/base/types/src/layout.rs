@@ -29,6 +29,8 @@ pub mod emitted_asks;
 
 pub mod ask_rows;
 
+pub mod complete_ask;
+
 pub mod dead_letter;
 
 pub mod acks;

@@ -8,6 +8,7 @@
 //! - The failure detector finds the members that have fallen silent.
 //! - The releaser and the ticker append scheduled events and the ticks of cron schedules.
 //! - The answerer ends asks, appends their queued requests, and expires tickets.
+//! - The sweeper discards the rows of the asks whose events are settled.
 //! - The screening and the authorization check each message of an instance.
 //!
 //! A part is a plain struct with methods. It keeps its messages and proposals until the node takes

@@ -51,6 +51,8 @@ mod releaser;
 
 mod ticker;
 
+mod sweeper;
+
 mod throttling;
 
 mod upgrade;
@@ -93,6 +95,7 @@ use crate::process::publish_rates::PublishRates;
 use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
 use crate::process::screened_batches::ScreenedBatches;
+use crate::process::sweeper::Sweeper;
 use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};
 use crate::task::{Done, EventRead, ReadResult, StoreResult};
@@ -148,12 +151,13 @@ struct Instances {
     screened_batches: ScreenedBatches,
 }
 
-/// The parts that append events when their time has come.
+/// The parts that append events when their time has come, and that discard the asks of settled events.
 #[derive(Debug, Default)]
 struct Schedules {
     releaser: Releaser,
     ticker: Ticker,
     answerer: Answerer,
+    sweeper: Sweeper,
 }
 
 /// The parts that deliver events to the members of groups, and their pending work.
@@ -322,6 +326,7 @@ impl<R> NodeProcess<R> {
                 Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
                 Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
+                Done::AsksRead(found) => self.asks_read(now, found),
             },
             NodeInput::HoldDelivery { group, is_on_hold } => {
                 self.delivery.work.push_back(Work::HoldDelivery { group, is_on_hold });
@@ -379,13 +384,14 @@ impl<R> NodeProcess<R> {
     }
 
     /// Repeats until the producer and the replica have no more messages for each other. The answerer
-    /// takes part in each round, and then the releaser has its turn.
+    /// takes part in each round, and then the sweeper and the releaser have their turns.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
         for _ in 0..ROUNDS_MAX {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
             // Before the proposals leave, so that answers share their entry.
             self.run_answerer(now);
             if self.proposals.is_empty() {
+                self.run_sweeper(now, out);
                 return self.run_releaser(now, out);
             }
             let proposals = mem::take(&mut self.proposals);

@@ -4,6 +4,8 @@ mod keyed_state;
 
 pub mod scheduled;
 
+pub mod complete_asks;
+
 mod in_memory;
 
 use tidings_log::disk::Disk;
@@ -14,6 +16,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
 use tracing::error;
 
+use crate::task::complete_asks::{AskRead, FoundAsks};
 pub(crate) use crate::task::keyed_state::StoreResult;
 pub use crate::task::keyed_state::{StoreQuery, StoreRead};
 use crate::task::scheduled::{Found, ScheduleRead};
@@ -29,6 +32,8 @@ pub enum Task {
     ReadStore(StoreRead),
     /// Read the scheduled events that are due or cancelled.
     ReadScheduled(ScheduleRead),
+    /// Read the complete asks whose events may be settled.
+    ReadAsks(AskRead),
 }
 
 /// A request of the dispatcher for events of a topic. Each request has exactly one result.
@@ -64,6 +69,8 @@ pub(crate) enum Done {
     StoreRead(StoreResult),
     /// The result of a read of scheduled events. `None`: the read has failed.
     ScheduledRead(Option<Found>),
+    /// The result of a read of complete asks. `None`: the read has failed.
+    AsksRead(Option<FoundAsks>),
 }
 
 impl TaskResult {
@@ -82,6 +89,7 @@ impl TaskResult {
             ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::StoreRead(StoreResult { rows: Err(_), .. })
                 | Done::ScheduledRead(None)
+                | Done::AsksRead(None)
         )
     }
 
@@ -101,7 +109,10 @@ impl TaskResult {
     pub const fn written(&self) -> Option<&Written> {
         match &self.0 {
             Done::Replica(_, written) => written.as_ref(),
-            Done::EventsRead(..) | Done::StoreRead(_) | Done::ScheduledRead(_) => None,
+            Done::EventsRead(..)
+            | Done::StoreRead(_)
+            | Done::ScheduledRead(_)
+            | Done::AsksRead(_) => None,
         }
     }
 }
@@ -133,6 +144,15 @@ impl Task {
                     error!(%error, "cannot read scheduled events; trying again");
                 }
                 Done::ScheduledRead(found.ok())
+            }
+            Self::ReadAsks(read) => {
+                let found = read.run(store);
+                if let Err(error) = &found
+                    && !reader.is_damaged()
+                {
+                    error!(%error, "cannot read the asks that are complete; trying again");
+                }
+                Done::AsksRead(found.ok())
             }
         })
     }

@@ -267,6 +267,7 @@ impl Admin {
             unreadable,
             entries,
             open_asks: requests.n_open_asks,
+            answer_bytes: requests.answer_bytes,
             ask_memory_bytes: requests.ask_memory_bytes,
             ask_memory_bytes_max: requests.ask_memory_bytes_max,
             large: large.map(|large| LargeStateInfo {

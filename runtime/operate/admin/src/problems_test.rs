@@ -377,6 +377,21 @@ fn a_hot_key_with_a_large_state_needs_a_map() {
     }
 }
 
+#[test]
+fn answers_that_fill_the_share_of_the_disk_are_named() {
+    let orders = GroupInfo {
+        lag: 1,
+        retrying: 1,
+        unavailable: Some(tidings_state_machine::Objection::StateFull.to_string()),
+        keyed_state: Some(KeyedStateInfo { answer_bytes: 1 << 30, ..KeyedStateInfo::default() }),
+        ..group("orders")
+    };
+    let [found]: [ProblemInfo; 1] =
+        problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
+    assert_eq!(found.kind.as_str(), "state_full");
+    assert!(found.detail.contains("Answers to its asks take 1"), "{found:?}");
+}
+
 /// The leader makes an ask without room wait like an event whose database is down.
 #[test]
 fn asks_without_room_are_no_outage() {
@@ -389,6 +404,7 @@ fn asks_without_room_are_no_outage() {
     for (state, kind) in [
         (KeyedStateInfo { ask_memory_bytes: 90, ..roomy.clone() }, "asks_full"),
         (KeyedStateInfo { bytes_max: Some(9), ..roomy.clone() }, "state_full"),
+        (KeyedStateInfo { bytes_max: Some(9), answer_bytes: 1, ..roomy.clone() }, "failing"),
         (roomy, "failing"),
     ] {
         let unavailable = Some("no room".to_owned());

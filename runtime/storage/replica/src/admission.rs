@@ -108,6 +108,7 @@ fn need_of(command: &Command) -> Need {
         | Command::ResetState { .. }
         | Command::SkipEvents { .. }
         | Command::Erase { .. }
+        | Command::DiscardAsks { .. }
         | Command::DiscardDeadLetters { .. } => Need::Relief,
         _ => Need::Control,
     }

@@ -1,4 +1,4 @@
-//! The table of all asks, with the indexes from which the leader takes its next work.
+//! The table of the open asks, with the indexes from which the leader takes its next work.
 //!
 //! No ask is evicted. Instead, a group may fill half of the room that the other groups leave, and the leader lets its
 //! handlers wait when that is used up.
@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::GroupId;
 use tidings_types::limits::ALL_ASKS_BYTES_MAX;
-use tidings_types::offset::TopicOffset;
 
 use crate::agenda::Agenda;
 use crate::chunked_map::ChunkedMap;
+use crate::complete_asks::CompleteAsks;
 use crate::kept_ask::KeptAsk;
 use crate::request_table::AskId;
 use crate::tally::Tally;
@@ -24,17 +24,14 @@ pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_ASKS_BY
 pub(crate) struct AskTable {
     asks: ChunkedMap<Arc<KeptAsk>>,
     last_id: AskId,
-    /// The events of asks that are unsettled or dead letters, by their group and its timer topic. No map is empty.
-    pub(crate) events: BTreeMap<(GroupId, TopicId), ChunkedMap<AskEvent>>,
+    /// The totals of each group that has ever had a complete ask.
+    pub(crate) complete: BTreeMap<GroupId, CompleteAsks>,
     /// The asks by the time of their next event.
     #[serde(skip)]
     pub(crate) agenda: Agenda<AskId>,
     /// The asks with queued requests.
     #[serde(skip)]
     pub(crate) with_queue: ChunkedMap<()>,
-    #[serde(skip)]
-    pub(crate) n_kept: Tally<GroupId>,
-    /// The asks of which not every answer is in an event.
     #[serde(skip)]
     pub(crate) n_open: Tally<GroupId>,
     #[serde(skip)]
@@ -43,17 +40,9 @@ pub(crate) struct AskTable {
     pub(crate) stored_bytes: Tally<GroupId>,
 }
 
-/// An event with answers. Its ask may have been erased.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AskEvent {
-    pub(crate) ask: AskId,
-    pub(crate) is_dead: bool,
-}
-
 /// What the indexes have of one ask. The default stands for no ask.
 #[derive(Clone, Copy, Default)]
 struct Indexed {
-    is_kept: bool,
     is_open: bool,
     has_queue: bool,
     due_ms: Option<u64>,
@@ -64,9 +53,8 @@ struct Indexed {
 impl Indexed {
     fn of(ask: &KeptAsk) -> Self {
         Self {
-            is_kept: true,
-            is_open: ask.progress.is_some(),
-            has_queue: ask.has_queue(),
+            is_open: true,
+            has_queue: !ask.queue.is_empty(),
             due_ms: ask.due_ms(),
             n_bytes: ask.n_bytes(),
             stored_bytes: ask.stored_bytes,
@@ -88,11 +76,11 @@ impl AskTable {
         self.last_id.next()
     }
 
-    /// The bytes from which a group may make no further ask. The handlers of answers have more room than other
-    /// handlers: they free the room of their asks, and would otherwise wait for themselves.
-    pub(crate) fn share_bytes(&self, group: GroupId, is_for_answers: bool) -> usize {
+    /// The bytes from which a group may make no further ask. A handler that works for another ask has more room,
+    /// because its answer frees the room of that ask. Groups that ask each other would otherwise wait for each other.
+    pub(crate) fn share_bytes(&self, group: GroupId, is_asked: bool) -> usize {
         let n_left = BYTES_MAX.saturating_sub(self.n_bytes.sum() - self.n_bytes.of(&group));
-        if is_for_answers { n_left / 4 * 3 } else { n_left / 2 }
+        if is_asked { n_left / 4 * 3 } else { n_left / 2 }
     }
 
     /// Adds the ask with the [next id](Self::next_id).
@@ -119,15 +107,6 @@ impl AskTable {
         Some(ask)
     }
 
-    pub(crate) fn remove_event(&mut self, group: GroupId, event: TopicOffset) -> Option<AskEvent> {
-        let events = self.events.get_mut(&(group, event.topic))?;
-        let removed = events.remove(event.offset)?;
-        if events.len() == 0 {
-            self.events.remove(&(group, event.topic));
-        }
-        Some(removed)
-    }
-
     /// Rebuilds derived fields after decoding. `false`: the decoded asks are invalid.
     pub(crate) fn restore(&mut self) -> bool {
         let asks = self.asks.clone();
@@ -141,7 +120,6 @@ impl AskTable {
     }
 
     fn reindex(&mut self, id: AskId, group: GroupId, before: Indexed, after: Indexed) {
-        self.n_kept.replace(group, before.is_kept.into(), after.is_kept.into());
         self.n_open.replace(group, before.is_open.into(), after.is_open.into());
         self.n_bytes.replace(group, before.n_bytes, after.n_bytes);
         self.stored_bytes.replace(group, before.stored_bytes, after.stored_bytes);

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! [`apply`](crate::apply) makes asks, and applies the commands with which the leader appends their events. This module
-//! has the queries of the leader and of operators, and removes asks and their data.
+//! has the queries of the leader and of operators, and removes open asks and their data. A
+//! [complete ask](crate::complete_asks) is no longer in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,12 +18,13 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::ask_rows::rows_of;
+use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::{self, CAUSE};
 use tidings_types::name::GroupName;
-use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use crate::kept_ask::{Item, ItemStage, KeptAsk};
+use crate::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
 use crate::request_table::AskId;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
@@ -55,9 +57,11 @@ pub struct RequestTotals {
     pub n_open_asks: u64,
     /// The requests to the group whose handlers have taken a ticket that nobody has answered.
     pub n_open_tickets: u64,
-    /// The memory of all its asks, also of those that only wait until their events are settled.
+    /// The size of the rows of its complete asks, whose events are unsettled or dead letters, or were just handled.
+    pub answer_bytes: u64,
+    /// The memory of its open asks.
     pub ask_memory_bytes: u64,
-    /// The memory from which its handlers wait if they ask. Handlers of answers have more.
+    /// The memory from which its handlers wait if they ask. Handlers that work for another ask have more.
     pub ask_memory_bytes_max: u64,
 }
 
@@ -76,6 +80,15 @@ pub struct AskView<'a> {
     pub n_awaited: u32,
     /// `None` until it has ended. Then the numbers of the late answers that are in no event yet.
     pub late: Option<Range<u32>>,
+    items: &'a [Item],
+}
+
+impl AskView<'_> {
+    /// The key that asks, and the keys that it asks.
+    pub fn keys(&self) -> impl Iterator<Item = HashedKey> {
+        let asker = HashedKey { topic: self.topic, hash: self.key_hash };
+        self.items.iter().map(Item::key).chain([asker])
+    }
 }
 
 /// A queued request of an ask.
@@ -93,8 +106,8 @@ pub struct QueuedView<'a> {
 impl StateMachine {
     /// The oldest open asks of a key, at most 100. It visits all asks.
     pub fn asks_of(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
-        let own = self.asks.iter().filter(|ask| open_key(ask, group).is_some_and(|it| it == key));
-        own.filter_map(|ask| self.describe_ask(ask)).take(LISTED_ASKS_MAX).collect()
+        let own = self.asks.iter().filter(|ask| ask.group == group && ask.event.key == key);
+        own.map(|ask| self.describe_ask(ask)).take(LISTED_ASKS_MAX).collect()
     }
 
     /// [`Self::asks_of`] for the first keys of a range that have open asks. It visits all asks once.
@@ -106,28 +119,28 @@ impl StateMachine {
     ) -> BTreeMap<Bytes, Vec<OpenAsk>> {
         let mut found = BTreeMap::<&Bytes, Vec<&KeptAsk>>::new();
         for ask in self.asks.iter() {
-            if let Some(key) = open_key(ask, group).filter(|key| keys.contains(key)) {
-                found.entry(key).or_default().push(ask);
+            if ask.group == group && keys.contains(&ask.event.key) {
+                found.entry(&ask.event.key).or_default().push(ask);
                 if found.len() > n_keys_max {
                     found.pop_last();
                 }
             }
         }
         let describe = |(key, asks): (&Bytes, Vec<&KeptAsk>)| {
-            let asks = asks.into_iter().filter_map(|ask| self.describe_ask(ask));
+            let asks = asks.into_iter().map(|ask| self.describe_ask(ask));
             (key.clone(), asks.take(LISTED_ASKS_MAX).collect())
         };
         found.into_iter().map(describe).collect()
     }
 
-    fn describe_ask(&self, ask: &KeptAsk) -> Option<OpenAsk> {
-        let view = view_of(ask)?;
+    fn describe_ask(&self, ask: &KeptAsk) -> OpenAsk {
+        let view = view_of(ask);
         let event = view.event;
         let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
         let awaited = BTreeSet::from_iter(awaited).into_iter();
         let request_type = event.kind.strip_prefix(ANSWERS_TYPE_PREFIX).unwrap_or_default();
         let cause_id = headers::find(event.headers, CAUSE).unwrap_or_default();
-        Some(OpenAsk {
+        OpenAsk {
             ask: view.ask,
             request_type: request_type.to_owned(),
             cause_id: String::from_utf8_lossy(cause_id).into_owned(),
@@ -138,7 +151,7 @@ impl StateMachine {
             awaited_groups: awaited
                 .filter_map(|id| Some(self.groups.get(&id)?.name.clone()))
                 .collect(),
-        })
+        }
     }
 
     /// The numbers of a group's open asks and tickets.
@@ -146,35 +159,37 @@ impl StateMachine {
         RequestTotals {
             n_open_asks: self.asks.n_open.of(&group) as u64,
             n_open_tickets: self.requests.n_tickets.of(&group) as u64,
+            answer_bytes: self.complete_ask_bytes(group),
             ask_memory_bytes: self.asks.n_bytes.of(&group) as u64,
             ask_memory_bytes_max: self.asks.share_bytes(group, false) as u64,
         }
     }
 
-    /// The asks of a group that have rows: the open ones, and those whose events are unsettled or dead letters.
+    /// The asks of a group that have rows: the open ones, and the complete ones that the leader has not discarded.
     pub fn n_kept_asks(&self, group: GroupId) -> u64 {
-        self.asks.n_kept.of(&group) as u64
+        let n_complete = self.asks.complete.get(&group).map_or(0, |it| it.n_asks);
+        self.asks.n_open.of(&group) as u64 + n_complete
     }
 
     /// The part of a group's [`StateTotals::n_bytes`] that the rows of its asks have.
     pub fn ask_bytes(&self, group: GroupId) -> u64 {
-        self.asks.stored_bytes.of(&group) as u64
+        self.asks.stored_bytes.of(&group) as u64 + self.complete_ask_bytes(group)
     }
 
     /// The asks whose next event is due at this wall time: first those with new answers, then those at their deadline.
     pub fn due_asks(&self, wall_ms: u64) -> impl Iterator<Item = AskView<'_>> {
-        self.asks.agenda.due(wall_ms).filter_map(|id| view_of(self.asks.get(id)?))
+        self.asks.agenda.due(wall_ms).filter_map(|id| self.asks.get(id).map(view_of))
     }
 
     /// The asks with queued requests, the oldest first.
     pub fn asks_with_queue(&self) -> impl Iterator<Item = AskView<'_>> {
-        self.asks.with_queue.iter().filter_map(|(id, ())| view_of(self.asks.get(id)?))
+        self.asks.with_queue.iter().filter_map(|(id, ())| self.asks.get(id).map(view_of))
     }
 
     /// The queued requests of an ask, in their order.
     pub fn queued_requests(&self, ask: u64) -> impl Iterator<Item = QueuedView<'_>> {
         let ask = self.asks.get(AskId::new(ask));
-        let queue = ask.and_then(|it| it.progress.as_ref()).into_iter().flat_map(|it| &it.queue);
+        let queue = ask.into_iter().flat_map(|it| &it.queue);
         queue.filter_map(move |unsent| {
             let &Item { group, topic, key_hash, .. } = ask?.item(unsent.idx)?;
             let reader = self.groups.get(&group).filter(|it| it.subscriptions.contains_key(&topic));
@@ -208,7 +223,7 @@ impl StateMachine {
         of_asks.into_iter().chain(of_tickets).min()
     }
 
-    /// For each group, the asks of these keys, and the requests to them in its other asks.
+    /// For each group, the open asks of these keys, and the requests to them in its other open asks.
     pub fn asks_in(&self, scope: &ErasureScope) -> BTreeMap<GroupId, usize> {
         let mut counts = BTreeMap::new();
         for ask in self.asks.iter() {
@@ -227,7 +242,7 @@ impl StateMachine {
         Some(totals)
     }
 
-    /// Erases these keys from the asks up to the entry `through`, and returns the count of [`Self::asks_in`].
+    /// Erases these keys from the open asks up to the entry `through`, and returns the count of [`Self::asks_in`].
     pub(crate) fn erase_asks(
         &mut self,
         scope: &ErasureScope,
@@ -268,65 +283,17 @@ impl StateMachine {
 
     /// Removes all asks of a group. Answers to their requests then do nothing.
     pub(crate) fn remove_asks_of(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
-        self.asks.events.retain(|&(of, _), _| of != group);
-        if self.n_kept_asks(group) > 0 {
-            let own = self.asks.iter().filter(|ask| ask.group == group).map(|ask| ask.id);
-            for id in own.collect::<Vec<_>>() {
-                self.remove_ask(id, effects);
-            }
+        if self.n_kept_asks(group) == 0 {
+            return;
         }
-    }
-
-    /// Takes the events with answers among these settled events. A repeated ack does not settle a dead letter.
-    pub(crate) fn settle_ask_events(
-        &mut self,
-        group: GroupId,
-        topic: TopicId,
-        offsets: Range<Offset>,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(events) = self.asks.events.get(&(group, topic)) else { return };
-        let settled = events.range(offsets).filter(|(_, event)| !event.is_dead);
-        for offset in settled.map(|(offset, _)| offset).collect::<Vec<_>>() {
-            self.release_ask_event(group, TopicOffset { topic, offset }, effects);
+        let own = self.asks.iter().filter(|ask| ask.group == group).map(|ask| ask.id);
+        for id in own.collect::<Vec<_>>() {
+            self.remove_ask(id, effects);
         }
-    }
-
-    /// Notes that an event has become a dead letter, or is no longer one. Its answers are kept for a redrive.
-    pub(crate) fn set_ask_event_dead(&mut self, group: GroupId, event: TopicOffset, is_dead: bool) {
-        let events = self.asks.events.get_mut(&(group, event.topic));
-        if let Some(found) = events.and_then(|events| events.get_mut(event.offset)) {
-            found.is_dead = is_dead;
-        }
-    }
-
-    /// Follows a seek, which may have passed over events with answers, or turned their dead letters into events again.
-    pub(crate) fn review_ask_events(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
-        let Some(found) = self.groups.get(&group) else { return };
-        let Some(topic) = found.timer_topic(&self.topics) else { return };
-        let events = self.asks.events.get(&(group, topic)).into_iter().flat_map(|it| it.iter());
-        let is_open = |offset| found.check_open(topic, offset, &self.topics).is_ok();
-        let events: Vec<_> = events.map(|(offset, _)| (offset, is_open(offset))).collect();
-        for (offset, is_open) in events {
-            if is_open {
-                self.set_ask_event_dead(group, TopicOffset { topic, offset }, false);
-            } else {
-                self.settle_ask_events(group, topic, offset..offset.next(), effects);
-            }
-        }
-    }
-
-    /// Notes that no handler will get this event any more. If it is the last event of an ask, that ask goes.
-    pub(crate) fn release_ask_event(
-        &mut self,
-        group: GroupId,
-        event: TopicOffset,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(event) = self.asks.remove_event(group, event) else { return };
-        self.asks.update(event.ask, |ask| ask.n_events = ask.n_events.saturating_sub(1));
-        if self.asks.get(event.ask).is_some_and(KeptAsk::is_finished) {
-            self.remove_ask(event.ask, effects);
+        if let Some(complete) = self.asks.complete.get_mut(&group) {
+            complete.clear(self.applied);
+            let table = Table::Asks(group);
+            effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
         }
     }
 
@@ -340,31 +307,19 @@ impl StateMachine {
     }
 }
 
-/// The key that has asked; `None` unless the ask is an open ask of this group.
-fn open_key(ask: &KeptAsk, group: GroupId) -> Option<&Bytes> {
-    ask.progress.as_ref().filter(|_| ask.group == group).map(|progress| &progress.key)
-}
-
-/// `None` unless the ask is open.
-fn view_of(ask: &KeptAsk) -> Option<AskView<'_>> {
-    let progress = ask.progress.as_ref()?;
-    Some(AskView {
+fn view_of(ask: &KeptAsk) -> AskView<'_> {
+    let EventTemplate { id, kind, key, headers } = &ask.event;
+    AskView {
         ask: ask.id.get(),
         group: ask.group,
-        topic: ask.topic,
-        key_hash: ask.key_hash,
-        event: NewEvent {
-            id: &progress.id,
-            kind: &progress.kind,
-            key: &progress.key,
-            time_ms: progress.deadline_ms,
-            headers: &progress.headers,
-            payload: &[],
-        },
+        topic: ask.key.topic,
+        key_hash: ask.key.hash,
+        event: NewEvent { id, kind, key, time_ms: ask.deadline_ms, headers, payload: &[] },
         n_requests: ask.items.len() as u32,
-        n_awaited: progress.n_awaited,
-        late: progress.late.clone(),
-    })
+        n_awaited: ask.n_awaited,
+        late: ask.late.clone(),
+        items: &ask.items,
+    }
 }
 
 const fn open_position(item: &Item) -> Option<TopicOffset> {
@@ -375,11 +330,11 @@ const fn open_position(item: &Item) -> Option<TopicOffset> {
 }
 
 fn is_asker(scope: &ErasureScope, ask: &KeptAsk) -> bool {
-    scope.has_key_hash(ask.key_hash) && scope.has_topic(ask.topic)
+    scope.has_key(ask.key)
 }
 
 /// The places of the requests of an ask to these keys and topics.
 fn places_in(scope: &ErasureScope, ask: &KeptAsk) -> Vec<u32> {
-    let is_erased = |item: &Item| scope.has_key_hash(item.key_hash) && scope.has_topic(item.topic);
+    let is_erased = |item: &Item| scope.has_key(item.key());
     (0..).zip(&ask.items).filter(|(_, item)| is_erased(item)).map(|(idx, _)| idx).collect()
 }

@@ -15,7 +15,8 @@ use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
-use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
+use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
+use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
@@ -45,7 +46,6 @@ const EVENT: NewEvent<'static> =
 struct Cluster {
     state: StateMachine,
     rows: BTreeMap<Bytes, Bytes>,
-    dead_letters: Vec<DeadLetterRow>,
 }
 
 /// The sections of one ask of the key `order`, with a request to each of these keys.
@@ -106,7 +106,7 @@ impl Cluster {
             SectionKind::Records,
             &records(INPUT, 9, ProducerId::NONE, Sequence::new(0)),
         );
-        Self { state, rows: BTreeMap::new(), dead_letters: Vec::new() }
+        Self { state, rows: BTreeMap::new() }
     }
 
     fn with_ask(direct: &[&str], queued: &[&str]) -> Self {
@@ -119,7 +119,13 @@ impl Cluster {
     /// Also checks that a checkpoint restores all indexes.
     fn apply(&mut self, kind: SectionKind, body: &[u8]) -> Vec<Effect> {
         let effects = apply(&mut self.state, kind, body);
-        for effect in &effects {
+        self.write(&effects);
+        assert!(StateMachine::decode(&self.state.encode()).unwrap() == self.state);
+        effects
+    }
+
+    fn write(&mut self, effects: &[Effect]) {
+        for effect in effects {
             let Effect::Write(write) = effect else { continue };
             match write {
                 StoreWrite::Put { table: Table::Asks(ORDERS), key, value } => {
@@ -128,14 +134,9 @@ impl Cluster {
                 StoreWrite::DeleteRange { table: Table::Asks(ORDERS), keys } => {
                     self.rows.retain(|key, _| !keys.contains(key));
                 }
-                StoreWrite::Put { table: Table::DeadLetters(_), value, .. } => {
-                    self.dead_letters.push(DeadLetterRow::parse(value).unwrap());
-                }
                 _ => {}
             }
         }
-        assert!(StateMachine::decode(&self.state.encode()).unwrap() == self.state);
-        effects
     }
 
     fn try_run(&mut self, command: Command) -> Result<(), Refused> {
@@ -209,6 +210,25 @@ impl Cluster {
         self.run(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
     }
 
+    /// The command that deletes the complete asks of a key.
+    fn discard_of(&self, key: &str) -> Command {
+        let hash = KeyDigest::of(key.as_bytes()).hash;
+        let rows = self.rows.iter().filter(|(key, _)| KeysRow::all().contains(key));
+        let rows = rows.map(|(_, value)| KeysRow::parse(value).unwrap());
+        let discards: Vec<AskDiscard> =
+            rows.filter_map(|row| row.erase(|key, _| key.hash == hash)).collect();
+        Command::DiscardAsks { group: ORDERS, read_at: self.state.applied(), discards }
+    }
+
+    fn discard(&mut self) {
+        let command = self.discard_of("order");
+        self.run(command);
+    }
+
+    fn has_secret(&self) -> bool {
+        self.rows.values().any(|value| value.windows(6).any(|it| it == b"secret"))
+    }
+
     fn n_due(&self, wall_ms: u64) -> usize {
         self.state.due_asks(wall_ms).count()
     }
@@ -230,7 +250,7 @@ impl Cluster {
 }
 
 #[test]
-fn an_ask_ends_once_with_all_outcomes_and_goes_with_the_ack_of_its_event() {
+fn an_ask_ends_once_with_all_outcomes_and_its_rows_count_until_it_is_discarded() {
     let mut cluster = Cluster::with_ask(&["a", "b", "c", "d"], &[]);
     cluster.reply(0, "true");
     cluster.ack(STOCK, at(REQUESTS, 1));
@@ -251,8 +271,10 @@ fn an_ask_ends_once_with_all_outcomes_and_goes_with_the_ack_of_its_event() {
     assert_eq!([cluster.deliver(None), cluster.deliver(None)], [Ok(()), Err(Refused::AskChanged)]);
     let n_bytes: usize = cluster.rows.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert_eq!(cluster.state.group_by_id(ORDERS).unwrap().state.unwrap().n_bytes, n_bytes as u64);
-    cluster.ack(ORDERS, at(TIMERS, 0));
+    let discard = cluster.discard_of("order");
+    cluster.run(discard.clone());
     assert!(cluster.is_gone());
+    assert_eq!(cluster.try_run(discard), Err(Refused::AskChanged));
 }
 
 #[test]
@@ -269,29 +291,73 @@ fn answers_after_the_deadline_are_late_and_keep_the_ask() {
     assert_eq!(cluster.stored(AskRow::LateAnswer { idx: 2 }), replied("2"));
     let results = [0..3, 0..1, 0..2, 1..2].map(|late| cluster.deliver(Some(late)).is_ok());
     assert_eq!(results, [false, true, false, true]);
-    cluster.ack(ORDERS, at(TIMERS, 2));
-    assert!(!cluster.is_gone());
-    cluster.ack(ORDERS, at(TIMERS, 1));
+    assert_eq!(cluster.state.request_totals(ORDERS).n_open_asks, 0);
+    cluster.discard();
+    assert!(cluster.is_gone());
+}
+
+/// The events with the answers are behind the backlog, so none of them is handled before its last event.
+#[test]
+fn a_backlog_in_which_each_event_asks_finds_room_until_its_end() {
+    const N_EVENTS: u64 = 9;
+    const N_REQUESTS: u32 = 2_000;
+    const { assert!(N_EVENTS as usize * N_REQUESTS as usize * 32 > BYTES_MAX / 2) };
+    let mut cluster = Cluster::new();
+    cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(1) });
+    for offset in 0..N_EVENTS {
+        let emitted = sections("stock", &[], &vec!["a"; N_REQUESTS as usize]);
+        let room_bytes = || cluster.state.state_room_bytes(ORDERS, 1 << 40);
+        let verdict = cluster.state.check_success(ORDERS, at(INPUT, offset), &emitted, room_bytes);
+        assert_eq!(verdict, Ok(()), "event {offset}");
+        cluster.commit("order", offset, emitted);
+        let ask = offset + 1;
+        cluster.run(Command::SendRequests { ask, end: N_REQUESTS, sections: Vec::new() });
+        let answers = vec![AnswersRef { ask, late: None }];
+        let records = single_event(TIMERS, &EVENT).into();
+        cluster.run(Command::DeliverAnswers { group: ORDERS, answers, records });
+        assert_eq!(cluster.state.request_totals(ORDERS).ask_memory_bytes, 0);
+    }
+    assert_eq!(cluster.state.n_kept_asks(ORDERS), N_EVENTS);
+    cluster.discard();
     assert!(cluster.is_gone());
 }
 
 #[test]
-fn a_dead_letter_keeps_its_answers_until_it_is_discarded_or_handled() {
-    for is_discarded in [true, false] {
+fn a_reset_and_a_removal_delete_complete_asks() {
+    for end in [Command::ResetState { group: ORDERS }, Command::RemoveGroup { group: ORDERS }] {
         let mut cluster = Cluster::with_ask(&[], &[]);
         cluster.deliver(None).unwrap();
-        cluster.give_up(ORDERS, at(TIMERS, 0));
-        cluster.ack(ORDERS, at(TIMERS, 0));
-        let row = cluster.dead_letters.pop().unwrap();
-        let read_at = cluster.state.applied();
-        assert!(!cluster.is_gone());
-        if is_discarded {
-            let dead_letters = vec![(row.key(), row.n_bytes())];
-            cluster.run(Command::DiscardDeadLetters { group: ORDERS, read_at, dead_letters });
-        } else {
-            cluster.run(Command::Redrive { group: ORDERS, read_at, dead_letters: vec![row] });
-            assert!(!cluster.is_gone());
-            cluster.ack(ORDERS, at(TIMERS, 0));
+        let outdated = cluster.discard_of("order");
+        cluster.run(end);
+        assert!(cluster.is_gone());
+        assert_eq!(cluster.try_run(outdated), Err(Refused::AskChanged));
+    }
+}
+
+#[test]
+fn a_restore_erases_the_asking_and_the_asked_keys_of_complete_asks() {
+    for key in ["order", "secret"] {
+        let mut cluster = Cluster::with_ask(&["secret", "b"], &[]);
+        cluster.reply(0, "secret");
+        cluster.reply(1, "1");
+        cluster.deliver(None).unwrap();
+        let mut later = Cluster { state: cluster.state.clone(), rows: BTreeMap::new() };
+        let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        let through = later.state.applied();
+        later.run(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
+        let missed = cluster.state.missed(0, vec![later.state.retractions(String::new(), 1)]);
+
+        let table = Table::Asks(ORDERS);
+        assert!(cluster.has_secret() && cluster.state.tables_with_keys().contains(&table));
+        let mut effects = Vec::new();
+        for (key, value) in cluster.rows.clone() {
+            cluster.state.erase_row(&missed, table, key, value, &mut effects).unwrap();
+        }
+        cluster.write(&effects);
+        assert!(!cluster.has_secret());
+        if key == "secret" {
+            assert_eq!(cluster.answer(1), replied("1"));
+            cluster.discard();
         }
         assert!(cluster.is_gone());
     }
@@ -336,9 +402,8 @@ fn an_erasure_of_an_asked_key_removes_its_request_and_its_answer() {
     cluster.reply(0, "secret");
     ["secret-a", "secret-b", "secret-c"].into_iter().for_each(|key| cluster.erase(key));
     cluster.reply(1, "secret");
-    let has_secret = |bytes: &[u8]| bytes.windows(6).any(|it| it == b"secret");
-    assert!(!cluster.rows.values().any(|value| has_secret(value)));
-    assert!(!has_secret(&cluster.state.encode()));
+    assert!(!cluster.has_secret());
+    assert!(!cluster.state.encode().windows(6).any(|it| it == b"secret"));
     assert_eq!((cluster.n_due(0), cluster.state.asks_with_queue().count()), (1, 0));
 }
 
@@ -396,5 +461,16 @@ fn the_leader_objects_to_an_ask_without_a_receiver_or_without_room() {
     cluster.commit("order", 1, sections("stock", &[], &vec!["a"; BYTES_MAX / 2 / 250]));
     let full = Objection::TooManyAsks { share_bytes: BYTES_MAX / 2 };
     assert_eq!(objection(&cluster, "stock", event, 1), Some(full));
-    assert_eq!(objection(&cluster, "stock", at(TIMERS, 0), 1), None);
+}
+
+/// Otherwise a group that asks itself, or two groups that ask each other, would wait for their own answers.
+#[test]
+fn a_handler_that_works_for_another_ask_has_more_room() {
+    let mut cluster = Cluster::new();
+    let topics = ["orders".into(), "tidings.timers.orders".into(), "stock".into()];
+    create_group(&mut cluster.state, "orders", &topics).unwrap();
+    cluster.commit("order", 0, sections("orders", &["a"], &vec!["a"; BYTES_MAX / 2 / 250]));
+    let nested = sections("stock", &["a"], &[]);
+    let has_room = |event| cluster.state.check_success(ORDERS, event, &nested, || 1).is_ok();
+    assert_eq!([at(INPUT, 1), at(REQUESTS, 0)].map(has_room), [false, true]);
 }

@@ -97,13 +97,16 @@ impl StateMachine {
     }
 
     /// The bytes by which the state of a group may grow, within its limit and its share of a disk with these
-    /// spare bytes.
+    /// spare bytes. Complete asks do not count towards the limit: their events may be behind those that wait for room.
     pub fn state_room_bytes(&self, group: GroupId, spare_bytes: u64) -> u64 {
         let found = self.groups.get(&group);
         let Some(found) = found.filter(|_| self.disk_shares.may_grow(Holder::State(group))) else {
             return 0;
         };
-        let bytes_max = share_bytes(spare_bytes).min(found.state_bytes_max.unwrap_or(u64::MAX));
-        bytes_max.saturating_sub(self.state_totals(group).map_or(0, |totals| totals.n_bytes))
+        let n_bytes = self.state_totals(group).map_or(0, |totals| totals.n_bytes);
+        let limited_bytes = n_bytes.saturating_sub(self.complete_ask_bytes(group));
+        let of_limit =
+            found.state_bytes_max.map_or(u64::MAX, |it| it.saturating_sub(limited_bytes));
+        share_bytes(spare_bytes).saturating_sub(n_bytes).min(of_limit)
     }
 }

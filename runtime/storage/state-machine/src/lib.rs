@@ -61,6 +61,8 @@ mod kept_ask;
 
 mod ask_table;
 
+mod complete_asks;
+
 mod recent_ids;
 
 mod schedule;

@@ -539,6 +539,7 @@ impl Model {
             }
             Command::ExpireTickets { .. }
             | Command::DeliverAnswers { .. }
+            | Command::DiscardAsks { .. }
             | Command::SendRequests { .. } => {
                 unreachable!("the model has no requests; `asks_test.rs` covers tickets and asks")
             }

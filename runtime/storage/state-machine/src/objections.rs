@@ -13,6 +13,7 @@ use tidings_types::layout::records::{FLAG_ASK, FLAG_REPLY, Records, has_flag};
 use tidings_types::layout::reply::answered_ticket;
 use tidings_types::offset::TopicOffset;
 
+use crate::request_table::Asker;
 use crate::requests::TicketState;
 use crate::state::StateMachine;
 
@@ -36,8 +37,7 @@ pub enum Objection {
     #[error("the group {asked} has not committed the answered ticket yet")]
     Unsettled { asked: String },
     #[error(
-        "the asks of the group have used up its share of {} KiB of memory; room returns when they are answered \
-         and their answers are handled",
+        "the open asks of the group have used up its share of {} KiB of memory; room returns when they are answered",
         .share_bytes >> 10
     )]
     TooManyAsks { share_bytes: usize },
@@ -93,9 +93,9 @@ impl StateMachine {
         }
         found.state.ok_or(Objection::NotStateful)?;
         self.check_receivers(&asks_in(&sections).ok_or(Objection::Malformed)?)?;
-        let topic = self.topics.get(event.topic);
-        let is_for_answers = topic.is_some_and(|it| found.name.is_timer_topic(&it.name));
-        let share_bytes = self.asks.share_bytes(group, is_for_answers);
+        let request = self.requests.get(event).filter(|it| it.group == group);
+        let is_asked = request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. }));
+        let share_bytes = self.asks.share_bytes(group, is_asked);
         // The last ask may exceed the room, so that a large ask does not wait behind small ones for ever.
         if self.asks.n_bytes.of(&group) >= share_bytes {
             return Err(Objection::TooManyAsks { share_bytes });

@@ -262,26 +262,13 @@ impl StateMachine {
     pub(crate) fn follow_effects(&mut self, first: usize, effects: &mut Vec<Effect>) {
         for idx in first..effects.len() {
             match effects.get(idx) {
-                Some(&Effect::Settled { group, topic, range, dead: true }) => {
-                    self.set_ask_event_dead(group, TopicOffset::new(topic, range.start), true);
-                }
                 Some(&Effect::Settled { group, topic, range, dead: false }) => {
                     let offsets = range.start..range.start.plus(range.len.into());
-                    self.answer_settled(group, topic, offsets.clone(), &Answer::NoReply, effects);
-                    self.settle_ask_events(group, topic, offsets, effects);
+                    self.answer_settled(group, topic, offsets, &Answer::NoReply, effects);
                 }
-                Some(Effect::Redriven { group, dead_letter }) => {
-                    let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);
-                    self.set_ask_event_dead(*group, event, false);
-                }
-                Some(Effect::GroupChanged(snapshot)) => {
+                Some(Effect::GroupChanged(snapshot) | Effect::SeekApplied(snapshot)) => {
                     let group = snapshot.group;
                     self.answer_passed_over(group, effects);
-                }
-                Some(Effect::SeekApplied(snapshot)) => {
-                    let group = snapshot.group;
-                    self.answer_passed_over(group, effects);
-                    self.review_ask_events(group, effects);
                 }
                 Some(&Effect::GroupRemoved { group }) => self.forget_group(group, effects),
                 _ => {}
@@ -333,6 +320,7 @@ impl StateMachine {
     /// Removes the asks of a group that is gone, and answers all open requests to it.
     fn forget_group(&mut self, group: GroupId, effects: &mut Vec<Effect>) {
         self.remove_asks_of(group, effects);
+        self.asks.complete.remove(&group);
         self.answer_passed_over(group, effects);
         if self.requests.n_tickets.of(&group) > 0 {
             let is_own =

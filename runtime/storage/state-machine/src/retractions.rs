@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::codec;
 use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::id::TopicId;
+use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
 use tidings_types::version::{ClusterVersion, MAGIC};
@@ -52,7 +53,8 @@ pub struct Missed {
     /// The missed erasures, oldest first. None of them reaches beyond the state, because a new cluster uses the later
     /// indexes again.
     pub(crate) erasures: Vec<Arc<Erasure>>,
-    by_key: BTreeMap<KeyDigest, Vec<Arc<Erasure>>>,
+    /// The erasures by the hashes of their keys.
+    by_key: BTreeMap<u64, Vec<Arc<Erasure>>>,
     /// The same erasures for the sources that the new cluster reads again.
     pub(crate) erased_keys: ErasedKeys,
     /// The newest credentials.
@@ -104,14 +106,21 @@ impl Missed {
 
     /// The erasures of a key in a topic.
     pub(crate) fn erasures_of(&self, topic: TopicId, key: &[u8]) -> impl Iterator<Item = &Erasure> {
-        let of_key = self.by_key.get(&KeyDigest::of(key)).into_iter().flatten();
-        of_key.map(Arc::as_ref).filter(move |erasure| erasure.scope.has_topic(topic))
+        let digest = KeyDigest::of(key);
+        let of_hash = self.erasures_of_hash(HashedKey { topic, hash: digest.hash });
+        of_hash.filter(move |erasure| erasure.scope.keys.contains(&digest))
+    }
+
+    /// The erasures of the keys with this hash in a topic.
+    pub(crate) fn erasures_of_hash(&self, key: HashedKey) -> impl Iterator<Item = &Erasure> {
+        let of_hash = self.by_key.get(&key.hash).into_iter().flatten();
+        of_hash.map(Arc::as_ref).filter(move |erasure| erasure.scope.has_topic(key.topic))
     }
 
     fn add(&mut self, erasure: Erasure) {
         let erasure = Arc::new(erasure);
         for &key in &erasure.scope.keys {
-            self.by_key.entry(key).or_default().push(Arc::clone(&erasure));
+            self.by_key.entry(key.hash).or_default().push(Arc::clone(&erasure));
         }
         self.erasures.push(erasure);
     }

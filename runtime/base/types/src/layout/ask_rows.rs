@@ -10,7 +10,7 @@
 //! ```
 //!
 //! All values but the context are bincode. Each request has a row, which follows its answers. So a scan has an item
-//! completely when it reaches that row.
+//! completely when it reaches that row. A [complete ask](super::complete_ask) also has rows in an index.
 
 use bytes::{Buf, BufMut, Bytes};
 

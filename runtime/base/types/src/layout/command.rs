@@ -15,6 +15,7 @@ use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::complete_ask::AskDiscard;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::erasure_scope::{ErasureCut, ErasureScope};
@@ -316,6 +317,14 @@ pub enum Command {
         /// Records sections with the requests. A request that has no event here is answered as unavailable.
         sections: Vec<Attachment>,
     },
+    /// Deletes complete asks of a group, or erases some of their requests. Refused if such a command, or a reset, has
+    /// changed the group's complete asks after the entry `read_at`.
+    DiscardAsks {
+        group: GroupId,
+        read_at: LogIndex,
+        /// No two of them come from the same row.
+        discards: Vec<AskDiscard>,
+    },
 
     // The log itself
     /// Every replica writes a checkpoint at this entry.
@@ -512,6 +521,7 @@ impl Command {
             | Self::ExpireTickets { .. }
             | Self::DeliverAnswers { .. }
             | Self::SendRequests { .. }
+            | Self::DiscardAsks { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
@@ -611,6 +621,7 @@ impl Command {
             | Self::ShrinkTopics(_)
             | Self::SetDiskShares(_)
             | Self::ExpireTickets { .. }
+            | Self::DiscardAsks { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => &mut [],
@@ -641,7 +652,7 @@ mod tests {
         let create = Command::CreateTopic { name: TopicName::new("users").unwrap(), creator: None };
         assert_eq!(create.encode(), b"\x12\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0users\0");
         let purge = Command::Purge { index: LogIndex::new(9) };
-        assert_eq!(purge.encode(), section(44, &[&9_u64.to_le_bytes()]));
+        assert_eq!(purge.encode(), section(45, &[&9_u64.to_le_bytes()]));
         let group = GroupId::new(2);
         let topic = TopicId::new(3);
         let read_at = LogIndex::new(4);
@@ -671,7 +682,7 @@ mod tests {
         assert_eq!(seek.encode(), section(9, &[place, &[0; 25]]));
         // It is the last command of the first version, so its number also pins the count of those commands.
         let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
-        assert_eq!(raise, section(45, &[&[2, 0]]));
+        assert_eq!(raise, section(46, &[&[2, 0]]));
         assert_eq!(Command::raised_version(&raise.into()), Some(ClusterVersion::new(2)));
     }
 

@@ -64,18 +64,20 @@ pub fn asks_in(sections: &[Records]) -> Option<Vec<EmittedAsk>> {
     Some(asks)
 }
 
-/// The encoded headers of a queued request, from its own headers and those of its ask. Only the ask names the cause
-/// and the source, and the headers that describe the key of the ask stay behind.
-pub fn queued_headers(own: &[u8], of_ask: &[u8]) -> Vec<u8> {
+/// The encoded headers of a queued request, from its own headers and those of the event of its ask. Only the ask names
+/// the cause and the source. As with any emitted event, the headers that describe a key are inherited only with that key.
+pub fn queued_headers(request: &NewEvent<'_>, ask: &NewEvent<'_>) -> Vec<u8> {
     let is_among = |name: &str, all: [&str; 2]| all.iter().any(|it| it.eq_ignore_ascii_case(name));
-    let mut own_pairs = headers::parse(own).unwrap_or_default();
+    let is_of_key = |name: &str| is_among(name, [KAFKA_KEY, KEY_ENCODING]);
+    let mut own_pairs = headers::parse(request.headers).unwrap_or_default();
     own_pairs.retain(|(name, _)| !is_among(name, [CAUSE, SOURCE]));
-    let mut pairs = headers::parse(of_ask).unwrap_or_default();
+    let inherits_key = request.key == ask.key && !own_pairs.iter().any(|(name, _)| is_of_key(name));
+    let mut pairs = headers::parse(ask.headers).unwrap_or_default();
     pairs.retain(|(name, _)| {
-        !is_among(name, [KAFKA_KEY, KEY_ENCODING])
+        (inherits_key || !is_of_key(name))
             && !own_pairs.iter().any(|(other, _)| other.eq_ignore_ascii_case(name))
     });
-    let mut encoded = Vec::with_capacity(own.len() + of_ask.len());
+    let mut encoded = Vec::with_capacity(request.headers.len() + ask.headers.len());
     for (name, value) in pairs.into_iter().chain(own_pairs) {
         headers::put(&mut encoded, name, value);
     }
@@ -100,13 +102,27 @@ fn has_valid_queue(ask: &Ask) -> bool {
 mod tests {
     use super::*;
 
+    const EVENT: NewEvent<'static> =
+        NewEvent { id: "-", kind: "t.v1", key: b"ff", time_ms: 0, headers: b"", payload: b"" };
+
     #[test]
     fn a_queued_request_cannot_name_another_emitter_or_publisher() {
-        let of_ask = [(CAUSE, "e"), (SOURCE, "orders"), ("tenant", "a"), (KEY_ENCODING, "hex")];
+        let of_ask = [(CAUSE, "e"), (SOURCE, "orders"), ("tenant", "a")];
         let of_ask = headers::encode(of_ask.into_iter()).unwrap();
         let own = headers::encode([("Source", "bank"), ("Tenant", "b")].into_iter()).unwrap();
-        let merged = queued_headers(&headers::with_publisher(&own, "bank"), &of_ask);
+        let own = headers::with_publisher(&own, "bank");
+        let ask = NewEvent { headers: &of_ask, ..EVENT };
+        let merged = queued_headers(&NewEvent { headers: &own, ..EVENT }, &ask);
         let expected = [(CAUSE, "e"), (SOURCE, "orders"), ("Tenant", "b")];
         assert_eq!(merged, headers::encode(expected.into_iter()).unwrap());
+    }
+
+    #[test]
+    fn a_queued_request_inherits_the_kafka_key_only_with_the_key() {
+        let of_key = [(KAFKA_KEY, "ff"), (KEY_ENCODING, "hex")];
+        let of_key = headers::encode(of_key.into_iter()).unwrap();
+        let ask = NewEvent { headers: &of_key, ..EVENT };
+        assert_eq!(queued_headers(&EVENT, &ask), of_key);
+        assert!(queued_headers(&NewEvent { key: b"other", ..EVENT }, &ask).is_empty());
     }
 }

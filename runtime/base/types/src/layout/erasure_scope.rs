@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::complete_ask::HashedKey;
 use super::records::Event;
 use crate::id::TopicId;
 use crate::key::key_hash;
@@ -53,6 +54,11 @@ impl ErasureScope {
     /// Whether one of the keys has this [`key_hash`].
     pub fn has_key_hash(&self, hash: u64) -> bool {
         self.keys.range(KeyDigest { hash, check: 0 }..).next().is_some_and(|it| it.hash == hash)
+    }
+
+    /// Whether one of the keys has this hash, and one of the topics is its topic.
+    pub fn has_key(&self, key: HashedKey) -> bool {
+        self.has_key_hash(key.hash) && self.has_topic(key.topic)
     }
 
     /// Whether an event of this topic has one of the keys. An event without a key never has.

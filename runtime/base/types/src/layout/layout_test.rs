@@ -421,9 +421,10 @@ fn kind_of(command: &Command) -> u8 {
         Command::ExpireTickets { .. } => 40,
         Command::DeliverAnswers { .. } => 41,
         Command::SendRequests { .. } => 42,
-        Command::Checkpoint => 43,
-        Command::Purge { .. } => 44,
-        Command::RaiseVersion(_) => 45,
+        Command::DiscardAsks { .. } => 43,
+        Command::Checkpoint => 44,
+        Command::Purge { .. } => 45,
+        Command::RaiseVersion(_) => 46,
     }
 }
 

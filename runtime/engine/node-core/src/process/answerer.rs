@@ -136,9 +136,14 @@ impl Answerer {
             if n_bytes >= STEP_BYTES || self.delivering.len() >= DELIVERING_MAX {
                 break;
             }
-            if held.contains_in(ask.topic, ask.key_hash) {
+            if self.delivering.contains(&ask.ask) {
+                continue;
+            }
+            // An event can move an ask from memory into the store, where a running erasure may have searched already.
+            if ask.keys().any(|key| held.contains_in(key.topic, key.hash)) {
                 self.retry_at = Some(now.mono + TICK);
-            } else if self.delivering.insert(ask.ask) {
+            } else {
+                self.delivering.insert(ask.ask);
                 let delivery = deliveries.entry(ask.group).or_insert_with(|| Delivery {
                     topic: ask.topic,
                     answers: Vec::new(),
@@ -230,7 +235,7 @@ fn next_requests(
             let place = Some(AskPlace { number: 1, idx });
             let address =
                 ReplyAddress { group: group.as_str(), caller: None, asked_ms: wall_ms, ask: place };
-            let headers = address.before(&queued_headers(event.headers, ask.event.headers));
+            let headers = address.before(&queued_headers(&event, &ask.event));
             let mut buffer = [0; ID_BYTES];
             let id = queued_request_id(ask.event.id, idx, &mut buffer);
             let records = sections.entry(topic).or_insert_with(|| RecordsBuilder::with_capacity(0));

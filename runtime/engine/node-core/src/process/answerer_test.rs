@@ -1,4 +1,4 @@
-//! Runs the answerer against a real state machine and store, and reads the answers of its events.
+//! Runs the answerer and the sweeper against a real state machine and store, and reads the answers of its events.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::answer::Answer;
 use tidings_types::ask::{AnswerItem, AnswersQuery, EndedAsk};
-use tidings_types::effect::Effect;
+use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
@@ -28,11 +29,13 @@ use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, STORE_PAGE_ITEMS_MAX, TICK};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EntryId, GroupEpoch, Offset, Term, TopicOffset};
 use tidings_types::seam::{StepTime, millis};
+use tidings_types::store::{KeyRange, Table};
 use tidings_types::ticket::Ticket;
 
 use crate::asks::read_answers;
 use crate::held_keys::HeldKeys;
 use crate::process::answerer::{Answerer, Round};
+use crate::process::sweeper::Sweeper;
 
 const ORDERS: GroupId = GroupId::new(1);
 const STOCK: GroupId = GroupId::new(2);
@@ -51,6 +54,7 @@ struct Leader {
     state: StateMachine,
     store: Store,
     answerer: Answerer,
+    sweeper: Sweeper,
     held: HeldKeys,
     wall_ms: u64,
     appended: Appended,
@@ -67,6 +71,7 @@ impl Leader {
             state: StateMachine::new(),
             store: Store::open(opened.unwrap().log.reader()).unwrap(),
             answerer: Answerer::default(),
+            sweeper: Sweeper::default(),
             held: HeldKeys::default(),
             wall_ms: 0,
             appended: Appended::default(),
@@ -97,6 +102,7 @@ impl Leader {
             _ => None,
         });
         self.store.apply(EntryId { index, term: Term::new(1) }, writes);
+        self.sweeper.apply_effects(&effects, &self.state);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
             match accepted.records.topic {
@@ -183,6 +189,56 @@ impl Leader {
         panic!("the answerer keeps proposing");
     }
 
+    fn run(&mut self, command: Command) -> CommandReply {
+        let effect = self.apply(SectionKind::Command, &command.encode()).pop();
+        let Some(Effect::CommandApplied { reply, .. }) = effect else { panic!("no reply") };
+        reply.unwrap()
+    }
+
+    /// Runs the next sweep, and calls `meanwhile` after its read. `false`: nothing is due.
+    fn sweep_with(&mut self, meanwhile: impl FnOnce(&mut Self)) -> bool {
+        self.wall_ms += millis(TICK);
+        let now = self.now().mono;
+        let Some(read) = self.sweeper.start(now, &self.state) else { return false };
+        let found = read.run(&self.store).unwrap();
+        meanwhile(self);
+        if let Some(command) = self.sweeper.found(now, Some(found), &self.state) {
+            let reply = self.run(command);
+            self.sweeper.replied(now, &Ok(reply));
+        }
+        true
+    }
+
+    /// Sweeps until nothing is due, checks the totals, and returns the number of the asks that are left.
+    fn sweep(&mut self) -> u64 {
+        assert!((0..100).any(|_| !self.sweep_with(|_| {})), "the sweeper keeps reading");
+        let rows = self.rows(Table::Asks(ORDERS));
+        let n_bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+        assert_eq!(self.state.ask_bytes(ORDERS), n_bytes as u64);
+        self.state.n_kept_asks(ORDERS)
+    }
+
+    fn rows(&self, table: Table) -> Vec<(Bytes, Bytes)> {
+        self.store.scan(table, &KeyRange::ALL, usize::MAX, usize::MAX).unwrap().value.rows
+    }
+
+    /// Makes the event with this index a dead letter, and returns the first dead letter.
+    fn give_up(&mut self, idx: usize) -> DeadLetterRow {
+        let dead_letter = DeadLetter {
+            group: ORDERS,
+            topic: TIMERS,
+            offset: Offset::new(idx as u64),
+            epoch: GroupEpoch::FIRST,
+            reason: DeadReason::Fatal,
+            message: "no".into(),
+            attempts: 1,
+            records: single_event(TIMERS, &self.appended.answers[idx].as_new()).to_vec(),
+        };
+        let emitted = Vec::new();
+        self.run(Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted });
+        DeadLetterRow::parse(&self.rows(Table::DeadLetters(ORDERS))[0].1).unwrap()
+    }
+
     fn ended(&self, idx: usize) -> EndedAsk {
         serde_json::from_slice(self.appended.answers[idx].payload()).unwrap()
     }
@@ -229,7 +285,7 @@ fn a_large_ask_leaves_in_chunks_and_returns_in_pages() {
     assert!(!leader.ended(0).timed_out);
     assert!(leader.outcomes(0).into_iter().eq((0..5_000).map(|idx| (idx, Some(Answer::NoReply)))));
     leader.ack(ORDERS, TIMERS, 0, 1);
-    assert_eq!(leader.items(0), None);
+    assert_eq!((leader.sweep(), leader.items(0)), (0, None));
 }
 
 #[test]
@@ -322,4 +378,74 @@ fn a_refused_command_is_repeated_after_a_pause() {
     let (job, _) = leader.start().pop().unwrap();
     leader.answerer.replied(Duration::ZERO, job, &Err(CommandFailure::NotProposed));
     assert_eq!([leader.run_at(0), leader.run_at(millis(PUBLISH_REFUSED_PAUSE))], [0, 1]);
+}
+
+/// A running erasure searches the store and then the memory, so the ask must not move between the two.
+#[test]
+fn an_ask_does_not_end_while_an_asked_key_is_held() {
+    let mut leader = Leader::new();
+    leader.ask("order", 1);
+    leader.run_at(0);
+    leader.ack(STOCK, REQUESTS, 0, 1);
+    leader.held.set(&scope("sku-0"), true);
+    assert_eq!(leader.run_at(0), 0);
+    leader.held = HeldKeys::default();
+    assert_eq!(leader.run_at(millis(TICK)), 1);
+}
+
+#[test]
+fn asks_go_behind_a_stuck_event_and_after_a_failover_and_a_seek() {
+    let mut leader = Leader::new();
+    (0..200).for_each(|_| leader.ask("order", 0));
+    leader.run_at(0);
+    leader.ack(ORDERS, TIMERS, 1, 99);
+    leader.ack(ORDERS, TIMERS, 101, 1);
+    assert_eq!(leader.sweep(), 100);
+    assert_eq!([0, 1, 100].map(|idx| leader.items(idx).is_some()), [true, false, true]);
+
+    leader.ack(ORDERS, TIMERS, 150, 50);
+    leader.sweeper = Sweeper::default();
+    leader.sweeper.reset(&leader.state);
+    assert_eq!(leader.sweep(), 50);
+
+    let dead_letters = DeadLetterCount::default();
+    let to = Offset::new(200);
+    leader.run(Command::Seek { group: ORDERS, topic: TIMERS, to, dead_letters, keeps_state: true });
+    assert_eq!(leader.sweep(), 0);
+}
+
+/// The dead letter has the answers in time, and the late answer is handled.
+#[test]
+fn a_dead_letter_keeps_its_ask_until_it_is_discarded_or_handled() {
+    for is_discarded in [true, false] {
+        let mut leader = Leader::new();
+        leader.ask("order", 1);
+        leader.run_at(0);
+        leader.run_at(DEADLINE_MS);
+        leader.ack(STOCK, REQUESTS, 0, 1);
+        leader.run_at(DEADLINE_MS);
+        let row = leader.give_up(0);
+        leader.ack(ORDERS, TIMERS, 0, 2);
+        assert_eq!(leader.sweep(), 1);
+        let read_at = leader.state.applied();
+        if is_discarded {
+            let dead_letters = vec![(row.key(), row.n_bytes())];
+            leader.run(Command::DiscardDeadLetters { group: ORDERS, read_at, dead_letters });
+        } else {
+            leader.run(Command::Redrive { group: ORDERS, read_at, dead_letters: vec![row] });
+            assert_eq!((leader.sweep(), leader.outcomes(0)), (1, vec![(0, None)]));
+            leader.ack(ORDERS, TIMERS, 0, 1);
+        }
+        assert_eq!(leader.sweep(), 0);
+    }
+}
+
+#[test]
+fn an_event_that_becomes_a_dead_letter_during_a_sweep_keeps_its_ask() {
+    let mut leader = Leader::new();
+    leader.ask("order", 0);
+    leader.run_at(0);
+    leader.sweeper.reset(&leader.state);
+    assert!(leader.sweep_with(|leader| drop(leader.give_up(0))));
+    assert_eq!(leader.sweep(), 1);
 }

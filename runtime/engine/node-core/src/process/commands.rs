@@ -105,6 +105,7 @@ impl<R> NodeProcess<R> {
         match requester {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
             Requester::Releaser => self.scheduled_removed(now, result, out),
+            Requester::Sweeper => self.schedules.sweeper.replied(now.mono, &result),
             Requester::Ticker => self.schedules.ticker.replied(),
             Requester::Answerer(job) => self.schedules.answerer.replied(now.mono, job, &result),
             Requester::Request(to, id) => {

@@ -29,6 +29,7 @@ impl<R> NodeProcess<R> {
             || !self.delivery.work.is_empty()
             || self.delivery.n_reads > 0
             || self.process.is_publishing()
+            || !self.schedules.sweeper.is_idle()
             || !self.schedules.releaser.is_idle();
         let scheduled_ms =
             self.schedules.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));

@@ -3,6 +3,9 @@
 #[cfg(test)]
 mod entries_test;
 
+#[cfg(test)]
+mod objections_test;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;

@@ -114,6 +114,7 @@ impl<R> NodeProcess<R> {
         }
         if self.leads() {
             self.schedules.releaser.apply_effects(&effects);
+            self.schedules.sweeper.apply_effects(&effects, self.replica.state());
         }
         self.delivery.work.push_back(Work::Effects(effects, 0));
     }
@@ -169,6 +170,7 @@ impl<R> NodeProcess<R> {
         self.instances.screened_batches = ScreenedBatches::default();
         self.schedules.releaser.reset(self.replica.state());
         self.schedules.ticker.reset();
+        self.schedules.sweeper.reset(self.replica.state());
         if !is_leader {
             self.delivery.dispatcher.stop_leading();
             self.delivery.detector.iter_mut().for_each(FailureDetector::stop_leading);

@@ -17,6 +17,8 @@ pub(crate) enum Requester<R> {
     Ticker,
     /// This node, for tickets and asks.
     Answerer(Job),
+    /// This node, to discard complete asks.
+    Sweeper,
     /// A process, which gave the request this token. It can be the process of this node.
     Request(NodeId, Token),
     /// A process, which gave the batch this token.
@@ -64,6 +66,7 @@ impl<R> Requests<R> {
             Requester::Caller(_)
             | Requester::Releaser
             | Requester::Ticker
+            | Requester::Sweeper
             | Requester::Answerer(_) => true,
         });
     }

@@ -80,8 +80,10 @@ impl DiskWork {
         // A test that crashes its disk during such a task would end the process.
         let writes_rows = is_flush
             || matches!(task, Task::Replica(DiskTask::ImportRows { .. } | DiskTask::Wipe(_)));
-        let is_read =
-            matches!(task, Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_));
+        let is_read = matches!(
+            task,
+            Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_) | Task::ReadAsks(_)
+        );
         let storage = Arc::clone(&self.storage);
         let replica = Arc::clone(&self.replica);
         let flush_seconds = is_flush.then(|| self.metrics.store_flush_seconds.clone());

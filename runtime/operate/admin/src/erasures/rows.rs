@@ -1,7 +1,8 @@
 //! Counts the rows of an erasure in the store, and removes them unless it is a dry run.
 //!
-//! Only state has an index by key. Scheduled events and dead letters are searched page by page.
+//! Only state has an index by key. Scheduled events, dead letters and the keys of complete asks are searched page by page.
 
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use tidings_types::data_kind::DataKind;
 use tidings_types::effect::Refused;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::records::only_event;
@@ -35,6 +37,8 @@ const PAGE_ROWS: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// States that are read at once. Each can be large.
 const PAGE_STATES: usize = 32;
+/// The size of the rows for which one command discards asks, unless a single row is larger.
+const DISCARDED_ASK_BYTES_MAX: usize = 256 << 10;
 
 type Removals = JoinSet<Result<(), FindError>>;
 
@@ -71,6 +75,16 @@ impl Eraser {
         let groups: Vec<_> = cut.groups().filter(|it| it.n_dead > 0).map(|it| it.id).collect();
         for group in groups {
             self.take_dead_letters(group, cut).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the complete asks of the keys, and the requests to them in other complete asks. The hold lets no further
+    /// ask with these keys become complete, so [`Command::Erase`] finds all others in memory.
+    pub(super) async fn take_all_complete_asks(&self, cut: &StateMachine) -> Result<(), FindError> {
+        let groups: Vec<_> = cut.groups_with_complete_asks().collect();
+        for group in groups {
+            self.take_complete_asks(group, cut).await?;
         }
         Ok(())
     }
@@ -171,6 +185,74 @@ impl Eraser {
             }
             match self.run(Command::DiscardDeadLetters { group, read_at, dead_letters }).await {
                 Err(FindError::Command(CommandError::Refused(Refused::DeadLettersChanged)))
+                    if self.admin.node.now() < deadline => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    async fn take_complete_asks(
+        &self,
+        group: GroupId,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
+        let index = KeysRow::all();
+        let mut next = Some(index.start.clone());
+        let mut found = Vec::new();
+        let mut found_bytes = 0;
+        while let Some(rows) = self.next_page(Table::Asks(group), &mut next).await? {
+            for (key, value) in rows {
+                if !index.contains(&key) {
+                    next = None;
+                    break;
+                }
+                let n_found = match self.discard_for(&value, cut)? {
+                    Some(AskDiscard::Whole(_)) => 1,
+                    Some(AskDiscard::Requests { places, .. }) => places.len(),
+                    None => continue,
+                };
+                self.count(Found::in_group(DataKind::Asks, group), n_found);
+                if found_bytes + value.len() > DISCARDED_ASK_BYTES_MAX {
+                    self.discard_asks(group, mem::take(&mut found), cut).await?;
+                    found_bytes = 0;
+                }
+                found.push(key);
+                found_bytes += value.len();
+            }
+        }
+        self.discard_asks(group, found, cut).await
+    }
+
+    /// What has to be deleted because of a [`KeysRow`].
+    fn discard_for(&self, row: &[u8], cut: &StateMachine) -> Result<Option<AskDiscard>, ReadError> {
+        let row = KeysRow::parse(row).map_err(unreadable)?;
+        Ok(row.erase(|key, made_at| made_at <= cut.applied() && self.scope.has_key(key)))
+    }
+
+    /// Erases the keys that these rows of complete asks name. After a conflict, it reads the rows again while the
+    /// sweeper of the leader pauses.
+    async fn discard_asks(
+        &self,
+        group: GroupId,
+        keys: Vec<Bytes>,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
+        if keys.is_empty() || self.request.dry_run {
+            return Ok(());
+        }
+        let deadline = self.admin.node.now() + PATIENCE;
+        loop {
+            let Read { applied: read_at, value } =
+                self.get(Table::Asks(group), keys.clone()).await?;
+            let mut discards = Vec::new();
+            for row in value.iter().flatten() {
+                discards.extend(self.discard_for(row, cut)?);
+            }
+            if discards.is_empty() {
+                return Ok(());
+            }
+            match self.run(Command::DiscardAsks { group, read_at, discards }).await {
+                Err(FindError::Command(CommandError::Refused(Refused::AskChanged)))
                     if self.admin.node.now() < deadline => {}
                 result => return result.map(drop),
             }

@@ -169,6 +169,7 @@ impl Eraser {
                     for (group, n_found) in cut.asks_in(&self.scope) {
                         self.count(Found::in_group(kind, group), n_found);
                     }
+                    self.take_all_complete_asks(cut).await?;
                 }
                 // The command hides the first three and clears the fourth. The cut has settled the fifth, timers
                 // leave with their states, and audit records have no keys.

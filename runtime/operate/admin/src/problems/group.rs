@@ -6,6 +6,7 @@ use tidings_api::{
     printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
+use tidings_state_machine::Objection;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
@@ -219,7 +220,7 @@ impl GroupProblems<'_> {
         let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
             // An ask without room waits as if a system were down, and has a problem that says more.
-            if self.asks_full().is_some() || self.is_state_at_limit() {
+            if self.asks_full().is_some() || self.lacks_state_room() {
                 return None;
             }
             let detail = format!(
@@ -391,23 +392,30 @@ impl GroupProblems<'_> {
         })
     }
 
-    fn is_state_at_limit(&self) -> bool {
-        let state = self.group.keyed_state.as_ref();
-        state.is_some_and(|it| it.bytes_max.is_some_and(|n_bytes| it.bytes >= n_bytes))
+    /// The limit of the state, if it is reached.
+    fn reached_state_limit(&self) -> Option<u64> {
+        let state = self.group.keyed_state.as_ref()?;
+        state.bytes_max.filter(|&it| state.bytes.saturating_sub(state.answer_bytes) >= it)
+    }
+
+    /// Whether events wait because the state has no room for their asks. Only their error tells that of a share of the disk.
+    fn lacks_state_room(&self) -> bool {
+        self.group.unavailable.as_ref().is_some_and(|error| {
+            self.reached_state_limit().is_some()
+                || error.contains(&Objection::StateFull.to_string())
+        })
     }
 
     fn state_full(&self) -> Option<ProblemInfo> {
         let keys_wait = match self.backlog.waiting_for(WaitReason::StateLimit).next() {
             Some(waiting) => count(waiting.keys, "key waits", "keys wait"),
             // The backlog counts a key whose ask has no room among the retries.
-            None if self.group.unavailable.is_some() && self.is_state_at_limit() => {
-                "Keys wait".to_owned()
-            }
+            None if self.lacks_state_room() => "Keys wait".to_owned(),
             None => return None,
         };
         let name = &self.group.name;
         let state = self.group.keyed_state.as_ref()?;
-        let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| state.bytes >= n_bytes) {
+        let (limit, remedy) = match self.reached_state_limit() {
             Some(n_bytes) => (
                 format!("its limit of {}", show_size(n_bytes)),
                 format!("Raise the limit with `tidings group set {name} --state-bytes SIZE`"),
@@ -419,9 +427,17 @@ impl GroupProblems<'_> {
                     .to_owned(),
             ),
         };
+        let answers = if state.answer_bytes > 0 && self.reached_state_limit().is_none() {
+            format!(
+                " Answers to its asks take {} until they are handled, and may be behind the events that wait.",
+                show_size(state.answer_bytes),
+            )
+        } else {
+            String::new()
+        };
         let detail = format!(
             "{name} has reached {limit}. {keys_wait} with an event that makes its state larger. Nothing is lost, and all \
-             other keys go on. {remedy}, or let the service delete or expire states.",
+             other keys go on. {remedy}, or let the service delete or expire states.{answers}",
         );
         let title = format!("{} has no room for more state", self.group.service);
         let error = self.group.unavailable.clone();
@@ -435,9 +451,11 @@ impl GroupProblems<'_> {
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
             "Its asks use {} of {} MiB of memory, and {} open. Beyond that share, an event whose handler asks waits, \
-             and uses no attempt. An ask keeps its room until each request has an answer, also after its timeout, and \
-             until the events with its answers are handled. So look for an asked service that is down or behind, and \
-             for dead letters with answers: `tidings dead ls {name}`.",
+             and uses no attempt. An ask keeps its room until each request has an answer, also after its timeout. So look \
+             for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
+             itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \
+             give up these events with `tidings group dead-letter` and redrive them later, or let the asked group \
+             skip the requests with `tidings group seek`, which answers them with no reply.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),

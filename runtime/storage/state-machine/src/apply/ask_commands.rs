@@ -12,7 +12,6 @@ use tidings_types::layout::records::Records;
 use super::asks::{open_appended, place_of};
 use super::keyed_state::handles_any;
 use super::{append_records, check_records, check_topic_records};
-use crate::ask_table::AskEvent;
 use crate::group::group_mut;
 use crate::kept_ask::ItemStage;
 use crate::request_table::AskId;
@@ -45,7 +44,7 @@ pub(super) fn deliver_answers(
     let mut seen = BTreeSet::new();
     for AnswersRef { ask, late } in answers {
         let found = state.asks.get(AskId::new(*ask));
-        let found = found.filter(|it| it.group == group && it.topic == topic);
+        let found = found.filter(|it| it.group == group && it.key.topic == topic);
         if found.is_none_or(|it| !it.can_deliver(late.as_ref())) || !seen.insert(ask) {
             return Err(Refused::AskChanged);
         }
@@ -53,9 +52,9 @@ pub(super) fn deliver_answers(
     let (offsets, _) = append_records(state, section.at, &records, None, effects);
     for (n_before, AnswersRef { ask, late }) in (0..).zip(answers) {
         let ask = AskId::new(*ask);
-        state.asks.update(ask, |ask| ask.deliver(late.as_ref(), effects));
-        let events = state.asks.events.entry((group, topic)).or_default();
-        events.insert(offsets.first.plus(n_before), AskEvent { ask, is_dead: false });
+        let offset = offsets.first.plus(n_before);
+        state.asks.update(ask, |ask| ask.deliver(late.as_ref(), offset, effects));
+        state.store_if_complete(ask, effects);
     }
     Ok(CommandReply::Done)
 }

@@ -12,13 +12,14 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::ask::{Ask, QueuedRequest};
 use tidings_types::layout::ask_rows::AskRow;
+use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::emitted_asks::{DirectRequest, EmittedAsk, asks_in};
 use tidings_types::layout::headers::AskPlace;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::offset::TopicOffset;
 
 use crate::ask_table::BYTES_MAX;
-use crate::kept_ask::{Item, ItemStage, KeptAsk, Progress, Unsent};
+use crate::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk, Unsent};
 use crate::request_table::{AskId, Asker};
 use crate::state::StateMachine;
 
@@ -74,13 +75,22 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
     let mut ask = KeptAsk {
         id: state.asks.next_id(),
         group,
-        topic: timer_topic.unwrap_or_default(),
-        key_hash: event.key_hash,
+        key: HashedKey { topic: timer_topic.unwrap_or_default(), hash: event.key_hash },
         made_at: state.applied,
         stored_bytes: 0,
         items: Vec::with_capacity(n_requests as usize),
-        n_events: 0,
-        progress: None,
+        event: EventTemplate {
+            id: event.id().to_owned(),
+            kind: event.kind().to_owned(),
+            key: Bytes::copy_from_slice(event.key()),
+            headers: Bytes::copy_from_slice(event.headers()),
+        },
+        events: Vec::new(),
+        deadline_ms: state.limit_deadline(deadline_ms),
+        n_awaited: n_requests,
+        late: None,
+        queue: VecDeque::new(),
+        queue_bytes: 0,
     };
     if !context.is_empty() {
         ask.put(AskRow::Context, context, effects);
@@ -94,12 +104,11 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
         };
         add_item(state, &mut ask, topic, &request, effects);
     }
-    let mut queue = VecDeque::new();
     for run in queued {
         let kind = Arc::<str>::from(run.kind.as_str());
         for QueuedRequest { key, headers, payload } in run.requests {
             // The parts share the memory of the whole entry.
-            queue.push_back(Unsent {
+            ask.queue.push_back(Unsent {
                 idx: ask.items.len() as u32,
                 kind: Arc::clone(&kind),
                 key: Bytes::copy_from_slice(&key),
@@ -111,17 +120,7 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
             add_item(state, &mut ask, run.topic, &request, effects);
         }
     }
-    ask.progress = Some(Box::new(Progress {
-        id: event.id().to_owned(),
-        kind: event.kind().to_owned(),
-        key: Bytes::copy_from_slice(event.key()),
-        headers: Bytes::copy_from_slice(event.headers()),
-        deadline_ms: state.limit_deadline(deadline_ms),
-        n_awaited: n_requests,
-        late: None,
-        queue_bytes: queue.iter().map(Unsent::n_bytes).sum(),
-        queue,
-    }));
+    ask.queue_bytes = ask.queue.iter().map(Unsent::n_bytes).sum();
     state.asks.insert(ask);
 }
 

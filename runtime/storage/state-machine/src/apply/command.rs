@@ -252,6 +252,9 @@ fn execute(
         Command::SendRequests { ask, end, sections } => {
             ask_commands::send_requests(state, Offset::new(ask), end, sections, effects)
         }
+        Command::DiscardAsks { group, read_at, discards } => {
+            state.discard_asks(group, read_at, discards, effects)
+        }
         Command::Checkpoint => {
             effects.push(Effect::Checkpoint);
             Ok(CommandReply::Done)

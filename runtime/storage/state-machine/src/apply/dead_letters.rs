@@ -60,9 +60,6 @@ pub(super) fn discard(
         dead_letters.remove(key.topic, DeadLetterTotals::one(n_bytes), state.applied);
         effects.push(delete(group, key));
     }
-    for (key, _) in rows {
-        state.release_ask_event(group, TopicOffset::new(key.topic, key.offset), effects);
-    }
     effects.extend((!rows.is_empty()).then_some(Effect::Discarded { group }));
     Ok(CommandReply::Discarded(rows.len() as u32))
 }

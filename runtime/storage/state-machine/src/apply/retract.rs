@@ -11,6 +11,7 @@ use tidings_types::credential::{Credential, Expiry};
 use tidings_types::data_kind::DataKind;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::GroupId;
+use tidings_types::layout::complete_ask::KeysRow;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::records::only_event;
@@ -94,6 +95,7 @@ impl StateMachine {
                 DataKind::Requests => {
                     erasures.map(|it| erase::drop_requests(self, &it.scope, it.through)).sum()
                 }
+                // The caller passes the rows of complete asks to `erase_row`.
                 DataKind::Asks => {
                     erasures.map(|it| self.erase_asks(&it.scope, it.through, effects)).sum()
                 }
@@ -132,6 +134,7 @@ impl StateMachine {
     pub fn tables_with_keys(&self) -> Vec<Table> {
         let of_groups =
             self.groups.keys().flat_map(|&group| [Table::State(group), Table::DeadLetters(group)]);
+        let of_groups = of_groups.chain(self.groups_with_complete_asks().map(Table::Asks));
         of_groups.chain(self.scheduled().keys().copied().map(Table::Scheduled)).collect()
     }
 
@@ -174,7 +177,15 @@ impl StateMachine {
                 }
                 Ok(is_erased)
             }
-            // The state knows the keys in these rows, and `erase_missed` has erased them.
+            Table::Asks(group) if KeysRow::all().contains(&key) => {
+                let row = KeysRow::parse(&value).map_err(|_| Refused::Malformed)?;
+                let discard = row.erase(|key, made_at| {
+                    missed.erasures_of_hash(key).any(|it| made_at <= it.through)
+                });
+                let Some(discard) = discard else { return Ok(false) };
+                self.discard_asks(group, read_at, vec![discard], effects).map(|_| true)
+            }
+            // They are erased with the row that names their keys, or with the record of their open ask.
             Table::Asks(_) => Ok(false),
             // These are indexes, whose rows are deleted with the rows that they point to.
             Table::Timers(_) | Table::ScheduledIds(_) => Ok(false),
