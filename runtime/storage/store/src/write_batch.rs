@@ -21,6 +21,8 @@ use crate::range_set::RangeSet;
 const OVERHEAD_BYTES: usize = 144;
 /// The smallest page of the file.
 const PAGE_BYTES: usize = 4096;
+/// The number of rows that a pass over a batch visits in the time of one search, approximately.
+const SEARCH_COST_ROWS: usize = 8;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -147,13 +149,25 @@ impl WriteBatch {
     }
 
     /// Adds a deleted range. It takes no longer than the writes have taken that it removes from the batch.
+    /// The applier waits meanwhile, so a large part of the rows, such as a whole map, is removed in one pass.
     fn delete_range(&mut self, keys: Range<Bytes>, is_removed: fn(&Option<Bytes>) -> bool) {
         if keys.is_empty() {
             return;
         }
-        let removed = self.rows_in(keys.clone()).filter(|(_, value)| is_removed(value));
-        for key in removed.map(|(key, _)| MapKey::new(key.clone())).collect::<Vec<_>>() {
-            self.n_bytes -= row_bytes(key.bytes.len(), self.rows.remove(&key).flatten().as_ref());
+        if self.rows_in(keys.clone()).nth(self.rows.len() / SEARCH_COST_ROWS).is_some() {
+            let in_range = MapKey::new(keys.start.clone())..MapKey::new(keys.end.clone());
+            self.rows.retain(|key, value| {
+                let is_kept = !(in_range.contains(key) && is_removed(value));
+                self.n_bytes -=
+                    if is_kept { 0 } else { row_bytes(key.bytes.len(), value.as_ref()) };
+                is_kept
+            });
+        } else {
+            let removed = self.rows_in(keys.clone()).filter(|(_, value)| is_removed(value));
+            for key in removed.map(|(key, _)| MapKey::new(key.clone())).collect::<Vec<_>>() {
+                self.n_bytes -=
+                    row_bytes(key.bytes.len(), self.rows.remove(&key).flatten().as_ref());
+            }
         }
         let joined = self.deleted.insert(keys, |part| self.n_bytes -= range_bytes(&part));
         self.n_bytes += range_bytes(&joined);
@@ -234,4 +248,39 @@ fn row_bytes(key_bytes: usize, value: Option<&Bytes>) -> usize {
 
 fn range_bytes(keys: &Range<Bytes>) -> usize {
     row_bytes(keys.start.len(), Some(&keys.end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn numbered(number: u8) -> Bytes {
+        vec![number].into()
+    }
+
+    /// The narrow range is removed row by row, and the wide range in one pass.
+    #[test]
+    fn deleted_range_takes_only_its_own_rows_and_their_bytes() {
+        let batch_of = |is_left_out: &dyn Fn(u8) -> bool| {
+            let mut batch = WriteBatch::default();
+            for number in (0..100).filter(|&number| !is_left_out(number)) {
+                batch.set(numbered(number), (number < 12).then(|| numbered(number)));
+            }
+            batch
+        };
+        for end in [14, 90] {
+            let mut deleted = batch_of(&|_| false);
+            deleted.delete_range(numbered(10)..numbered(end), |_| true);
+            let mut joined = batch_of(&|_| false);
+            joined.join_tombstones(numbered(10)..numbered(end));
+            for (batch, start) in [(deleted, 10), (joined, 12)] {
+                let rest = batch_of(&|number| (start..end).contains(&number));
+                assert_eq!(batch.rows, rest.rows);
+                assert_eq!(
+                    batch.n_bytes,
+                    rest.n_bytes + range_bytes(&(numbered(10)..numbered(end)))
+                );
+            }
+        }
+    }
 }
