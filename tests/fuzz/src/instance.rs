@@ -310,7 +310,7 @@ impl Attacker<'_> {
             let name = self.pick(&["a", "b"]).to_owned();
             entries.clears_all = self.byte() == 1;
             entries.set(map, name, (self.byte() != 1).then_some(entry));
-            valid.revision = Some(Revision::after(None, &entries));
+            valid.revision = Some(Revision::default().after(&entries));
             valid.maps = vec![MapTotals {
                 name: "m".to_owned(),
                 n_entries: self.number(),

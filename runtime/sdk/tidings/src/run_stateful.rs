@@ -60,10 +60,7 @@ pub(crate) fn expiry_runner<S>() -> Runner<S> {
         let mut row = row_of(&delivery);
         let result = match take_fired(&mut row, &delivery) {
             Ok(()) => {
-                // A later event of the run may give the key a row again, which must not have the old entries.
-                let writes =
-                    EntryWrites { clears_all: row.revision.is_some(), ..EntryWrites::default() };
-                events.change_row(Bytes::new(), writes);
+                events.change_row(Bytes::new(), EntryWrites::default());
                 DeliveryResult::Done
             }
             Err(skipped) => skipped,
@@ -166,7 +163,7 @@ fn apply_edits(
     }
     let Metadata { topic, delivery } = &cx.metadata;
     let token = || timer_token(cx.context.group(), topic, &delivery.event);
-    mem::take(edits).apply(row, token).map_err(Failure::unstorable)
+    mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
 }
 
 /// The result of a success that leaves this row in place of the kept row.

@@ -147,7 +147,7 @@ fn entries_count_in_the_totals_and_leave_with_their_row() {
     changes.set("m", "x".to_owned(), Some(entry.clone()));
     changes.set("m", "y".to_owned(), None);
     let reported =
-        Row { revision: Some(Revision::after(None, &changes)), ..Row::default() }.encode();
+        Row { revision: Some(Revision::default().after(&changes)), ..Row::default() }.encode();
     let write = RowWrite::with_entries(b"a", &Bytes::new(), reported, &changes, &[]).unwrap();
     let row = write.row.clone();
     let table = Table::Entries(GROUP);

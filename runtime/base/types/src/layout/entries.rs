@@ -15,10 +15,11 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::byte_reader::{ByteReader, Malformed};
 use crate::limits::{ENTRY_NAME_BYTES_MAX, KEY_MAPS_MAX, MAP_NAME_BYTES_MAX, STATE_BYTES_MAX};
+use crate::offset::{GroupEpoch, TopicOffset};
 use crate::store::KeyRange;
 
 /// The bytes that a write takes in the log besides its name and its JSON, at most.
@@ -50,10 +51,9 @@ pub struct MapWrites {
 }
 
 /// Identifies the entries of a key at one moment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Counts the calls that have changed entries. It starts at a hash, so a key that was deleted does not count through
-    /// the same numbers again.
+    /// Counts the calls that have changed entries, from the [origin](Revision::origin).
     pub number: u64,
     /// A hash of all changes so far.
     pub digest: u64,
@@ -199,10 +199,19 @@ impl EntryWrites {
 }
 
 impl Revision {
-    /// The revision after the changes of one call. `before` is `None` for a key without entries.
-    pub fn after(before: Option<Self>, writes: &EntryWrites) -> Self {
-        let digest = writes.digest(before.map_or(0, |it| it.digest));
-        Self { number: before.map_or(digest, |it| it.number.wrapping_add(1)), digest }
+    /// The revision from which a key counts if this event gives it its first entries. An event succeeds once in an
+    /// epoch, so a key that was deleted or reset never counts through the same numbers again. Otherwise a handler would
+    /// [accept](ExpectedRevision::allows) the deleted entries from a store that is behind.
+    pub fn origin(epoch: GroupEpoch, TopicOffset { topic, offset }: TopicOffset) -> Self {
+        let parts = [u64::from(epoch.get()), u64::from(topic.get()), offset.get()];
+        let hash = xxh3_64(parts.map(u64::to_le_bytes).as_flattened());
+        Self { number: hash, digest: hash }
+    }
+
+    /// The revision after the changes of one call.
+    #[must_use]
+    pub fn after(self, writes: &EntryWrites) -> Self {
+        Self { number: self.number.wrapping_add(1), digest: writes.digest(self.digest) }
     }
 }
 
@@ -251,6 +260,13 @@ fn key_prefix(key: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::TopicId;
+    use crate::offset::Offset;
+
+    fn origin(epoch: u32, topic: u32, offset: u64) -> Revision {
+        let event = TopicOffset::new(TopicId::new(topic), Offset::new(offset));
+        Revision::origin(GroupEpoch::new(epoch), event)
+    }
 
     fn writes(name: &str, json: &'static str) -> EntryWrites {
         let mut writes = EntryWrites::default();
@@ -268,12 +284,22 @@ mod tests {
 
     #[test]
     fn a_handler_works_only_on_the_revisions_of_its_own_batch() {
-        let delivered = Revision::after(None, &writes("a", "1"));
-        let next = Revision::after(Some(delivered), &writes("b", "2"));
-        let third = Revision::after(Some(next), &writes("c", "3"));
-        let rebuilt = Revision::after(None, &writes("a", "2"));
+        let delivered = origin(1, 1, 1).after(&writes("a", "1"));
+        let next = delivered.after(&writes("b", "2"));
+        let third = next.after(&writes("c", "3"));
+        let rebuilt = origin(1, 1, 1).after(&writes("a", "2"));
         let expected = ExpectedRevision { delivered, n_changes: 1 };
         let stored = [Some(delivered), Some(next), Some(third), Some(rebuilt), None];
         assert_eq!(stored.map(|it| expected.allows(it)), [true, true, false, false, false]);
+    }
+
+    /// The key begins again with the same write, while a store that is behind still has its deleted entries.
+    #[test]
+    fn a_handler_refuses_the_entries_from_before_a_deletion_or_a_reset() {
+        let deleted = origin(1, 1, 1).after(&writes("a", "1")).after(&writes("b", "2"));
+        for again in [origin(1, 1, 3), origin(1, 2, 1), origin(2, 1, 1)] {
+            let delivered = again.after(&writes("a", "1"));
+            assert!(!ExpectedRevision { delivered, n_changes: 9 }.allows(Some(deleted)));
+        }
     }
 }

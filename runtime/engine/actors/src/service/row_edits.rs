@@ -56,12 +56,17 @@ impl RowEdits {
         self.edits.iter().any(|edit| matches!(edit, RowEdit::SetTimer { .. }))
     }
 
-    /// Changes the timers and the revision of a row. `token` gives the token of new timers. Returns the writes to report
-    /// with the row, which are empty if no entry changes.
+    /// Changes the timers and the revision of a row. `origin` is the [`Delivery::revision_origin`], and `token` gives the
+    /// token of new timers. Returns the writes to report with the row, which are empty if no entry changes.
     ///
     /// # Errors
     /// The text for a dead letter, if a limit is exceeded.
-    pub fn apply(self, row: &mut Row, token: impl Fn() -> u64) -> Result<EntryWrites, String> {
+    pub fn apply(
+        self,
+        row: &mut Row,
+        origin: Revision,
+        token: impl Fn() -> u64,
+    ) -> Result<EntryWrites, String> {
         for edit in self.edits {
             let (name, due_ms) = match edit {
                 RowEdit::SetTimer { name, due_ms } => (checked(name)?, Some(due_ms)),
@@ -76,7 +81,9 @@ impl RowEdits {
             row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(), name }));
         }
         match row.timers.len() {
-            0..=KEY_TIMERS_MAX => revise(row, self.entries).map_err(|error| error.to_string()),
+            0..=KEY_TIMERS_MAX => {
+                revise(row, origin, self.entries).map_err(|error| error.to_string())
+            }
             n_timers => {
                 Err(format!("{n_timers} timers exceed the limit of {KEY_TIMERS_MAX} per key"))
             }
@@ -85,7 +92,11 @@ impl RowEdits {
 }
 
 /// Gives a row the revision that follows these writes, and returns the writes that can change something.
-fn revise(row: &mut Row, mut writes: EntryWrites) -> Result<EntryWrites, BadEntry> {
+fn revise(
+    row: &mut Row,
+    origin: Revision,
+    mut writes: EntryWrites,
+) -> Result<EntryWrites, BadEntry> {
     writes.check()?;
     // Only the revision tells that a key has no entries: the maps of a row lack the earlier writes of its batch.
     if row.revision.is_none() {
@@ -99,7 +110,13 @@ fn revise(row: &mut Row, mut writes: EntryWrites) -> Result<EntryWrites, BadEntr
     if writes.is_empty() {
         return Ok(writes);
     }
-    row.maps.retain(|totals| !writes.hides(&totals.name));
+    // A map that may be empty by now does not count. The leader knows, and checks the limit again.
+    row.maps.retain_mut(|totals| {
+        let written = writes.maps.get(&totals.name).into_iter().flat_map(|it| it.entries.values());
+        let n_removed = written.filter(|entry| entry.is_none()).count();
+        totals.n_entries = totals.n_entries.saturating_sub(n_removed as u64);
+        totals.n_entries > 0 && !writes.hides(&totals.name)
+    });
     let new_maps = writes.maps.iter().filter(|(map, of_map)| {
         row.maps.iter().all(|totals| totals.name != **map)
             && of_map.entries.values().any(Option::is_some)
@@ -108,8 +125,8 @@ fn revise(row: &mut Row, mut writes: EntryWrites) -> Result<EntryWrites, BadEntr
     if n_maps > KEY_MAPS_MAX {
         return Err(BadEntry::TooManyMaps { n_maps });
     }
-    row.revision =
-        if writes.maps.is_empty() { None } else { Some(Revision::after(row.revision, &writes)) };
+    let before = row.revision.unwrap_or(origin);
+    row.revision = (!writes.maps.is_empty()).then(|| before.after(&writes));
     Ok(writes)
 }
 
@@ -162,6 +179,8 @@ mod tests {
 
     use super::*;
 
+    const ORIGIN: Revision = Revision { number: 70, digest: 0 };
+
     fn inserting(map: &str) -> RowEdits {
         let mut edits = RowEdits::default();
         edits.entries.set(map, "a".to_owned(), Some(Entry { version: 1, json: "1".into() }));
@@ -178,14 +197,14 @@ mod tests {
     fn each_change_advances_the_revision_and_a_deletion_ends_it() {
         let mut row = Row::default();
         let numbers = [(); 2].map(|()| {
-            assert_eq!(inserting("m").apply(&mut row, || 0), Ok(inserting("m").entries));
+            assert_eq!(inserting("m").apply(&mut row, ORIGIN, || 0), Ok(inserting("m").entries));
             row.revision.unwrap().number
         });
-        assert_eq!(numbers[0].wrapping_add(1), numbers[1]);
+        assert_eq!(numbers, [71, 72]);
         let before = row.clone();
-        assert!(RowEdits::default().apply(&mut row, || 0).unwrap().is_empty());
+        assert!(RowEdits::default().apply(&mut row, ORIGIN, || 0).unwrap().is_empty());
         assert_eq!(row, before);
-        assert!(deleting().apply(&mut row, || 0).unwrap().clears_all);
+        assert!(deleting().apply(&mut row, ORIGIN, || 0).unwrap().clears_all);
         assert_eq!(row, Row::default());
     }
 
@@ -195,7 +214,7 @@ mod tests {
         edits.entries.clear("m");
         edits.entries.set("other", "a".to_owned(), None);
         let mut row = Row::default();
-        assert!(edits.apply(&mut row, || 0).unwrap().is_empty());
+        assert!(edits.apply(&mut row, ORIGIN, || 0).unwrap().is_empty());
         assert_eq!(row, Row::default());
     }
 
@@ -205,11 +224,26 @@ mod tests {
         let revision = Some(Revision { number: 1, digest: 1 });
         let mut row =
             Row { revision, maps: (0..KEY_MAPS_MAX).map(totals).collect(), ..Row::default() };
-        assert!(inserting("0").apply(&mut row, || 0).is_ok());
-        let error = inserting("new").apply(&mut row, || 0).unwrap_err();
+        assert!(inserting("0").apply(&mut row, ORIGIN, || 0).is_ok());
+        let error = inserting("new").apply(&mut row, ORIGIN, || 0).unwrap_err();
         assert_eq!(error, "17 maps exceed the limit of 16 per key");
         let mut edits = inserting("new");
         edits.entries.clear("0");
-        assert!(edits.apply(&mut row, || 0).is_ok());
+        assert!(edits.apply(&mut row, ORIGIN, || 0).is_ok());
+    }
+
+    /// The events share a batch, so the leader has not counted the maps again.
+    #[test]
+    fn map_that_earlier_events_have_emptied_makes_room_for_another() {
+        let totals = |name: usize| MapTotals { name: name.to_string(), n_entries: 2, n_bytes: 9 };
+        let maps = (0..KEY_MAPS_MAX).map(totals).collect();
+        let mut row = Row { revision: Some(ORIGIN), maps, ..Row::default() };
+        let has_room = ["a", "b"].map(|name| {
+            let mut edits = RowEdits::default();
+            edits.entries.set("0", name.to_owned(), None);
+            edits.apply(&mut row, ORIGIN, || 0).unwrap();
+            inserting("new").apply(&mut row, ORIGIN, || 0).is_ok()
+        });
+        assert_eq!(has_room, [false, true]);
     }
 }

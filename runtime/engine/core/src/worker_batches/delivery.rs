@@ -10,10 +10,10 @@ use tidings_types::disk_share::Emission;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
-use tidings_types::layout::entries::EntryWrites;
+use tidings_types::layout::entries::{EntryWrites, Revision};
 use tidings_types::layout::records::{Event, emitted_bytes};
 use tidings_types::layout::row::row_bytes;
-use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
+use tidings_types::offset::{EventPosition, GroupEpoch, Offset, TopicOffset};
 
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +61,11 @@ impl Delivery {
     /// The fencing token, which grows whenever the event may have moved to another process.
     pub fn fence(&self) -> u64 {
         self.event.fence(self.epoch)
+    }
+
+    /// The revision from which its key counts if this event gives it its first entries.
+    pub fn revision_origin(&self) -> Revision {
+        Revision::origin(self.epoch, TopicOffset::new(self.topic, self.offset))
     }
 }
 

@@ -270,7 +270,8 @@ struct Call {
 fn setting(map: &str, name: &str, n_bytes: usize) -> Call {
     let mut entries = EntryWrites::default();
     entries.set(map, name.to_owned(), Some(Entry { version: 1, json: vec![b'1'; n_bytes].into() }));
-    let row = Row { revision: Some(Revision::after(None, &entries)), ..Row::default() }.encode();
+    let row =
+        Row { revision: Some(Revision::default().after(&entries)), ..Row::default() }.encode();
     Call { row, entries, result: DeliveryResult::Done }
 }
 

@@ -139,7 +139,7 @@ impl Rules<'_> {
                 row.state.len()
             ));
         }
-        let entries = edits.apply(&mut row, || {
+        let entries = edits.apply(&mut row, delivery.revision_origin(), || {
             let topic = self.parts.publisher.topic_name(delivery.topic);
             let topic = topic.as_ref().map_or("", TopicName::shown);
             timer_token(group.as_str(), topic, &delivery.event)

@@ -54,7 +54,7 @@ impl Store {
 
     fn add_success(&mut self, writes: &EntryWrites, entries: &Model) {
         if !writes.is_empty() {
-            let revision = Revision::after(self.versions.last().map(|it| it.0), writes);
+            let revision = self.versions.last().unwrap().0.after(writes);
             self.versions.push((revision, entries.clone()));
         }
     }

@@ -13,7 +13,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, GroupStart};
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
+use tidings_types::layout::entries::{Entry, EntryWrites};
 use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::row::{MapTotals, Row};
 use tidings_types::limits::ROW_READ_ENTRIES_MAX;
@@ -122,7 +122,7 @@ impl Subject {
         batches.deliver(batch, deliveries);
         let seen = batches.next(now, true).unwrap().row.unwrap();
         let mut row = Row::parse(Bytes::clone(&seen)).unwrap();
-        row.revision = Some(Revision::after(row.revision, &writes));
+        row.revision = Some(row.revision.unwrap_or_default().after(&writes));
         change(&mut row);
         batches.change_row(row.encode(), writes);
         batches.finish(DeliveryResult::Done, now);
