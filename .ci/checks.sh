@@ -50,7 +50,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/fixtures)
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/fixtures ../../../services/marketplace)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )

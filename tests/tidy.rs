@@ -57,7 +57,11 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
         "the handles of tidings-actors",
         &["runtime/engine/link/", "runtime/engine/actors/", "runtime/engine/node/"],
     ),
-    ("env::var", "tidings_config::load", &["cluster-config/", "runtime/base/protobuf-build/"]),
+    (
+        "env::var",
+        "tidings_config::load",
+        &["cluster-config/", "runtime/base/protobuf-build/", "services/marketplace/src/main.rs"],
+    ),
 ];
 
 /// Names that the project used before 0.1, what to write instead, and the files that may use them
@@ -70,6 +74,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
         &[
             "README.md",
             "ARCHITECTURE.md",
+            "docs/concepts/actors.md",
             "runtime/base/types/src/limits.rs",
             "runtime/engine/actors/",
             "runtime/engine/node/",

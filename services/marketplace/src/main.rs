@@ -1,0 +1,56 @@
+//! All services of the marketplace as one program.
+//!
+//! `BANK=host:port` names the payment provider; without it, the card `good` pays and every other card fails.
+//! `RESERVE_WITHIN_MS` is the time for which an order waits for the stock, by default five minutes.
+
+use std::error::Error;
+
+use mimalloc::MiMalloc;
+use tidings::prelude::*;
+use tidings_marketplace::carts::Carts;
+use tidings_marketplace::customers::Customers;
+use tidings_marketplace::dispatch::Dispatch;
+use tidings_marketplace::orders::Orders;
+use tidings_marketplace::payments::Payments;
+use tidings_marketplace::prices::{PriceCopy, Prices};
+use tidings_marketplace::products::Products;
+use tidings_marketplace::routes::routes;
+use tidings_marketplace::sellers::Sellers;
+use tidings_marketplace::shipments::Shipments;
+use tidings_marketplace::stock::Stock;
+
+/// A node frees most buffers on another thread than the one that has allocated them, which is cheap in mimalloc.
+#[global_allocator]
+static ALLOCATOR: MiMalloc = MiMalloc;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let bank = variable("BANK");
+    let reserve_within = match variable("RESERVE_WITHIN_MS") {
+        Some(text) => {
+            let invalid = |_| format!("RESERVE_WITHIN_MS is {text}, which is no number");
+            text.parse::<u64>().map_err(invalid)?.millis()
+        }
+        None => 5.mins(),
+    };
+    let prices = Prices::default();
+    let for_carts = prices.clone();
+    let node = Node::from_env()?
+        .service(|| Products)
+        .service(move || PriceCopy { prices: prices.clone() })
+        .service(|| Stock)
+        .service(move || Orders { reserve_within })
+        .service(move || Payments { bank: bank.clone() })
+        .service(|| Shipments)
+        .service(|| Dispatch)
+        .service(|| Sellers)
+        .service(|| Customers)
+        .service(move || Carts { prices: for_carts.clone() })
+        .routes(routes);
+    Ok(node.run().await?)
+}
+
+#[expect(clippy::disallowed_methods, reason = "these are settings of the program, not of tidings")]
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}

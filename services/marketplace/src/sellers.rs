@@ -1,0 +1,74 @@
+//! The sellers, with one key for each. The totals of a seller are its state, and its open orders are a map.
+//!
+//! Three services send these events, but the log keeps them in order: none can overtake the invoice of its order.
+//! So the handlers only write, and never have to read an entry.
+
+use tidings::prelude::*;
+
+use crate::events::{Line, SellerOrderChanged, SellerOrderClosed, Status, total_cents};
+
+/// The open orders of a seller, by their ids.
+pub const OPEN: Map<String, OpenOrder> = Map::new("open");
+
+/// The part of an order that one seller has yet to deliver.
+#[derive(Serialize, Deserialize, Debug, PartialEq, Eq)]
+pub struct OpenOrder {
+    pub status: Status,
+    pub lines: Vec<Line>,
+}
+
+/// The state of one seller. It is committed together with the entries of [`OPEN`], so it always fits them.
+#[derive(Serialize, Deserialize, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub n_open: u64,
+    pub open_cents: u64,
+    pub delivered_cents: u64,
+}
+
+/// The service behind the dashboards of the sellers.
+#[derive(Debug)]
+pub struct Sellers;
+
+impl Service for Sellers {
+    const GROUP: &'static str = "sellers";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::changed).on(Self::closed)
+    }
+}
+
+impl Stateful for Sellers {
+    type State = Totals;
+}
+
+impl Sellers {
+    async fn changed(
+        &mut self,
+        totals: &mut Totals,
+        event: SellerOrderChanged,
+        cx: &mut StateCx,
+    ) -> Handled {
+        let SellerOrderChanged { order, status, lines, .. } = event;
+        if status == Status::Invoiced {
+            totals.n_open += 1;
+            totals.open_cents += total_cents(&lines);
+        }
+        cx.map(OPEN).insert(order, &OpenOrder { status, lines });
+        Ok(())
+    }
+
+    async fn closed(
+        &mut self,
+        totals: &mut Totals,
+        event: SellerOrderClosed,
+        cx: &mut StateCx,
+    ) -> Handled {
+        totals.n_open -= 1;
+        totals.open_cents -= event.cents;
+        if event.is_delivered {
+            totals.delivered_cents += event.cents;
+        }
+        cx.map(OPEN).remove(event.order);
+        Ok(())
+    }
+}
