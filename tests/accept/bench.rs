@@ -71,6 +71,20 @@ fn a_request_is_compared_with_a_publish() {
     assert!((figure(&result, "p50_in_publishes") - ratio).abs() < 0.01, "{result}");
 }
 
+/// The command fails unless each change finds its entry, and each request of an ask gets a reply.
+#[test]
+#[ignore = "acceptance"]
+fn large_maps_and_asks_are_compared_with_small_ones() {
+    let mut sizes = relaxed(tidings("bench sizes --entries 30 --requests 200 --events 1 -o json"));
+    let result = sizes.current_dir(Folder::new().path()).json();
+    for (operation, large) in [("change", 30), ("request", 200)] {
+        let compared = &result[operation];
+        assert_eq!(compared["large"], large);
+        let ratio = figure(compared, "large_cpu_us") / figure(compared, "small_cpu_us");
+        assert!(ratio > 0.0 && (figure(compared, "ratio") - ratio).abs() < 0.01, "{result}");
+    }
+}
+
 mod slow {
     use super::*;
 

@@ -28,6 +28,8 @@ mod latency;
 
 mod ask;
 
+mod sizes;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -55,6 +57,8 @@ pub enum Command {
     Latency(latency::Args),
     /// Ask a stateful service, one request at a time: time until its reply, compared with a publish
     Ask(ask::Args),
+    /// Compare the CPU time for each entry and request in small and large maps and asks
+    Sizes(sizes::Args),
     /// Write and fdatasync as the log does: the upper bound for durable publishes
     Disk(disk::Args),
     /// A further node of a benchmark; started by `e2e`
@@ -71,6 +75,7 @@ pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
         Command::E2e(args) => e2e::run(context, args),
         Command::Latency(args) => latency::run(context, args),
         Command::Ask(args) => ask::run(context, args),
+        Command::Sizes(args) => sizes::run(context, args),
         Command::Disk(args) => disk::run(context, args),
         Command::Member(args) => member::run(args),
     }

@@ -1,5 +1,6 @@
 //! The node under test is in this process, and each other node of its cluster has its own process.
 
+use std::convert::identity;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,6 +57,16 @@ impl BenchNode {
         args: BenchLocation,
         handlers: Option<&Handlers>,
     ) -> Result<Self, CliError> {
+        Self::start_with(context, args, handlers, identity).await
+    }
+
+    /// As [`start`](Self::start), with further services in this process.
+    pub(super) async fn start_with(
+        context: &Context,
+        args: BenchLocation,
+        handlers: Option<&Handlers>,
+        add_own_services: impl FnOnce(Node) -> Node,
+    ) -> Result<Self, CliError> {
         let loaded = load(context.node_options(&NodeFlags::default()).never_instance())?;
         process::start_logging(&loaded, LOG_LEVEL)?;
         let dir = Dir::new(args.data);
@@ -76,7 +87,7 @@ impl BenchNode {
                 }
             }
         }
-        let mut node = Node::with(config);
+        let mut node = add_own_services(Node::with(config));
         let tally = SharedTally::default();
         if let Some(handlers) = handlers {
             node = add_services(node, handlers, &tally);
