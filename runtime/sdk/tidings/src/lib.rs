@@ -249,6 +249,11 @@ struct Events;
 #[doc = include_str!("../../../../docs/recipes/replies.md")]
 struct Replies;
 
+/// Makes the tests run the recipe for a process over several keys.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/process.md")]
+struct Process;
+
 /// Makes the tests compile the page on the inbox.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/inbox.md")]
