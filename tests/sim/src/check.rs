@@ -6,7 +6,11 @@ pub(crate) mod breakers;
 
 pub(crate) mod group_model;
 
+pub(crate) mod entries;
+
 pub(crate) mod keyed_state;
+
+pub(crate) mod asks;
 
 pub(crate) mod leaders;
 

@@ -14,6 +14,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
+use crate::check::group_model::Place;
 use crate::disk::SimDisk;
 use crate::event_queue::ProcessEvent;
 use crate::links::Admission;
@@ -191,6 +192,8 @@ pub(crate) struct Store {
     pub(crate) leads: bool,
     /// Events that this start has reported as settled: group, topic, offset.
     pub(crate) settled: BTreeSet<(u32, u32, u64)>,
+    /// The requests whose tickets this start has reported as closed.
+    pub(crate) closed_tickets: BTreeSet<Place>,
 }
 
 impl Store {

@@ -5,12 +5,14 @@
 //!    at the end: crc32c u32 of all bytes before
 //! ```
 //!
-//! The leader writes the payload of a timer's event. Its token is the number of that event.
+//! The leader writes the payload of a timer's event. Its token is the number of that event. The leader also writes the
+//! payload of an event with answers, whose number follows from its ask.
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
+use tidings_types::ask::EndedAsk;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryData, Section, SectionKind};
 use tidings_types::layout::frame::FrameHeader;
@@ -25,6 +27,8 @@ use crate::workload::key_number;
 const MARK: [u8; 8] = *b"\xF7t1d1ng\xF5";
 const HEADER_BYTES: usize = 28;
 const CRC_BYTES: usize = 4;
+/// The first number of an event with answers.
+const FIRST_ANSWERS: u64 = 1 << 40;
 /// The searcher for the mark. It is shared, because creating it costs more than most searches.
 static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(&MARK));
 
@@ -56,6 +60,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Content {
         && let Ok(FiredTimer { token, key, .. }) = serde_json::from_slice(bytes)
     {
         return Content { event: token, key: key_number(key.as_bytes()), is_whole: true };
+    }
+    if bytes.starts_with(b"{")
+        && let Ok(EndedAsk { key, ask, late, .. }) = serde_json::from_slice(bytes)
+    {
+        // A simulated ask has fewer than 255 requests.
+        let event = FIRST_ANSWERS + (ask << 8) + late.map_or(0, |late| u64::from(late.end));
+        return Content { event, key: key_number(key.as_bytes()), is_whole: true };
     }
     let number = |at: usize| bytes.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
     let is_whole = bytes.split_last_chunk::<CRC_BYTES>().is_some_and(|(before, crc)| {

@@ -16,6 +16,8 @@ use crate::workload::{Defect, Workload};
 const SECOND: u64 = 1_000_000;
 /// The first group, which is the stateful one if a run has one.
 pub(crate) const STATEFUL_GROUP: GroupId = GroupId::new(1);
+/// The second group, which gets the requests if the stateful group asks.
+pub(crate) const ASKED_GROUP: GroupId = GroupId::new(2);
 
 /// The topic that some runs compact.
 pub(crate) const COMPACTED_TOPIC: TopicId = TopicId::new(topic_id(0));
@@ -116,6 +118,10 @@ pub struct Plan {
     pub(crate) groups: Vec<Vec<u32>>,
     /// Whether the first group keeps a state and timers for each key.
     pub(crate) is_stateful: bool,
+    /// Whether its handlers read and write entries.
+    pub(crate) has_entries: bool,
+    /// Whether its handlers ask [`ASKED_GROUP`].
+    pub(crate) asks: bool,
     pub(crate) noise: Noise,
     /// Slowest and fastest monotonic clock, relative to 1000.
     pub(crate) clock_rates: (u64, u64),
@@ -241,7 +247,19 @@ impl Plan {
         self.is_stateful = true;
         self.workload.batching = None;
         self.handlers.are_fast = rng.percent(65);
+        self.has_entries = matches!(self.seed % 7, 0 | 2 | 3 | 4);
+        self.asks = matches!(self.seed % 7, 0 | 3 | 4 | 6);
+        if self.asks && self.groups.len() == 1 {
+            self.groups.push((0..self.n_topics).collect());
+            self.serving.extend_from_within(..);
+        }
         self
+    }
+
+    /// Whether the state of a group can have no room at some time of the run.
+    pub(crate) fn may_lack_room(&self) -> bool {
+        let fills_disk = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Full(..));
+        self.shortage.is_some() || self.faults.iter().any(fills_disk)
     }
 
     /// The same load without faults.
@@ -298,6 +316,8 @@ impl Plan {
             n_keys: if rng.percent(50) { rng.between(1, 12) } else { rng.between(12, 60) },
             groups,
             is_stateful: false,
+            has_entries: false,
+            asks: false,
             serving,
             retention: random_retention(compacts, rng),
             compacts,
@@ -395,6 +415,8 @@ impl Plan {
             n_keys: 6,
             groups,
             is_stateful: false,
+            has_entries: false,
+            asks: false,
             serving,
             retention: Retention::FOREVER,
             compacts: false,

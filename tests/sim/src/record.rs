@@ -1,6 +1,6 @@
 //! The history of a run, for the checker.
 
-use tidings_checker::history::{HistoryEvent, Line};
+use tidings_checker::history::{HandlerOutcome, HistoryEvent, Line};
 
 /// Lines of the history, with the current time.
 #[derive(Debug, Default)]
@@ -17,6 +17,20 @@ impl Record {
 
     pub(crate) fn add(&mut self, seen: HistoryEvent) {
         self.lines.push(Line { at_us: self.now_us, seen });
+    }
+
+    pub(crate) fn n_lines(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// Turns the first end of a handler after `n_lines` lines into a failure, because the leader has done the same.
+    pub(crate) fn fail_success(&mut self, n_lines: usize) {
+        for line in self.lines.iter_mut().skip(n_lines) {
+            if let HistoryEvent::Ended { outcome, .. } = &mut line.seen {
+                *outcome = HandlerOutcome::Again;
+                return;
+            }
+        }
     }
 
     pub(crate) fn into_lines(self) -> Vec<Line> {

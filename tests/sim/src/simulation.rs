@@ -2,6 +2,8 @@
 
 mod admin;
 
+mod asks;
+
 mod connect;
 
 mod crash;
@@ -13,6 +15,8 @@ mod disk_shares;
 mod drive;
 
 mod duplicates;
+
+mod entries;
 
 mod erasures;
 
@@ -70,6 +74,7 @@ pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
+use asks::Asking;
 use disk_shares::DiskShortage;
 use duplicates::ChosenIds;
 use erasures::Erasures;
@@ -122,6 +127,7 @@ pub(crate) struct Simulation {
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
     stateful: Stateful,
+    asking: Asking,
     /// Groups that the operator has told to forget the new event type.
     forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
@@ -194,6 +200,7 @@ impl Simulation {
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
             stateful: Stateful::default(),
+            asking: Asking::default(),
             forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,

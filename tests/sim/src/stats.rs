@@ -110,6 +110,42 @@ counts! {
     expiries,
     /// Timers that were cancelled after they had fired.
     skipped_timers,
+    /// Writes to entries that were committed (I46).
+    entry_writes,
+    /// Reads of entries by committed handlers, which were compared with the model (I46).
+    entry_reads,
+    /// Pages of entries for which a handler asked a store.
+    entry_pages,
+    /// Such pages over which the writes of earlier events of the batch were laid.
+    overlaid_pages,
+    /// Reads of entries or answers that the first store could not serve, but a later one could.
+    lagging_reads,
+    /// Handler calls that ended because no store could serve a read.
+    stale_reads,
+    /// Asks that were committed (I47).
+    committed_asks,
+    /// Queued requests that a leader has appended.
+    queued_requests,
+    /// Requests that became dead letters.
+    dead_requests,
+    /// Requests whose keys were erased.
+    erased_requests,
+    /// Asks that ended without all their answers.
+    timed_out_asks,
+    /// Answers that were delivered after the end of their asks.
+    late_answers,
+    /// Requests with their outcomes that a handler has read, and that were compared with the model.
+    checked_answers,
+    /// Tickets that a handler has answered (I48).
+    answered_tickets,
+    /// Tickets that have reached their deadline.
+    expired_tickets,
+    /// Committed answers to tickets that were answered, expired or erased before.
+    surplus_ticket_answers,
+    /// Answers of a group that their ticket does not name.
+    forbidden_ticket_answers,
+    /// Successes to which the leader could object, and which then counted as failures.
+    objections,
     /// Handler calls that emitted to a topic which had used up its share of the disk.
     emits_at_share,
     /// Handler calls that had to wait, because their group had emitted too much to such topics.

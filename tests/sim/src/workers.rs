@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use tidings_core::worker_batches::entry_view::{EntryView, NameRange};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::entries::Entry;
 use tidings_types::offset::Offset;
 
 /// A worker, by its group and number.
@@ -40,12 +42,34 @@ pub(crate) struct Worker {
     pub(crate) endings: Vec<(Delivery, HandlerEnding)>,
     /// The batch that has started, as noted for the next process.
     pub(crate) started: Vec<PoisonEvent>,
+    /// The entries of the key whose events it handles.
+    pub(crate) entries: EntryView,
+    /// What the running handler has done with them.
+    pub(crate) entry_ops: Vec<EntryOp>,
 }
 
 impl Worker {
     /// Whether deliveries reach the worker.
     pub(crate) const fn is_reached(&self) -> bool {
         self.is_up && self.start == self.known_start
+    }
+}
+
+/// One use of the maps of a key by a handler. A read has what the handler has found.
+#[derive(Clone, Debug)]
+pub(crate) enum EntryOp {
+    Set { map: &'static str, name: &'static str, entry: Entry },
+    Remove { map: &'static str, name: &'static str },
+    Clear { map: &'static str },
+    ClearAll,
+    Get { map: &'static str, name: &'static str, found: Option<Entry> },
+    Range { map: &'static str, range: NameRange, found: Vec<(String, Entry)> },
+    Count { map: &'static str, found: u64 },
+}
+
+impl EntryOp {
+    pub(crate) const fn is_read(&self) -> bool {
+        matches!(self, Self::Get { .. } | Self::Range { .. } | Self::Count { .. })
     }
 }
 

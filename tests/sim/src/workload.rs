@@ -33,6 +33,8 @@ pub(crate) enum EventType {
     Timer,
     /// The timer that deletes a row.
     Expiry,
+    /// The answers to an ask, whose requests are [`EventType::Happened`].
+    Answers,
 }
 
 impl EventType {
@@ -43,16 +45,16 @@ impl EventType {
 
     /// The types that the new version handles.
     pub(crate) const DECLARED: [Self; 3] = [Self::Happened, Self::Charged, Self::Added];
-    /// The types that each version of a stateful service handles, too.
-    const TIMERS: [Self; 2] = [Self::Timer, Self::Expiry];
+    /// The types of the timer topic, which each version of a stateful service handles, too.
+    const STATEFUL: [Self; 3] = [Self::Timer, Self::Expiry, Self::Answers];
 
     pub(crate) fn of(name: &str) -> Self {
-        let mut known = Self::DECLARED.into_iter().chain(Self::TIMERS);
+        let mut known = Self::DECLARED.into_iter().chain(Self::STATEFUL);
         known.find(|it| it.name() == name).unwrap_or(Self::Foreign)
     }
 
     pub(crate) fn is_timer(self) -> bool {
-        Self::TIMERS.contains(&self)
+        matches!(self, Self::Timer | Self::Expiry)
     }
 
     pub(crate) const fn name(self) -> &'static str {
@@ -63,6 +65,7 @@ impl EventType {
             Self::Foreign => "sim.foreign.v1",
             Self::Timer => TIMER_TYPE,
             Self::Expiry => EXPIRY_TYPE,
+            Self::Answers => "tidings.answers.sim.happened.v1",
         }
     }
 }
@@ -286,8 +289,8 @@ impl Workload {
 
     pub(crate) fn declaration(&self, version: Version, is_stateful: bool) -> Declaration {
         let names = |is_named: &dyn Fn(EventType) -> bool| -> EventFilters {
-            let timers = EventType::TIMERS.into_iter().filter(|_| is_stateful);
-            let types = EventType::DECLARED.into_iter().chain(timers).filter(|it| is_named(*it));
+            let own = EventType::STATEFUL.into_iter().filter(|_| is_stateful);
+            let types = EventType::DECLARED.into_iter().chain(own).filter(|it| is_named(*it));
             types.map(|it| EventFilter::of_type(it.name())).collect()
         };
         let tenant_limit = TenantLimit { separator: ':', limit: self.tenant_limit };

@@ -1,4 +1,4 @@
-//! I21 to I25: the model of a stateful group, built from the log and from its own handlers.
+//! I21 to I25, and I46: the model of a stateful group, built from the log and from its own handlers.
 //!
 //! A key has one transaction at a time, and the leader applies it before it proposes the next one. So the
 //! entries that no replica has applied before change each key once at most: by a run of successes, or by an
@@ -10,11 +10,13 @@ use std::mem;
 use bytes::Bytes;
 use tidings_node_core::StateEdit;
 use tidings_state_machine::StateTotals;
-use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::layout::row::{Row, RowTimer, has_revision, row_hash};
 use tidings_types::store::{StoreWrite, Table};
 
+use crate::check::entries::Entries;
 use crate::check::group_model::Place;
 use crate::stats::Stats;
+use crate::workers::EntryOp;
 use crate::workload::{key_number, key_text};
 
 /// A success of a handler, which may never be committed.
@@ -22,9 +24,52 @@ use crate::workload::{key_number, key_text};
 pub(crate) struct Success {
     pub(crate) seen: Bytes,
     pub(crate) left: Bytes,
+    pub(crate) entry_ops: Vec<EntryOp>,
+    /// The first event that it has emitted.
     pub(crate) emitted: Option<u64>,
     /// Whether the handler has acted on the timer of its event.
     pub(crate) is_timer_effect: bool,
+}
+
+/// A key after one choice of successes for the events of a run.
+#[derive(Debug, Default)]
+struct RunEnd {
+    row: Bytes,
+    entries: Entries,
+    n_reads: u64,
+    n_writes: u64,
+    /// The first read of these successes that differs from the model.
+    wrong_read: Option<String>,
+}
+
+impl RunEnd {
+    fn after(&self, success: &Success) -> Self {
+        let mut entries = self.entries.clone();
+        let mut wrong_read = self.wrong_read.clone();
+        for op in &success.entry_ops {
+            wrong_read = wrong_read.or(entries.apply(op).err());
+        }
+        let n_reads = success.entry_ops.iter().filter(|op| op.is_read()).count() as u64;
+        Self {
+            row: success.left.clone(),
+            entries,
+            n_reads: self.n_reads + n_reads,
+            n_writes: self.n_writes + success.entry_ops.len() as u64 - n_reads,
+            wrong_read,
+        }
+    }
+
+    /// Whether the leader makes this row of it. It sets the totals of the maps, which the hash leaves out, and it
+    /// deletes a row that has nothing but a revision.
+    fn is_stored_as(&self, stored: &Bytes) -> bool {
+        if self.entries.is_empty() && has_revision(&self.row) {
+            let Row { state, timers, .. } = parse(&self.row);
+            if state.is_empty() && timers.is_empty() {
+                return stored.is_empty();
+            }
+        }
+        row_hash(&self.row) == row_hash(stored)
+    }
 }
 
 /// An event that is not settled.
@@ -54,6 +99,7 @@ struct Step {
 #[derive(Debug, Default)]
 pub(crate) struct KeyedState {
     rows: BTreeMap<u64, Bytes>,
+    entries: BTreeMap<u64, Entries>,
     /// The index of timers, as the state machine has written it.
     index: BTreeSet<Bytes>,
     open: BTreeMap<Place, OpenEvent>,
@@ -174,7 +220,12 @@ impl KeyedState {
             let row = rows.remove(&key).unwrap_or_else(|| self.row(key));
             stats.committed_successes += run.len() as u64;
             stats.shared_commits += u64::from(run.len() > 1);
-            stats.committed_emits += self.check_run(key, &run, &row, &mut stored)?;
+            let n_stored = stored.len();
+            let end = self.check_run(key, &run, &row, &mut stored)?;
+            stats.committed_emits += (n_stored - stored.len()) as u64;
+            stats.entry_reads += end.n_reads;
+            stats.entry_writes += end.n_writes;
+            self.entries.insert(key, end.entries);
             self.replace_row(key, row, wall_ms)?;
         }
         if let Some(event) = stored.first() {
@@ -194,6 +245,9 @@ impl KeyedState {
                 return Err(format!("I23: key {key} gets {row:?} without an ack or an edit"));
             }
             edited_keys.extend(is_edited.then_some(key));
+            if row.is_empty() {
+                self.entries.remove(&key);
+            }
             self.replace_row(key, row, wall_ms)?;
         }
         Ok(edited_keys)
@@ -203,48 +257,61 @@ impl KeyedState {
         self.rows.get(&key).cloned().unwrap_or_default()
     }
 
-    /// Checks that successes of these events lead to this row. Takes the events that they have emitted out of
-    /// `stored`, and returns their number.
+    /// Checks that successes of these events lead to this row, and have read the right entries. Takes the events that
+    /// they have emitted out of `stored`.
     fn check_run(
         &self,
         key: u64,
         run: &[OpenEvent],
         row: &Bytes,
         stored: &mut BTreeSet<u64>,
-    ) -> Result<u64, String> {
+    ) -> Result<RunEnd, String> {
         let first_open = self.open.values().filter(|it| it.key == key).min_by_key(|it| it.order);
-        let mut rows = vec![self.row(key)];
-        let mut n_emitted = 0;
+        let entries = self.entries.get(&key).cloned().unwrap_or_default();
+        let mut ends = vec![RunEnd { row: self.row(key), entries, ..RunEnd::default() }];
         for OpenEvent { order, event, successes, .. } in run {
             if let Some(earlier) = first_open.filter(|it| it.order < *order) {
                 return Err(format!("I21: event {event} is applied before {}", earlier.event));
             }
             // An event can have several successes, and the log does not tell which of them it has taken.
-            let mut fitting: Vec<_> =
-                successes.iter().filter(|it| rows.contains(&it.seen)).collect();
-            if fitting.is_empty() {
-                return Err(format!("I22: event {event} follows {rows:?}, but has {successes:?}"));
+            let mut fitting: Vec<(&Success, RunEnd)> = Vec::new();
+            for success in successes {
+                let before = ends.iter().find(|it| row_hash(&it.row) == row_hash(&success.seen));
+                fitting.extend(before.map(|before| (success, before.after(success))));
             }
-            let emitted = fitting.iter().find_map(|it| stored.take(&it.emitted?));
-            fitting.retain(|it| it.emitted == emitted);
+            if fitting.is_empty() {
+                return Err(format!("I22: event {event} follows {ends:?}, but has {successes:?}"));
+            }
+            let emitted = fitting.iter().find_map(|(it, _)| stored.take(&it.emitted?));
+            fitting.retain(|(it, _)| it.emitted == emitted);
             if fitting.is_empty() {
                 return Err(format!("I23: event {event} is acked without its emitted event"));
             }
-            if fitting.iter().any(|it| it.is_timer_effect && !has_timer(&it.seen, *event)) {
+            if fitting.iter().any(|(it, _)| it.is_timer_effect && !has_timer(&it.seen, *event)) {
                 return Err(format!("I25: timer {event} takes effect although it is not set"));
             }
-            n_emitted += u64::from(emitted.is_some());
-            rows = fitting.into_iter().map(|it| it.left.clone()).collect();
+            ends = fitting.into_iter().map(|(_, end)| end).collect();
+            // A success that is not committed may have read anything.
+            ends.sort_by_key(|end| end.wrong_read.is_some());
         }
-        if !rows.contains(row) {
-            return Err(format!("I21: key {key} has {row:?}, but its handlers have left {rows:?}"));
+        let Some(idx) = ends.iter().position(|end| end.is_stored_as(row)) else {
+            return Err(format!("I21: key {key} has {row:?}, but its handlers have left {ends:?}"));
+        };
+        let end = ends.swap_remove(idx);
+        if let Some(read) = &end.wrong_read {
+            return Err(format!("I46: a committed handler of key {key} has read {read}"));
         }
-        Ok(n_emitted)
+        Ok(end)
     }
 
     fn replace_row(&mut self, key: u64, row: Bytes, wall_ms: u64) -> Result<(), String> {
         let old = parse(&self.row(key)).timers;
-        let new = parse(&row).timers;
+        let Row { timers: new, maps, .. } = parse(&row);
+        let entries = self.entries.get(&key);
+        let counted = entries.map(|it| it.totals(key_text(key).as_bytes())).unwrap_or_default();
+        if maps != counted {
+            return Err(format!("I46: the row of key {key} has {maps:?} instead of {counted:?}"));
+        }
         let is_indexed =
             |it: &RowTimer| self.index.contains(&it.index_key(key_text(key).as_bytes()));
         for removed in old.iter().filter(|timer| !new.contains(timer)) {
@@ -260,10 +327,11 @@ impl KeyedState {
         Ok(())
     }
 
-    /// Checks the rows and the totals of a replica, after all timers have fired and all events are settled.
+    /// Checks the rows, the entries and the totals of a replica, once no timer is left and all events are settled.
     pub(crate) fn check_end(
         &self,
         stored: &[(Bytes, Bytes)],
+        entries: &[(Bytes, Bytes)],
         totals: Option<StateTotals>,
     ) -> Result<(), String> {
         let found: BTreeMap<_, _> =
@@ -272,6 +340,13 @@ impl KeyedState {
         let expected: BTreeMap<_, _> = expected.map(|(&key, row)| (key, row)).collect();
         if found != expected {
             return Err(format!("I24: the store has {found:?} instead of {expected:?}"));
+        }
+        let of_keys = self.entries.iter();
+        let mut expected: Vec<_> =
+            of_keys.flat_map(|(&key, it)| it.stored(key_text(key).as_bytes())).collect();
+        expected.sort_unstable();
+        if entries != expected {
+            return Err(format!("I46: the store has {entries:?} instead of {expected:?}"));
         }
         let timers: Vec<_> = stored.iter().flat_map(|(_, row)| parse(row).timers).collect();
         if let Some(lost) = timers.iter().find(|it| !self.dead_letters.contains(&it.token)) {
@@ -282,9 +357,10 @@ impl KeyedState {
             n_bytes: stored
                 .iter()
                 .map(|(key, row)| (key.len() + parse(row).n_bytes()) as u64)
+                .chain(entries.iter().map(|(key, value)| (key.len() + value.len()) as u64))
                 .sum(),
             n_timers: timers.len() as u64,
-            n_entries: 0,
+            n_entries: entries.len() as u64,
         };
         if totals != Some(counted) {
             return Err(format!("I24: the totals are {totals:?}, but the rows have {counted:?}"));

@@ -23,6 +23,7 @@ fn three_nodes_keep_all_invariants() {
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
     assert!(stats.duplicates > 100, "{stats:?}");
     assert!(stats.committed_successes > 500 && stats.timer_effects > 20, "{stats:?}");
+    assert!(stats.entry_reads > 100 && stats.lagging_reads > 0, "{stats:?}");
     assert!(stats.compressed_sections > 100, "{stats:?}");
     assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
 }
@@ -35,7 +36,7 @@ fn five_nodes_keep_all_invariants() {
     assert!(stats.acked > 1_500 && stats.powercuts > 5 && stats.cuts > 2, "{stats:?}");
 }
 
-/// Each situation of scheduling, of keyed state and of instances must occur, and each of its checks must have
+/// Each situation of scheduling, of keyed state, of asks and of instances must occur, and each of its checks must have
 /// something to judge. Otherwise the seeds would pass for lack of it.
 #[test]
 #[ignore = "slow"]
@@ -71,6 +72,23 @@ fn every_situation_occurs() {
         ("timer_effects", stats.timer_effects, 100),
         ("expiries", stats.expiries, 20),
         ("skipped_timers", stats.skipped_timers, 50),
+        ("entry_writes", stats.entry_writes, 500),
+        ("entry_reads", stats.entry_reads, 500),
+        ("entry_pages", stats.entry_pages, 300),
+        ("overlaid_pages", stats.overlaid_pages, 5),
+        ("stale_reads", stats.stale_reads, 1),
+        ("committed_asks", stats.committed_asks, 100),
+        ("queued_requests", stats.queued_requests, 10),
+        ("dead_requests", stats.dead_requests, 3),
+        ("erased_requests", stats.erased_requests, 1),
+        ("timed_out_asks", stats.timed_out_asks, 20),
+        ("late_answers", stats.late_answers, 20),
+        ("checked_answers", stats.checked_answers, 150),
+        ("answered_tickets", stats.answered_tickets, 10),
+        ("expired_tickets", stats.expired_tickets, 10),
+        ("surplus_ticket_answers", stats.surplus_ticket_answers, 20),
+        ("forbidden_ticket_answers", stats.forbidden_ticket_answers, 10),
+        ("objections", stats.objections, 1),
         ("reused_ids", stats.reused_ids, 3),
         ("refused_instances", stats.refused_instances, 1),
         ("forbidden_writes", stats.forbidden_writes, 20),

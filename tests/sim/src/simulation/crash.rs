@@ -186,6 +186,7 @@ impl Simulation {
                     checkpoints: VecDeque::new(),
                     leads: false,
                     settled: BTreeSet::new(),
+                    closed_tickets: BTreeSet::new(),
                 };
                 let replica = (Box::new(replica), out);
                 Ok(Some(Opened { store, replica, incarnation: identity.incarnation }))

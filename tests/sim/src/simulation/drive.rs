@@ -47,7 +47,10 @@ impl Simulation {
             let is_done = input.is_none();
             if let Some(input) = input {
                 let out = running.process.step(now, input);
+                // The step may begin or end a leadership.
+                self.note_leader_time(at, now.wall_ms);
                 self.execute_outputs(at, out);
+                self.note_leader_time(at, now.wall_ms);
             }
             self.invalidate_without_room(at);
             let has_delivered = self.deliver(at);

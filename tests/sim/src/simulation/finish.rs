@@ -102,6 +102,7 @@ impl Simulation {
             }
         }
         let waiting = self.unpublished().or_else(|| self.unfired()).or_else(|| self.unwiped());
+        let waiting = waiting.or_else(|| self.asking.model.unfinished());
         waiting.or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
     }
 
@@ -189,6 +190,7 @@ impl Simulation {
             if self.plan.is_stateful {
                 self.read_topic(at, TopicId::new(self.plan.timer_topic()));
                 self.check_rows(at);
+                self.require(self.check_asks_are_gone(at));
             }
         }
         self.record(HistoryEvent::End);

@@ -86,6 +86,7 @@ impl Simulation {
                     self.membership(*group, *epoch, members);
                 }
                 Effect::Failed { group, topic, offset, failures } => {
+                    self.first_attempt_failed(*group, Place::of(*topic, *offset));
                     self.failure_applied(group.get(), Place::of(*topic, *offset), *failures);
                 }
                 Effect::CrashCounted { group, topic, offset, n_crashes, failures } => {
@@ -104,6 +105,10 @@ impl Simulation {
                     self.note_scheduled(value);
                 }
                 Effect::Write(write) => self.state_written(at, write),
+                Effect::TicketClosed { request, answer, .. } => {
+                    self.ticket_closed(at, *request, answer);
+                }
+                Effect::Erased(erasure) => self.erase_requests(erasure),
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::RetentionChanged => self.stats.trims += 1,
                 Effect::Lost { group, topic, .. } => self.fail(format!(
@@ -169,6 +174,9 @@ impl Simulation {
         // Only the first replica that settles an event is recorded.
         let is_new = |offset: &u64| self.settled.insert((group, topic, *offset));
         let new: Vec<u64> = offsets.filter(is_new).collect();
+        for &offset in &new {
+            self.follow_settled(at, GroupId::new(group), Place { topic, offset }, is_dead);
+        }
         for &offset in new.iter().filter(|_| is_dead) {
             self.erasures.dead.insert(Place { topic, offset });
             if self.forced.contains(&(group, topic, offset)) {

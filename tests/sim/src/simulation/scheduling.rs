@@ -152,6 +152,9 @@ impl Simulation {
         let mut subscriptions = self.plan.subscriptions();
         subscriptions.retain(|(_, topics)| topics.contains(&topic));
         for (stored, offset) in records.events().flatten().zip(first..) {
+            if self.plan.asks {
+                self.follow_ask_event(Place { topic, offset }, &stored, accepted.index);
+            }
             let payload::Content { event, key, .. } = payload::decode(stored.payload());
             self.scheduling.largest_bytes =
                 self.scheduling.largest_bytes.max(stored.payload().len());

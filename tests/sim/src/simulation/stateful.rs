@@ -1,13 +1,15 @@
 //! The stateful group of a run: its handlers, the operator's edits, and the input of its [model](KeyedState).
 
+use std::mem;
+
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node_core::StateEdit;
+use tidings_state_machine::StateTotals;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadReason;
-use tidings_types::layout::entries::EntryWrites;
-use tidings_types::layout::records::only_event;
+use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer, row_hash};
 use tidings_types::limits::COMPRESSED_BYTES_MIN;
 use tidings_types::offset::{LogIndex, TopicOffset};
@@ -28,6 +30,8 @@ const DELAY_MS_MAX: u64 = 2_000;
 /// The time within which a timer fires if there are no faults. After a jump of its clock, a leader takes up to a
 /// second.
 const LATE_MS_MAX: u64 = 200;
+/// More rows than any table has in a run.
+pub(crate) const ROWS_MAX: usize = 100_000;
 
 /// The model of the stateful group, and how far it has got.
 #[derive(Debug, Default)]
@@ -65,6 +69,15 @@ pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResu
     (fired.name == RowTimer::EXPIRY).then_some(DeliveryResult::Done)
 }
 
+/// The number of the first event that a success has emitted.
+fn first_emitted(result: &DeliveryResult) -> Option<u64> {
+    let DeliveryResult::DoneEmitting(sections) = result else { return None };
+    let mut sections = sections.iter().cloned().flat_map(Records::parse);
+    let records = sections.find(|it| !it.is_ask() && !it.is_reply())?;
+    let event = records.events().next()?.ok()?;
+    Some(payload::decode(event.payload()).event)
+}
+
 /// Encodes a state: a count of events and a hash chain over them. Some states are large enough to be compressed.
 fn encode_state(count: u64, chain: u64) -> Bytes {
     let padding = " ".repeat(if chain.is_multiple_of(8) { COMPRESSED_BYTES_MIN } else { 0 });
@@ -81,26 +94,31 @@ impl Simulation {
         let has_run =
             !is_skipped && *result != DeliveryResult::Ignored && !delivery.event.key().is_empty();
         let seen = delivery.row.as_deref().cloned().unwrap_or_default();
-        let changed = has_run.then(|| self.next_row(&delivery).replacing(&row_of(&delivery)));
-        let left = changed.flatten().unwrap_or_else(|| seen.clone());
-        if let Some(worker) = self.worker(at, key).filter(|_| left != seen) {
-            worker.batches.change_row(left.clone(), EntryWrites::default());
+        let old = Row::parse(seen.clone()).expect("the log accepts only valid rows");
+        let mut row = if has_run { self.next_row(&delivery) } else { old.clone() };
+        let Some(worker) = self.worker(at, key) else { return };
+        let writes = worker.end_writes(old.revision, &mut row);
+        let entry_ops = mem::take(&mut worker.entry_ops);
+        let left = row.replacing(&old).unwrap_or_else(|| seen.clone());
+        if left != seen {
+            worker.batches.change_row(left.clone(), writes.clone());
         }
         if !result.is_success() {
             return;
         }
-        let emitted = match result {
-            DeliveryResult::DoneEmitting(sections) => sections.first().cloned(),
-            _ => None,
-        };
-        let emitted = emitted.and_then(only_event).map(|it| payload::decode(it.payload()).event);
+        worker.entries.record(writes);
+        if row.revision.is_some() && row.state.is_empty() && row.timers.is_empty() {
+            // The leader deletes this row if it has no entries. The next event of the batch has then seen another row.
+            self.invalidate(Some(payload::decode(delivery.event.payload()).key));
+        }
+        let emitted = first_emitted(result);
         let event_type = EventType::of(delivery.event.kind());
         let is_timer_effect = has_run && event_type.is_timer();
         self.stats.skipped_timers += u64::from(is_skipped);
         self.stats.timer_effects += u64::from(is_timer_effect);
         self.stats.expiries += u64::from(has_run && event_type == EventType::Expiry);
         let place = Place::of(delivery.topic, delivery.offset);
-        let success = Success { seen, left, emitted, is_timer_effect };
+        let success = Success { seen, left, entry_ops, emitted, is_timer_effect };
         self.stats.rejected_successes += u64::from(self.stateful.model.succeed(place, success));
     }
 
@@ -197,6 +215,13 @@ impl Simulation {
         }
     }
 
+    /// Records the wall time of a step, if its node leads.
+    pub(crate) fn note_leader_time(&mut self, at: usize, wall_ms: u64) {
+        if self.node(at).leads() {
+            self.stateful.leader_wall_ms = self.stateful.leader_wall_ms.max(wall_ms);
+        }
+    }
+
     /// Records that the first replica has appended an event to a topic of the stateful group.
     pub(crate) fn stateful_event_appended(&mut self, place: Place, payload: &[u8]) {
         let payload::Content { event, key, .. } = payload::decode(payload);
@@ -235,6 +260,8 @@ impl Simulation {
             Ok(edited) => edited.into_iter().for_each(|key| self.invalidate(Some(key))),
             Err(what) => self.fail(what),
         }
+        let result = self.asking.model.end_step();
+        self.require(result);
     }
 
     pub(crate) fn edit_confirmed(&mut self) {
@@ -257,18 +284,23 @@ impl Simulation {
         self.stateful.model.next_timer().map(|(timer, _)| format!("timer {timer} has not fired"))
     }
 
-    /// Compares the rows and the totals of a replica with the model, at the end of the run.
+    /// Compares the rows, the entries and the totals of a replica with the model, at the end of the run.
     pub(crate) fn check_rows(&mut self, at: usize) {
         let Some(replica) = self.node(at).replica() else { return };
         let totals = replica.state().group(&group_name(0)).and_then(|group| group.state);
+        // The rows of asks have a check of their own.
+        let ask_bytes = replica.state().ask_bytes(STATEFUL_GROUP);
+        let totals = totals.map(|it| StateTotals { n_bytes: it.n_bytes - ask_bytes, ..it });
         let scan = |table: fn(GroupId) -> Table| {
             let read =
-                replica.store().scan(table(STATEFUL_GROUP), &KeyRange::ALL, 1_000, usize::MAX);
+                replica.store().scan(table(STATEFUL_GROUP), &KeyRange::ALL, ROWS_MAX, usize::MAX);
             read.map(|read| read.value.rows).map_err(|error| error.to_string())
         };
         let result = scan(Table::Timers).and_then(|index| match index.first() {
             Some((timer, _)) => Err(format!("I24: the index still has the timer {timer:?}")),
-            None => self.stateful.model.check_end(&scan(Table::State)?, totals),
+            None => {
+                self.stateful.model.check_end(&scan(Table::State)?, &scan(Table::Entries)?, totals)
+            }
         });
         let node = self.id(at);
         self.require(result.map_err(|what| format!("{what} ({node})")));

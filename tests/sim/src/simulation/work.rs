@@ -13,10 +13,12 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
+use crate::check::group_model::Place;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Running;
 use crate::payload;
 use crate::plan::topic_id;
+use crate::simulation::entries::unavailable;
 use crate::simulation::stateful::result_without_handler;
 use crate::simulation::{MS, Simulation};
 use crate::workers::{GroupEvent, HANDLER_TIMEOUT, HandlerEnding, Worker, WorkerKey};
@@ -67,14 +69,18 @@ impl Simulation {
         let has_member_lease = now < running.member_lease_end;
         let is_free = |worker: &&mut Worker| worker.is_up && worker.batches.running().is_none();
         let Some(worker) = running.workers.get_mut(&key).filter(is_free) else { return };
+        let delivered_row = worker.batches.peek().and_then(|next| next.row.clone());
         let next = worker.batches.next(now, has_member_lease);
+        if let Some(row) = delivered_row.filter(|_| next.is_some()) {
+            worker.begin_key(&row);
+        }
         let report = worker.batches.take_report(now);
         if let Some(started) = worker.batches.take_started(key.group) {
             worker.started = started.collect();
         }
         report.into_iter().for_each(|report| self.send_report(at, key, report));
         match next {
-            Some(next) if next.given_up.is_some() => self.react(at, key),
+            Some(next) if next.given_up.is_some() => self.react(at, key, &next),
             Some(next) if !self.has_handler(at, key.group, &next) => self.ignore(at, key, &next),
             Some(next) => self.start_call(at, key, next),
             None => {}
@@ -91,12 +97,14 @@ impl Simulation {
         self.finish_event(at, key, DeliveryResult::Ignored);
     }
 
-    /// A service reacts to a dead letter, sometimes with an event.
-    fn react(&mut self, at: usize, key: WorkerKey) {
+    /// A service reacts to a dead letter, sometimes with an event or with the answer to a ticket.
+    fn react(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
         let is_emitter = self.admin.groups().first() == Some(&key.group);
         let emits = is_emitter && self.rng.percent(50);
-        let emitted: Vec<_> = emits.then(|| self.unanswered_event(None).1).into_iter().collect();
+        let mut emitted: Vec<_> =
+            emits.then(|| self.unanswered_event(None).1).into_iter().collect();
         emitted.iter().for_each(|section| self.count_emitted(section));
+        emitted.extend(self.answer_in_reaction(key.group, delivery));
         self.finish_event(at, key, DeliveryResult::Reacted(emitted));
     }
 
@@ -155,6 +163,9 @@ impl Simulation {
     }
 
     fn record_start(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
+        if delivery.attempt > 1 {
+            self.first_attempt_failed(key.group, Place::of(delivery.topic, delivery.offset));
+        }
         self.stats.deliveries += 1;
         let content = payload::decode(delivery.event.payload());
         let node = self.id(at).get();
@@ -340,7 +351,9 @@ impl Simulation {
         for (delivery, ending) in endings {
             let result = match ending {
                 _ if failed_keys.contains(&delivery.event.key_hash) => DeliveryResult::NotStarted,
-                HandlerEnding::Returns(result) if !has_crashed => result,
+                HandlerEnding::Returns(result) if !has_crashed => {
+                    self.complete_call(at, key, &delivery, result, is_last)
+                }
                 _ => self.failed(&delivery, FailureClass::Panic),
             };
             failed_keys.extend((!result.is_success()).then_some(delivery.event.key_hash));
@@ -351,6 +364,38 @@ impl Simulation {
             return self.worker_crashed(at, key, results);
         }
         results.into_iter().for_each(|result| self.finish_event(at, key, result));
+    }
+
+    /// Lets a handler that is about to succeed use entries, asks and tickets. It does so at its end, when its node has
+    /// had the most time to change. `is_last` says that its batch has no further event.
+    fn complete_call(
+        &mut self,
+        at: usize,
+        key: WorkerKey,
+        delivery: &Delivery,
+        result: DeliveryResult,
+        is_last: bool,
+    ) -> DeliveryResult {
+        let event_type = EventType::of(delivery.event.kind());
+        let emitted = match &result {
+            DeliveryResult::Done if event_type != EventType::Expiry => Vec::new(),
+            DeliveryResult::DoneEmitting(emitted) => emitted.clone(),
+            _ => return result,
+        };
+        let has_entries = self.plan.has_entries && self.plan.has_state(key.group);
+        if (has_entries && self.use_entries(at, key, delivery).is_none())
+            || (event_type == EventType::Answers && self.use_answers(at, delivery).is_none())
+        {
+            self.stats.stale_reads += 1;
+            // The checks of scheduling do not know this kind of failure.
+            self.disturb();
+            return unavailable();
+        }
+        if self.plan.asks {
+            self.ask_and_answer(at, key, delivery, emitted, is_last)
+        } else {
+            result
+        }
     }
 
     /// A handler emits to a topic that its credential does not allow. The leader must turn that into a failed
