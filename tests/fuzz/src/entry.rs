@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use tidings_types::layout::acks::Acks;
 use tidings_types::layout::command::Command;
+use tidings_types::layout::emitted_asks::asks_in;
 use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind};
 use tidings_types::layout::headers;
 use tidings_types::layout::key_transactions::KeyTransactions;
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
+use tidings_types::layout::reply::{Reply, answered_ticket};
 use tidings_types::layout::row::Row;
 use tidings_types::layout::transaction::Transaction;
 
@@ -46,6 +48,7 @@ fn look_into(kind: SectionKind, body: Bytes) {
                 for row in writes.flat_map(|write| Row::parse(write.row.clone())) {
                     assert_eq!(Row::parse(row.encode()).map(|it| it.timers), Ok(row.timers));
                 }
+                section.transactions.iter().for_each(|it| asks(&it.emitted));
                 assert_eq!(KeyTransactions::parse(section.encode()), Ok(section));
             }
         }
@@ -57,14 +60,35 @@ fn look_into(kind: SectionKind, body: Bytes) {
     }
 }
 
+/// Each ask that is accepted among the sections of a transaction has all its requests.
+fn asks(emitted: &[Bytes]) {
+    let sections: Vec<_> = emitted.iter().cloned().flat_map(Records::parse).collect();
+    sections.iter().for_each(records);
+    for emitted in asks_in(&sections).unwrap_or_default() {
+        assert_eq!(emitted.direct.len() + emitted.ask.n_queued(), emitted.ask.n_requests as usize);
+    }
+}
+
+/// A reply is unchanged after it is encoded again.
+fn reply(section: &Records) {
+    let ticket = answered_ticket(section);
+    let Some(reply) = Reply::parse(section) else { return };
+    assert_eq!(ticket.is_some(), matches!(reply, Reply::ToTicket { .. }));
+    let again = reply.section(b"").expect("a parsed reply keeps the limits");
+    let again = Records::parse(again).expect("it was just written");
+    assert_eq!(Reply::parse(&again), Some(reply));
+}
+
 /// Decodes every event, as a reader of the topic does, and encodes it again.
 pub fn records(section: &Records) {
+    reply(section);
     let is_whole = section.check().is_ok();
     let mut builder = RecordsBuilder::with_capacity(section.events_bytes());
     let mut n_events = 0;
     for event in section.events() {
         let Ok(event) = event else { return };
         let _ = headers::parse(event.headers());
+        let _ = event.reply_address();
         assert_eq!(event.payload_bytes(), event.payload());
         builder.push(&event.as_new());
         n_events += 1;

@@ -1,10 +1,14 @@
-//! Names of topics and groups in paths, bodies and commands.
+//! Names of topics and groups in paths, bodies and commands, and tickets.
 
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::ticket::Ticket;
 
-/// Exactly the names that match the grammar are accepted.
+/// Exactly the names that match the grammar are accepted. A ticket survives its text.
 pub fn run(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
+    if let Ok(Some(ticket)) = Ticket::parse(text) {
+        assert_eq!(Ticket::parse(&ticket.to_string()), Ok(Some(ticket)));
+    }
     let is_good = (1..=128).contains(&text.len())
         && text.split('.').all(|token| {
             !token.is_empty()
