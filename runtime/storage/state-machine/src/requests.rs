@@ -169,7 +169,9 @@ impl StateMachine {
 
     /// Applies what a handler of this group says about a request.
     pub(crate) fn apply_reply(&mut self, group: GroupId, reply: Reply, effects: &mut Vec<Effect>) {
-        let own = self.requests.get(reply.position()).filter(|it| it.group == group);
+        // After a seek, a handler gets its request again. The first outcome stays, also if it is a ticket.
+        let own = self.requests.get(reply.position());
+        let own = own.filter(|it| it.group == group && it.stage == Stage::Unsettled);
         match reply {
             Reply::Now { position, json } => {
                 if own.is_some() {
@@ -177,9 +179,7 @@ impl StateMachine {
                 }
             }
             Reply::Later { ticket, groups } => {
-                // After a seek, the first ticket stays.
-                let own = own.filter(|it| it.identity == ticket.identity);
-                let Some(own) = own.filter(|it| it.stage == Stage::Unsettled) else { return };
+                let Some(own) = own.filter(|it| it.identity == ticket.identity) else { return };
                 let deadline_ms = self.limit_deadline(ticket.deadline_ms.unwrap_or_default());
                 let services = groups.iter().map(|name| name_hash(name.as_str())).collect();
                 let stage = Stage::Deferred { deadline_ms, services };

@@ -268,6 +268,18 @@ fn a_ticket_keeps_its_request_open_until_the_first_answer_of_a_named_group() {
     assert_eq!(state.request_totals(GROUP).n_open_tickets, 0);
 }
 
+/// The second call may find the work of the first, and reply that it is under way.
+#[test]
+fn a_reply_after_a_seek_does_not_take_the_place_of_the_answer_to_a_ticket() {
+    let mut state = with_request();
+    defer(&mut state, 9);
+    let position = ticket(9).position;
+    state.apply_reply(GROUP, Reply::Now { position, json: "1".into() }, &mut Vec::new());
+    assert_eq!(answer(&state, "web", 1, "a"), None);
+    succeed(&mut state, NAMED, 0, &to_ticket(ticket(9), "2"));
+    assert_eq!(answer(&state, "web", 1, "a"), replied("2"));
+}
+
 #[test]
 fn a_ticket_expires_at_its_deadline_which_is_limited() {
     let mut state = with_request();
