@@ -384,7 +384,7 @@ fn the_leader_objects_to_an_ask_without_a_receiver_or_without_room() {
     };
     let event = at(INPUT, 8);
     let not_subscribed = Objection::NotSubscribed { group: "orders".into(), topic: "stock".into() };
-    assert_eq!(objection(&cluster, "stock", event, 1), None);
+    assert_eq!(objection(&cluster, "stock", event, u64::MAX), None);
     assert_eq!(
         objection(&cluster, "stok", event, 1),
         Some(Objection::NoSuchGroup { group: "stok".into() })
@@ -397,4 +397,18 @@ fn the_leader_objects_to_an_ask_without_a_receiver_or_without_room() {
     let full = Objection::TooManyAsks { share_bytes: BYTES_MAX / 2 };
     assert_eq!(objection(&cluster, "stock", event, 1), Some(full));
     assert_eq!(objection(&cluster, "stock", at(TIMERS, 0), 1), None);
+}
+
+#[test]
+fn asks_that_fill_the_state_stop_new_asks_but_not_the_handlers_of_their_answers() {
+    let mut cluster = Cluster::with_ask(&[], &[]);
+    cluster.deliver(None).unwrap();
+    let n_bytes = cluster.state.ask_bytes(ORDERS);
+    cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(n_bytes) });
+    let room_bytes = cluster.state.state_room_bytes(ORDERS, 0);
+    assert_eq!(room_bytes, n_bytes, "a handler may keep the answers in its state");
+    let sections = sections("stock", &["a"], &[]);
+    let check = |event| cluster.state.check_success(ORDERS, event, &sections, || room_bytes);
+    assert_eq!(check(at(INPUT, 8)), Err(Objection::StateFull));
+    assert_eq!(check(at(TIMERS, 0)), Ok(()));
 }

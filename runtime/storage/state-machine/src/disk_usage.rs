@@ -97,13 +97,13 @@ impl StateMachine {
     }
 
     /// The bytes by which the state of a group may grow, within its limit and its share of a disk with these
-    /// spare bytes.
+    /// spare bytes. The rows of its asks take none of this room: they go only when handlers succeed, which may need it.
     pub fn state_room_bytes(&self, group: GroupId, spare_bytes: u64) -> u64 {
         let found = self.groups.get(&group);
         let Some(found) = found.filter(|_| self.disk_shares.may_grow(Holder::State(group))) else {
             return 0;
         };
         let bytes_max = share_bytes(spare_bytes).min(found.state_bytes_max.unwrap_or(u64::MAX));
-        bytes_max.saturating_sub(self.state_totals(group).map_or(0, |totals| totals.n_bytes))
+        bytes_max.saturating_sub(found.state.map_or(0, |totals| totals.n_bytes))
     }
 }

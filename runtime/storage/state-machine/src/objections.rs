@@ -55,8 +55,8 @@ impl Objection {
 }
 
 impl StateMachine {
-    /// Checks the sections that a handler of a group has emitted for an event. `room_bytes` gives the bytes by which
-    /// the state of the group may grow. Sections without asks and replies are not read.
+    /// Checks the sections that a handler of a group has emitted for an event. `room_bytes` gives the
+    /// [room of its state](Self::state_room_bytes). Sections without asks and replies are not read.
     ///
     /// # Errors
     /// The first reason why the success must wait.
@@ -100,7 +100,9 @@ impl StateMachine {
         if self.asks.n_bytes.of(&group) >= share_bytes {
             return Err(Objection::TooManyAsks { share_bytes });
         }
-        if room_bytes() > 0 { Ok(()) } else { Err(Objection::StateFull) }
+        // A handler of answers frees the rows of its ask, so it must not wait for them.
+        let taken_bytes = if is_for_answers { 0 } else { self.ask_bytes(group) };
+        if room_bytes() > taken_bytes { Ok(()) } else { Err(Objection::StateFull) }
     }
 
     /// Checks that each request of these asks will reach a handler.
