@@ -470,7 +470,31 @@ fn a_handler_that_works_for_another_ask_has_more_room() {
     let topics = ["orders".into(), "tidings.timers.orders".into(), "stock".into()];
     create_group(&mut cluster.state, "orders", &topics).unwrap();
     cluster.commit("order", 0, sections("orders", &["a"], &vec!["a"; BYTES_MAX / 2 / 250]));
+    cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(1) });
     let nested = sections("stock", &["a"], &[]);
     let has_room = |event| cluster.state.check_success(ORDERS, event, &nested, || 1).is_ok();
     assert_eq!([at(INPUT, 1), at(REQUESTS, 0)].map(has_room), [false, true]);
+}
+
+#[test]
+fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
+    let mut cluster = Cluster::with_ask(&[], &[]);
+    let n_bytes = 1;
+    cluster.commit("order", 1, sections("stock", &["a"], &[]));
+    cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(n_bytes) });
+    let sections = sections("stock", &["a"], &[]);
+    let check = |cluster: &Cluster| {
+        let room_bytes = cluster.state.state_room_bytes(ORDERS, 1 << 40);
+        assert_eq!(room_bytes, n_bytes, "a handler may keep the answers in its state");
+        cluster.state.check_success(ORDERS, at(INPUT, 8), &sections, || room_bytes)
+    };
+    assert_eq!(check(&cluster), Err(Objection::StateFull));
+    cluster.reply(0, "0");
+    for ask in [1, 2] {
+        let answers = vec![AnswersRef { ask, late: None }];
+        let records = single_event(TIMERS, &EVENT).into();
+        cluster.run(Command::DeliverAnswers { group: ORDERS, answers, records });
+    }
+    assert_eq!(cluster.state.n_kept_asks(ORDERS), 2);
+    assert_eq!(check(&cluster), Ok(()));
 }

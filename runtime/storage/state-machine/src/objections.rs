@@ -55,8 +55,8 @@ impl Objection {
 }
 
 impl StateMachine {
-    /// Checks the sections that a handler of a group has emitted for an event. `room_bytes` gives the bytes by which
-    /// the state of the group may grow. Sections without asks and replies are not read.
+    /// Checks the sections that a handler of a group has emitted for an event. `room_bytes` gives the
+    /// [room of its state](Self::state_room_bytes). Sections without asks and replies are not read.
     ///
     /// # Errors
     /// The first reason why the success must wait.
@@ -91,7 +91,7 @@ impl StateMachine {
         if !sections.iter().any(Records::is_ask) {
             return Ok(());
         }
-        found.state.ok_or(Objection::NotStateful)?;
+        let totals = found.state.ok_or(Objection::NotStateful)?;
         self.check_receivers(&asks_in(&sections).ok_or(Objection::Malformed)?)?;
         let request = self.requests.get(event).filter(|it| it.group == group);
         let is_asked = request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. }));
@@ -100,7 +100,11 @@ impl StateMachine {
         if self.asks.n_bytes.of(&group) >= share_bytes {
             return Err(Objection::TooManyAsks { share_bytes });
         }
-        if room_bytes() > 0 { Ok(()) } else { Err(Objection::StateFull) }
+        // An ask waits only for rows that leave the limit without its handler. Complete asks need handlers of this
+        // group, and an open ask may need the answer of this very handler.
+        let open_bytes = if is_asked { 0 } else { self.asks.stored_bytes.of(&group) as u64 };
+        let is_at_limit = found.state_bytes_max.is_some_and(|it| totals.n_bytes + open_bytes >= it);
+        if is_at_limit || room_bytes() == 0 { Err(Objection::StateFull) } else { Ok(()) }
     }
 
     /// Checks that each request of these asks will reach a handler.
