@@ -149,6 +149,9 @@ pub(crate) struct Asks {
     /// The events that were settled in this step, and whether they became dead letters.
     settled: BTreeSet<(GroupId, Place, bool)>,
     last_erasure: LogIndex,
+    /// The requests of asks that were complete when their keys were erased. The simulated operator does not search
+    /// complete asks, so these copies stay until the leader sweeps them.
+    spared: BTreeSet<u64>,
 }
 
 /// An outcome without the text of a dead letter, which the model does not know.
@@ -272,6 +275,19 @@ impl Asks {
         }
     }
 
+    /// Whether each outcome of an ask is in an event.
+    fn is_complete(&self, number: u64) -> bool {
+        let ask = self.asks.get(&number).expect("the ask is committed");
+        ask.has_ended
+            && ask.n_delivered == ask.late.len()
+            && ask.made.requests.iter().all(|it| self.request(it.event).outcome.is_some())
+    }
+
+    /// Whether an erasure may have left a copy of this event in an ask.
+    pub(crate) fn is_spared(&self, event: u64) -> bool {
+        self.spared.contains(&event)
+    }
+
     /// Takes the erasure in the entry `index` of the data up to the entry `through`. Each replica may report it.
     pub(crate) fn erase(
         &mut self,
@@ -286,11 +302,12 @@ impl Asks {
         self.last_erasure = index;
         let asks = self.asks.values();
         let asks = asks.filter(|ask| ask.made_at <= through && scope.has_topic(ask.made.topic));
-        let erased: Vec<_> = asks
+        let (spared, erased): (Vec<u64>, Vec<u64>) = asks
             .flat_map(|ask| &ask.made.requests)
             .filter(|it| scope.keys.contains(&KeyDigest::of(key_text(it.key).as_bytes())))
             .map(|it| it.event)
-            .collect();
+            .partition(|&event| self.is_complete(self.request(event).ask));
+        self.spared.extend(spared);
         for event in erased {
             self.close(event, Answer::Unavailable);
             let request = self.requests.get_mut(&event).expect("its ask is committed");

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node_core::asks::read_answers;
-use tidings_state_machine::RequestTotals;
 use tidings_store::Store;
 use tidings_types::answer::Answer;
 use tidings_types::ask::{AnswersPage, AnswersQuery, EndedAsk};
@@ -404,20 +403,29 @@ impl Simulation {
         self.asking.model.erase(*index, *through, scope, &mut self.stats);
     }
 
+    /// Describes the asks that the leader has yet to sweep, once all events are settled.
+    pub(crate) fn unswept(&self, leader: usize) -> Option<String> {
+        let n_kept = self.node(leader).replica()?.state().n_kept_asks(STATEFUL_GROUP);
+        let needed = self.asking.model.kept();
+        (n_kept > needed.len() as u64)
+            .then(|| format!("I47: the leader keeps {n_kept} asks, but needs only {needed:?}"))
+    }
+
     /// Checks at the end of the run that a replica has nothing left but the asks that dead letters need.
     pub(crate) fn check_asks_are_gone(&self, at: usize) -> Result<(), String> {
         let Some(replica) = self.node(at).replica() else { return Ok(()) };
         let state = replica.state();
         let id = self.id(at);
         let open = [STATEFUL_GROUP, ASKED_GROUP].map(|group| state.request_totals(group));
-        if open != [RequestTotals::default(); 2] {
+        if open.iter().any(|it| it.n_open_asks > 0 || it.n_open_tickets > 0) {
             return Err(format!("I47: {id} still has {open:?}"));
         }
         let table = Table::Asks(STATEFUL_GROUP);
         let read = replica.store().scan(table, &KeyRange::ALL, ROWS_MAX, usize::MAX);
         let rows = read.map_err(|error| error.to_string())?.value.rows;
         let ids = rows.iter().filter_map(|(key, _)| key.first_chunk().copied());
-        let stored: BTreeSet<_> = ids.map(u64::from_be_bytes).collect();
+        // The index of complete asks is under the id 0.
+        let stored: BTreeSet<_> = ids.map(u64::from_be_bytes).filter(|&ask| ask > 0).collect();
         let n_records = state.n_kept_asks(STATEFUL_GROUP);
         let kept = self.asking.model.kept();
         if stored != kept || n_records != kept.len() as u64 {

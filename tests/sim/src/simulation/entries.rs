@@ -48,14 +48,19 @@ impl Worker {
 
     /// Ends the writes of the running call, which has seen the revision `seen`. Gives its row the next revision, and
     /// returns the writes to report. A row that has lost its revision was deleted.
-    pub(crate) fn end_writes(&mut self, seen: Option<Revision>, row: &mut Row) -> EntryWrites {
+    pub(crate) fn end_writes(
+        &mut self,
+        delivery: &Delivery,
+        seen: Option<Revision>,
+        row: &mut Row,
+    ) -> EntryWrites {
         if seen.is_some() && row.revision.is_none() {
             self.entries.writes().clear_all();
             self.entry_ops.push(EntryOp::ClearAll);
         }
         let mut writes = self.entries.take_writes();
         if !writes.maps.is_empty() {
-            row.revision = Some(Revision::after(seen, &writes));
+            row.revision = Some(seen.unwrap_or(delivery.revision_origin()).after(&writes));
         } else if writes.clears_all {
             writes.clears_all = seen.is_some();
             row.revision = None;

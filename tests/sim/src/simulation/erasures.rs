@@ -167,6 +167,7 @@ impl Simulation {
         let gone: BTreeSet<_> = erased
             .filter(|it| !self.erasures.dead.contains(&it.place()))
             .map(|it| it.number)
+            .filter(|&event| !self.asking.model.is_spared(event))
             .collect();
         if gone.is_empty() {
             return Ok(());

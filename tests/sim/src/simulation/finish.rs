@@ -103,7 +103,8 @@ impl Simulation {
         }
         let waiting = self.unpublished().or_else(|| self.unfired()).or_else(|| self.unwiped());
         let waiting = waiting.or_else(|| self.asking.model.unfinished());
-        waiting.or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
+        let waiting = waiting.or_else(|| self.undelivered(leader));
+        waiting.or_else(|| self.unswept(leader)).or_else(|| self.unclosed(leader))
     }
 
     /// A line with the facts that decide an election.

@@ -97,7 +97,7 @@ impl Simulation {
         let old = Row::parse(seen.clone()).expect("the log accepts only valid rows");
         let mut row = if has_run { self.next_row(&delivery) } else { old.clone() };
         let Some(worker) = self.worker(at, key) else { return };
-        let writes = worker.end_writes(old.revision, &mut row);
+        let writes = worker.end_writes(&delivery, old.revision, &mut row);
         let entry_ops = mem::take(&mut worker.entry_ops);
         let left = row.replacing(&old).unwrap_or_else(|| seen.clone());
         if left != seen {
