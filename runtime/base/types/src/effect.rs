@@ -137,6 +137,8 @@ pub enum Effect {
     /// A handler of this group has answered a ticket, and that has done nothing. The second answer to a request that
     /// the cluster still remembers has no effect at all.
     TicketMissed { group: GroupId, why: MissedTicket },
+    /// A transaction of the key with this hash was refused only because its group has no room for a further ask.
+    AskDeferred { group: GroupId, key_hash: u64 },
 }
 
 /// Why the answer to a ticket has done nothing.

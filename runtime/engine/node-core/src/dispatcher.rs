@@ -562,6 +562,7 @@ impl Dispatcher {
             | Effect::Settled { group, .. }
             | Effect::Failed { group, .. }
             | Effect::CrashCounted { group, .. }
+            | Effect::AskDeferred { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }

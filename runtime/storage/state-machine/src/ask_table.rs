@@ -83,6 +83,12 @@ impl AskTable {
         if is_asked { n_left / 4 * 3 } else { n_left / 2 }
     }
 
+    /// Whether a group may make a further ask. The last ask may exceed the share, so that a large ask does not wait
+    /// behind small ones for ever.
+    pub(crate) fn has_room(&self, group: GroupId, is_asked: bool) -> bool {
+        self.n_bytes.of(&group) < self.share_bytes(group, is_asked)
+    }
+
     /// Adds the ask with the [next id](Self::next_id).
     pub(crate) fn insert(&mut self, ask: KeptAsk) {
         assert_eq!(ask.id, self.next_id(), "no id is used twice");

@@ -498,3 +498,22 @@ fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
     assert_eq!(cluster.state.n_kept_asks(ORDERS), 2);
     assert_eq!(check(&cluster), Ok(()));
 }
+
+/// The leader has checked each of these transactions against the empty table.
+#[test]
+fn a_burst_of_asks_stops_at_the_share_of_its_group() {
+    let mut cluster = Cluster::new();
+    let transaction = |offset| KeyTransaction {
+        key: "order".into(),
+        events: vec![at(INPUT, offset)],
+        write: None,
+        emitted: sections("stock", &[], &vec!["a"; BYTES_MAX / 2 / 250]),
+    };
+    let transactions = (0..3).map(transaction).collect();
+    let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
+    let effects = cluster.apply(SectionKind::KeyTransactions, &section.encode());
+    let deferred = effects.iter().filter(|it| matches!(it, Effect::AskDeferred { .. }));
+    assert_eq!((cluster.state.n_kept_asks(ORDERS), deferred.count()), (1, 2));
+    assert_eq!(cluster.state.n_settled(ORDERS, INPUT, Offset::ZERO..Offset::new(3)), Some(1));
+    assert!(cluster.state.request_totals(STOCK).ask_memory_bytes_max > 0);
+}

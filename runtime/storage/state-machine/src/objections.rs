@@ -93,11 +93,9 @@ impl StateMachine {
         }
         let totals = found.state.ok_or(Objection::NotStateful)?;
         self.check_receivers(&asks_in(&sections).ok_or(Objection::Malformed)?)?;
-        let request = self.requests.get(event).filter(|it| it.group == group);
-        let is_asked = request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. }));
-        let share_bytes = self.asks.share_bytes(group, is_asked);
-        // The last ask may exceed the room, so that a large ask does not wait behind small ones for ever.
-        if self.asks.n_bytes.of(&group) >= share_bytes {
+        let is_asked = self.is_asked(group, event);
+        if !self.asks.has_room(group, is_asked) {
+            let share_bytes = self.asks.share_bytes(group, is_asked);
             return Err(Objection::TooManyAsks { share_bytes });
         }
         // An ask waits only for rows that leave the limit without its handler. Complete asks need handlers of this
@@ -105,6 +103,12 @@ impl StateMachine {
         let open_bytes = if is_asked { 0 } else { self.asks.stored_bytes.of(&group) as u64 };
         let is_at_limit = found.state_bytes_max.is_some_and(|it| totals.n_bytes + open_bytes >= it);
         if is_at_limit || room_bytes() == 0 { Err(Objection::StateFull) } else { Ok(()) }
+    }
+
+    /// Whether an event is the open request of an ask to this group.
+    pub(crate) fn is_asked(&self, group: GroupId, event: TopicOffset) -> bool {
+        let request = self.requests.get(event).filter(|it| it.group == group);
+        request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. }))
     }
 
     /// Checks that each request of these asks will reach a handler.

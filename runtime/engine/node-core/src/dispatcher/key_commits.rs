@@ -89,6 +89,8 @@ struct HeldKey {
     edits: VecDeque<(Token, StateEdit)>,
     /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
     had_row: bool,
+    /// Whether the log has refused its proposed run only for lack of room for an ask.
+    is_deferred: bool,
 }
 
 /// The result of an event in [`Stage::Reported`].
@@ -558,6 +560,14 @@ impl KeyCommits {
         }
     }
 
+    /// Notes that the log had no room for an ask of this key. That is no fault of its events, so they are delivered
+    /// again, and then wait as after any objection of the leader.
+    pub(super) fn defer(&mut self, hash: u64) {
+        if let Some(held) = self.keys.get_mut(&hash) {
+            held.is_deferred = true;
+        }
+    }
+
     /// Takes the reply that a section was applied. Its effects came before, so the events of its accepted transactions
     /// are settled.
     ///
@@ -577,9 +587,14 @@ impl KeyCommits {
         for ProposedKey { hash, proposed } in keys {
             self.room.ended(proposed.growth_bytes());
             let has_settled = self.forget_settled(hash, scheduler);
+            let is_deferred = mem::take(&mut self.held(hash).is_deferred);
             match proposed {
                 Proposed::Run { n_events, .. } if is_current && !has_settled => {
-                    self.reject(hash, n_events, scheduler, outcome_queue, step);
+                    if is_deferred {
+                        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                    } else {
+                        self.reject(hash, n_events, scheduler, outcome_queue, step);
+                    }
                 }
                 Proposed::Edit { had_row } if is_current => {
                     let had_row = mem::take(&mut self.held(hash).had_row) || had_row;

@@ -15,10 +15,10 @@ use tidings_types::layout::ask_rows::AskRow;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::emitted_asks::{DirectRequest, EmittedAsk, asks_in};
 use tidings_types::layout::headers::AskPlace;
+use tidings_types::layout::key_transactions::KeyTransaction;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::offset::TopicOffset;
 
-use crate::ask_table::BYTES_MAX;
 use crate::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk, Unsent};
 use crate::request_table::{AskId, Asker};
 use crate::state::StateMachine;
@@ -33,16 +33,28 @@ pub(super) struct TransactionAsks {
 }
 
 impl TransactionAsks {
-    /// `None` if an ask among these sections is invalid or belongs to another key, or if the table is full. The leader
-    /// keeps each group within its share, so the table fills only with transactions that it has proposed at once.
-    pub(super) fn check(state: &StateMachine, key: &[u8], sections: &[Records]) -> Option<Self> {
+    /// `None` if an ask among the sections of a transaction is invalid or belongs to another key, or if the group has
+    /// used up its share. The leader checks the share too, but does not count the transactions that are under way.
+    pub(super) fn check(
+        state: &StateMachine,
+        group: GroupId,
+        KeyTransaction { key, events, .. }: &KeyTransaction,
+        sections: &[Records],
+        effects: &mut Vec<Effect>,
+    ) -> Option<Self> {
         if !sections.iter().any(Records::is_ask) {
             return Some(Self::default());
         }
         let asks = asks_in(sections)?;
-        let is_valid =
-            state.asks.n_bytes.sum() < BYTES_MAX && asks.iter().all(|it| it.ask.event.key() == key);
-        is_valid.then(|| Self { coming: asks.into_iter(), made: BTreeMap::new() })
+        if asks.iter().any(|it| key != it.ask.event.key()) {
+            return None;
+        }
+        let is_asked = events.iter().any(|&event| state.is_asked(group, event));
+        if !state.asks.has_room(group, is_asked) {
+            effects.push(Effect::AskDeferred { group, key_hash: key_hash(key, "") });
+            return None;
+        }
+        Some(Self { coming: asks.into_iter(), made: BTreeMap::new() })
     }
 
     /// Applies the next section of the transaction: an ask here, and any other section with `emit`.

@@ -50,7 +50,8 @@ pub(super) fn apply_key_transactions(
     for transaction in transactions {
         end += transaction.encoded_bytes();
         let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
-        let Some(mut asks) = TransactionAsks::check(state, &transaction.key, &emitted) else {
+        let Some(mut asks) = TransactionAsks::check(state, group, &transaction, &emitted, effects)
+        else {
             continue;
         };
         let KeyTransaction { key, events, write, emitted: sections } = transaction;

@@ -70,6 +70,7 @@ impl GroupDispatcher {
                         .change_history(TopicOffset { topic, offset }, |it| it.failures = failures),
                 }
             }
+            &Effect::AskDeferred { key_hash, .. } => self.commits.defer(key_hash),
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history(TopicOffset { topic, offset }, |history| {
                     history.n_crashes = n_crashes;
