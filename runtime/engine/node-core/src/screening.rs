@@ -102,8 +102,8 @@ fn screen_outcomes<'a>(
             count(row_bytes(row))?;
             Row::parse(row.clone()).map_err(BadMessage::InvalidRow)?;
         }
-        if let Some(StateChange { entries, .. }) = change {
-            count(entries.n_bytes())?;
+        if let Some(StateChange { key, entries, .. }) = change {
+            count(entries.n_bytes(key))?;
             entries.check().map_err(|_| BadMessage::InvalidEntries)?;
         }
     }

@@ -177,7 +177,7 @@ async fn commit(
     events: &WorkerEvents,
 ) -> Result<DeliveryResult, Failure> {
     let sections = emitted.seal(&worker_context.context, delivery).await?;
-    let n_bytes = row.n_bytes() + writes.n_bytes() + emitted_bytes(&sections);
+    let n_bytes = row.n_bytes() + writes.n_bytes(delivery.event.key()) + emitted_bytes(&sections);
     if n_bytes > TRANSACTION_BYTES_MAX {
         let entries = if writes.is_empty() { "" } else { ", the written entries" };
         return Err(Failure::unstorable(format!(

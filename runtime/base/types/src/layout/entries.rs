@@ -142,11 +142,13 @@ impl EntryWrites {
         }
     }
 
-    /// The size with which it counts towards the limit of a transaction. It takes no more in the log.
-    pub fn n_bytes(&self) -> usize {
+    /// The size with which it counts towards the limit of a transaction. It takes no more in the log. The key counts
+    /// for each write, because the store repeats it.
+    pub fn n_bytes(&self, key: &[u8]) -> usize {
         let of_map = |(map, writes): (&String, &MapWrites)| {
             let entries = writes.entries.iter().map(|(name, entry)| {
-                WRITE_FIXED_BYTES + name.len() + entry.as_ref().map_or(0, |it| it.json.len())
+                let json_bytes = entry.as_ref().map_or(0, |it| it.json.len());
+                WRITE_FIXED_BYTES + key.len() + name.len() + json_bytes
             });
             WRITE_FIXED_BYTES + map.len() + entries.sum::<usize>()
         };
@@ -280,6 +282,13 @@ mod tests {
         assert_eq!(entry, &b"\0\x02ab\x02cde"[..]);
         assert!(keys_of_key(b"ab").contains(&entry) && keys_of_map(b"ab", "cd").contains(&entry));
         assert!(!keys_of_key(b"a").contains(&entry) && !keys_of_map(b"ab", "c").contains(&entry));
+    }
+
+    #[test]
+    fn the_key_counts_for_each_write() {
+        let mut writes = writes("a", "1");
+        writes.set("other", "b".to_owned(), None);
+        assert_eq!(writes.n_bytes(&[0; 1_000]), writes.n_bytes(&[]) + 2_000);
     }
 
     #[test]

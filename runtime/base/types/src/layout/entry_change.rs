@@ -253,7 +253,7 @@ mod tests {
             let mut bytes = BytesMut::new();
             change.put(&mut bytes);
             assert_eq!(bytes.len(), change.encoded_bytes());
-            assert!(bytes.len() <= CHANGE_FIXED_BYTES + change.writes.n_bytes());
+            assert!(bytes.len() <= CHANGE_FIXED_BYTES + change.writes.n_bytes(&[]));
             assert_eq!(
                 EntryChange::read(&mut ByteReader::new("change", bytes.freeze())),
                 Ok(change)

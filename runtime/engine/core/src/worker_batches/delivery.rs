@@ -200,6 +200,6 @@ impl StateChange {
         size_of::<Self>()
             + self.key.len()
             + self.row.as_deref().map_or(0, row_bytes)
-            + self.entries.n_bytes()
+            + self.entries.n_bytes(&self.key)
     }
 }

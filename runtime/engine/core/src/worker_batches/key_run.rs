@@ -64,7 +64,7 @@ impl KeyRun {
             entries.clear_all();
         }
         let row_bytes = row_bytes(new_row.as_ref().unwrap_or(seen));
-        let own_bytes = outcome.result.n_bytes() + entries.n_bytes();
+        let own_bytes = outcome.result.n_bytes() + entries.n_bytes(delivery.event.key());
         let fits =
             self.is_open && row_bytes + self.added_bytes + own_bytes <= TRANSACTION_BYTES_MAX;
         let continued = previous.filter(|_| fits).and_then(|previous| {

@@ -38,6 +38,7 @@ use tidings_types::layout::key_transactions::{
 use tidings_types::layout::row::{MapTotals, Row, row_hash};
 use tidings_types::limits::{
     GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, ROW_READ_ENTRIES_MAX, SECTION_BYTES_MAX,
+    TRANSACTION_BYTES_MAX,
 };
 use tidings_types::offset::GroupEpoch;
 
@@ -326,6 +327,9 @@ fn transaction_of<'a>(
     scheduler: &Scheduler,
 ) -> Option<KeyTransaction> {
     let StateChange { key, row, entries, .. } = change;
+    if entries.n_bytes(key) > TRANSACTION_BYTES_MAX {
+        return None;
+    }
     let write = match row {
         Some(row) => Some(RowWrite::with_entries(key, old, row.clone(), entries, old_sizes).ok()?),
         None if entries.is_empty() => None,

@@ -144,7 +144,7 @@ impl Rules<'_> {
             let topic = topic.as_ref().map_or("", TopicName::shown);
             timer_token(group.as_str(), topic, &delivery.event)
         })?;
-        let n_bytes = row.n_bytes() + entries.n_bytes() + n_emitted_bytes;
+        let n_bytes = row.n_bytes() + entries.n_bytes(delivery.event.key()) + n_emitted_bytes;
         if n_bytes > TRANSACTION_BYTES_MAX {
             let with_entries = if entries.is_empty() { "" } else { ", the written entries" };
             return Err(format!(
