@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::error::CallError;
 use tidings_api::{AskInfo, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
 use tidings_node_core::StateEdit;
-use tidings_state_machine::{EventState, GroupView, OpenAsk, StateMachine};
+use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachine};
 use tidings_store::Page;
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::{Row, RowTimer, row_bytes};
@@ -63,8 +64,7 @@ impl Admin {
         let id = group.id;
         let row = self.state_row(id, bytes.clone()).await?;
         let asks = if with_asks {
-            let asks = self.node.read_state(move |state| state.asks_of(id, &bytes));
-            asks.await.map_err(FindError::from)?
+            self.search_asks(move |asks| asks.of_key(id, &bytes)).await?
         } else {
             Vec::new()
         };
@@ -72,6 +72,16 @@ impl Admin {
             return Err(no_state(name, key));
         }
         Ok(key_info(key.as_bytes(), row.unwrap_or_default(), asks))
+    }
+
+    /// Runs a search of all open asks on a thread for blocking work, so that it does not hold up the replica.
+    async fn search_asks<T: Send + 'static>(
+        &self,
+        search: impl FnOnce(&OpenAsks) -> T + Send + 'static,
+    ) -> Result<T, FindError> {
+        let asks = self.node.read_state(StateMachine::open_asks).await?;
+        let found = self.node.core().spawn_blocking(move || search(&asks));
+        Ok(found.await.map_err(|_| CallError::Stopped)?)
     }
 
     /// A page of keys with their states, in the order of their bytes, and the cursor of the next page.
@@ -96,9 +106,7 @@ impl Admin {
         let end = rows.last().filter(|_| has_more).map(|(key, _)| successor(key)).or(range.end);
         let range = KeyRange { start: range.start, end };
         let mut asks = if with_asks {
-            let asks =
-                self.node.read_state(move |state| state.asks_by_key(group, &range, limit + 1));
-            asks.await.map_err(FindError::from)?
+            self.search_asks(move |asks| asks.by_key(group, &range, limit + 1)).await?
         } else {
             BTreeMap::new()
         };

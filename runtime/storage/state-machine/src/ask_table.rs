@@ -72,6 +72,11 @@ impl AskTable {
         self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
     }
 
+    /// A copy of all asks that shares their memory.
+    pub(crate) fn records(&self) -> ChunkedMap<Arc<KeptAsk>> {
+        self.asks.clone()
+    }
+
     pub(crate) const fn next_id(&self) -> AskId {
         self.last_id.next()
     }

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::ask::ANSWERS_TYPE_PREFIX;
@@ -24,6 +25,7 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
+use crate::chunked_map::ChunkedMap;
 use crate::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
 use crate::request_table::AskId;
 use crate::state::StateMachine;
@@ -103,22 +105,29 @@ pub struct QueuedView<'a> {
     pub event: NewEvent<'a>,
 }
 
-impl StateMachine {
-    /// The oldest open asks of a key, at most 100. It visits all asks.
-    pub fn asks_of(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
-        let own = self.asks.iter().filter(|ask| ask.group == group && ask.event.key == key);
-        own.map(|ask| self.describe_ask(ask)).take(LISTED_ASKS_MAX).collect()
+/// The open asks at one moment. A search visits all of them, so it belongs on another thread than that of the replica.
+#[derive(Debug)]
+pub struct OpenAsks {
+    asks: ChunkedMap<Arc<KeptAsk>>,
+    group_names: BTreeMap<GroupId, GroupName>,
+}
+
+impl OpenAsks {
+    /// The oldest open asks of a key, at most 100.
+    pub fn of_key(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
+        let own = self.iter().filter(|ask| ask.group == group && ask.event.key == key);
+        own.map(|ask| self.describe_one(ask)).take(LISTED_ASKS_MAX).collect()
     }
 
-    /// [`Self::asks_of`] for the first keys of a range that have open asks. It visits all asks once.
-    pub fn asks_by_key(
+    /// [`Self::of_key`] for the first keys of a range that have open asks.
+    pub fn by_key(
         &self,
         group: GroupId,
         keys: &KeyRange,
         n_keys_max: usize,
     ) -> BTreeMap<Bytes, Vec<OpenAsk>> {
         let mut found = BTreeMap::<&Bytes, Vec<&KeptAsk>>::new();
-        for ask in self.asks.iter() {
+        for ask in self.iter() {
             if ask.group == group && keys.contains(&ask.event.key) {
                 found.entry(&ask.event.key).or_default().push(ask);
                 if found.len() > n_keys_max {
@@ -127,13 +136,13 @@ impl StateMachine {
             }
         }
         let describe = |(key, asks): (&Bytes, Vec<&KeptAsk>)| {
-            let asks = asks.into_iter().map(|ask| self.describe_ask(ask));
+            let asks = asks.into_iter().map(|ask| self.describe_one(ask));
             (key.clone(), asks.take(LISTED_ASKS_MAX).collect())
         };
         found.into_iter().map(describe).collect()
     }
 
-    fn describe_ask(&self, ask: &KeptAsk) -> OpenAsk {
+    fn describe_one(&self, ask: &KeptAsk) -> OpenAsk {
         let view = view_of(ask);
         let event = view.event;
         let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
@@ -148,10 +157,20 @@ impl StateMachine {
             n_answered: view.n_requests - view.n_awaited,
             deadline_ms: event.time_ms,
             has_ended: view.late.is_some(),
-            awaited_groups: awaited
-                .filter_map(|id| Some(self.groups.get(&id)?.name.clone()))
-                .collect(),
+            awaited_groups: awaited.filter_map(|id| self.group_names.get(&id).cloned()).collect(),
         }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &KeptAsk> {
+        self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
+    }
+}
+
+impl StateMachine {
+    /// A snapshot of the open asks. It shares their memory, so it costs little.
+    pub fn open_asks(&self) -> OpenAsks {
+        let group_names = self.groups.iter().map(|(&id, it)| (id, it.name.clone())).collect();
+        OpenAsks { asks: self.asks.records(), group_names }
     }
 
     /// The numbers of a group's open asks and tickets.

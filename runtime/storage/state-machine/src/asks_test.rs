@@ -258,7 +258,7 @@ fn an_ask_ends_once_with_all_outcomes_and_its_rows_count_until_it_is_discarded()
     let identity = request_identity("id", 0);
     let ticket = Ticket { position: at(REQUESTS, 3), identity, cell: 0, deadline_ms: Some(9) };
     cluster.succeed(3, &Reply::Later { ticket, groups: Vec::new() });
-    let open = cluster.state.asks_of(ORDERS, b"order").pop().unwrap();
+    let open = cluster.state.open_asks().of_key(ORDERS, b"order").pop().unwrap();
     assert_eq!((open.n_answered, open.request_type.as_str()), (3, "t.v1"));
     assert_eq!(open.awaited_groups, [GroupName::new("stock").unwrap()]);
     assert_eq!(cluster.n_due(0), 0);
@@ -516,4 +516,13 @@ fn a_burst_of_asks_stops_at_the_share_of_its_group() {
     assert_eq!((cluster.state.n_kept_asks(ORDERS), deferred.count()), (1, 2));
     assert_eq!(cluster.state.n_settled(ORDERS, INPUT, Offset::ZERO..Offset::new(3)), Some(1));
     assert!(cluster.state.request_totals(STOCK).ask_memory_bytes_max > 0);
+}
+
+#[test]
+fn a_snapshot_of_the_open_asks_can_be_searched_while_the_state_changes() {
+    let mut cluster = Cluster::with_ask(&["a"], &[]);
+    let before = cluster.state.open_asks();
+    cluster.reply(0, "0");
+    let snapshots = [before, cluster.state.open_asks()];
+    assert_eq!(snapshots.map(|it| it.of_key(ORDERS, b"order")[0].n_answered), [0, 1]);
 }

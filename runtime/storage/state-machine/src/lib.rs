@@ -184,7 +184,7 @@ mod versions_test;
 pub use ancestry::KnownUntil;
 pub use apply::ApplyError;
 pub use apply::retract::Revocations;
-pub use asks::{AskView, OpenAsk, QueuedView, RequestTotals};
+pub use asks::{AskView, OpenAsk, OpenAsks, QueuedView, RequestTotals};
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;
