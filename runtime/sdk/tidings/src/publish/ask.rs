@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tidings_actors::process::waits::StoredRequest;
+use tidings_core::Leader;
 use tidings_core::error::PublishError as NodeError;
 use tidings_types::answer::Answer;
 use tidings_types::cell::ForeignKey;
@@ -205,7 +206,7 @@ impl Publisher {
         };
 
         let caller = self.handle.own_credential();
-        let time_ms = self.wall_ms();
+        let time_ms = self.agreed_wall_ms().await?;
         let caller = caller.map(CredentialName::as_str);
         let address = ReplyAddress { group: asked.as_str(), caller, asked_ms: time_ms, ask: None };
         let mut encoded = EncodedEvent::of(request)?;
@@ -284,6 +285,19 @@ impl Publisher {
             Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
             None => Err(AskError::Timeout { group, id, offset, timeout }),
         }
+    }
+
+    /// The wall time, once this process has reached the leader. Before that, it cannot know whether its own clock is
+    /// right, and the deadline of a ticket counts from the time of its request.
+    async fn agreed_wall_ms(&self) -> Result<u64, PublishError> {
+        let began = self.handle.now();
+        while self.handle.condition().leader() == Leader::Unknown {
+            if self.handle.now() - began >= PUBLISH_TIMEOUT {
+                return Err(NodeError::Unavailable.into());
+            }
+            sleep(SUBSCRIBE_CHECK_INTERVAL).await;
+        }
+        Ok(self.wall_ms())
     }
 
     /// The group of a service, if it reads the topic.

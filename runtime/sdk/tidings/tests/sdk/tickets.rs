@@ -295,3 +295,16 @@ fn the_schema_of_an_event_with_a_ticket_names_its_key() {
     assert_eq!(schema["properties"]["ticket"]["type"], "string");
     assert!(schema["x-key"].to_string().contains("/cents"), "{schema}");
 }
+
+/// By the clock of the node that asks, the ticket would have expired before its handler has started.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_starts_with_a_wrong_clock_asks_with_the_agreed_time() {
+    let mut cluster = shop().start_cluster(3).await;
+    cluster.wait_until_settled("carts").await;
+    let follower = cluster.leader().await % 3 + 1;
+    cluster.node(follower).set_wall_clock(-3_600_000);
+    cluster.stop(follower).await;
+    cluster.restart(follower).await;
+    let publisher = cluster.node(follower).publisher();
+    assert_eq!(checkout(publisher, "ann", Script::Itself, WITHIN).await, Ok(2));
+}
