@@ -5,7 +5,8 @@ use std::time::Duration;
 use tidings::api::{EraseInfo, EraseRequest};
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
-use tidings_admin::NodeInternals;
+use tidings_admin::{DeadLetterSelection, NodeInternals};
+use tidings_types::name::GroupName;
 use tokio::time::sleep;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,7 +73,7 @@ enum Script {
     Plain,
     /// It adds a request of a second type.
     AlsoCount,
-    /// The handler of the answers fails.
+    /// The handler of the answers fails, as long as its key has no state.
     Fatal,
     UnknownGroup,
     ChosenId,
@@ -139,12 +140,14 @@ impl Orders {
         cx: &mut Cx,
     ) -> Handled {
         let Context { ticket, script } = answers.context().await?;
-        if script == Script::Fatal {
+        if script == Script::Fatal && lines.is_empty() {
             return Err(Failure::fatal("as told"));
         }
         let when = if answers.is_late() { "late" } else { "on time" };
         let summary = summarize(&answers).await?;
-        lines.push(format!("{} {when}, others: {:?}", answers.len(), summary.others));
+        let n_found = summary.n_answers + answers.of::<Count>().await?.len();
+        let erased = if n_found < answers.len() { ", some erased" } else { "" };
+        lines.push(format!("{} {when}{erased}, others: {:?}", answers.len(), summary.others));
         cx.reply_to(ticket, summary);
         Ok(())
     }
@@ -292,19 +295,108 @@ async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
 #[tokio::test(start_paused = true)]
 async fn an_erased_key_leaves_the_answers_and_counts_as_missing() {
     let node = start().await;
-    let erase = async {
+    let erasing = async {
         sleep(TIMEOUT / 4).await;
-        let mut request = EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() };
-        while let EraseInfo { cursor: cursor @ Some(_), .. } =
-            node.admin().erase(request.clone()).await.unwrap()
-        {
-            request.cursor = cursor;
-        }
+        erase(&node, "ann").await;
     };
     let (summary, ()) =
-        tokio::join!(node.ask("orders", place(&["ann", "slow"], Script::Plain)), erase);
+        tokio::join!(node.ask("orders", place(&["ann", "slow"], Script::Plain)), erasing);
     assert_eq!((summary.n_answers, summary.have_all_replied), (1, false));
-    assert_eq!(lines(&node).await, ["2 on time, others: []"]);
+    assert_eq!(lines(&node).await, [WITH_ERASED]);
+}
+
+const WITH_ERASED: &str = "2 on time, some erased, others: []";
+const MENDED: &str = "0 on time, others: []";
+
+async fn erase(node: &TestNode, key: &str) {
+    let keys = vec![key.to_owned()];
+    let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
+    while let EraseInfo { cursor: cursor @ Some(_), .. } =
+        node.admin().erase(request.clone()).await.expect("the node leads")
+    {
+        request.cursor = cursor;
+    }
+}
+
+fn orders() -> GroupName {
+    GroupName::new("orders").expect("the name is valid")
+}
+
+/// Waits until the orders have these numbers of open and of complete asks.
+async fn wait_for_asks(node: &TestNode, n_open: u64, n_complete: u64) {
+    for _ in 0..600 {
+        let counted = node.handle().read_state(|state| {
+            let group = state.group(&orders())?.id;
+            Some((state.request_totals(group).n_open_asks, state.n_kept_asks(group)))
+        });
+        if counted.await.expect("the node runs") == Some((n_open, n_open + n_complete)) {
+            return;
+        }
+        sleep(100.millis()).await;
+    }
+    panic!("the orders do not get {n_open} open and {n_complete} complete asks");
+}
+
+/// A node on which the key `o` has a complete ask to `ann` and one more key, and its group is paused.
+async fn with_unhandled_answers() -> TestNode {
+    let node = start().await;
+    node.publish(place(&["ann", "slow"], Script::Plain)).await;
+    wait_for_asks(&node, 1, 0).await;
+    node.admin().pause(&orders()).await.expect("the group exists");
+    wait_for_asks(&node, 0, 1).await;
+    node
+}
+
+/// A node on which the event with the answers of such an ask is a dead letter.
+async fn with_dead_answers() -> TestNode {
+    let node = start().await;
+    node.ask("orders", place(&["ann", "tea"], Script::Fatal)).await;
+    assert_eq!(node.dead_letters().await.len(), 1);
+    wait_for_asks(&node, 0, 1).await;
+    node
+}
+
+/// Lets the handler of the answers succeed from now on, and redrives them. The sweep that removes the mending ask
+/// must leave the other one.
+async fn mend_and_redrive(node: &TestNode) {
+    node.ask("orders", place(&[], Script::Plain)).await;
+    wait_for_asks(node, 0, 1).await;
+    assert_eq!(node.admin().redrive(&orders(), DeadLetterSelection::All).await, Ok(1));
+    wait_for_asks(node, 0, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erased_key_leaves_answers_that_are_unhandled_or_a_dead_letter() {
+    let node = with_unhandled_answers().await;
+    erase(&node, "ann").await;
+    node.admin().resume(&orders()).await.unwrap();
+    wait_for_asks(&node, 0, 0).await;
+    assert_eq!(lines(&node).await, [WITH_ERASED]);
+
+    let node = with_dead_answers().await;
+    erase(&node, "ann").await;
+    mend_and_redrive(&node).await;
+    assert_eq!(lines(&node).await, [MENDED, WITH_ERASED]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_complete_ask_goes_with_the_erasure_of_its_key() {
+    for node in [with_unhandled_answers().await, with_dead_answers().await] {
+        erase(&node, "o").await;
+        wait_for_asks(&node, 0, 0).await;
+        node.admin().resume(&orders()).await.unwrap();
+        node.wait_until_settled("orders").await;
+        assert!(lines(&node).await.is_empty());
+        assert!(node.dead_letters().await.is_empty());
+    }
+}
+
+/// A new leader sweeps all offsets.
+#[tokio::test(start_paused = true)]
+async fn answers_that_are_a_dead_letter_can_be_redriven_after_a_restart() {
+    let node = shop().start_on(with_dead_answers().await.crash().await).await;
+    mend_and_redrive(&node).await;
+    assert_eq!(lines(&node).await, [MENDED, "2 on time, others: []"]);
 }
 
 #[tokio::test(start_paused = true)]
