@@ -280,7 +280,6 @@ async fn a_reaction_reads_the_answers_that_its_handler_has_given_up() {
 async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
     let node = start().await;
     for (script, expected) in [
-        (Script::UnknownGroup, "stokc"),
         (Script::ChosenId, "cannot have a chosen id"),
         (Script::WithoutHandler, "stock.weigh.v1: the plan has no handler"),
         (Script::LargeContext, "context of 70002 bytes exceeds 65536 bytes"),
@@ -290,6 +289,17 @@ async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
         assert!(asked.as_ref().is_err_and(is_expected), "{asked:?}");
     }
     assert!(node.published::<Reserve>().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ask_of_an_unknown_group_waits_and_the_status_names_that_group() {
+    let node = start().await;
+    let request = place(&["tea"], Script::UnknownGroup);
+    let asked = node.publisher().ask("orders", &request, 10.mins()).await;
+    assert!(matches!(asked, Err(AskError::Timeout { .. })), "{asked:?}");
+    assert!(node.published::<Reserve>().await.is_empty());
+    let problems = format!("{:?}", node.admin().status().await.problems);
+    assert!(problems.contains("the asked group stokc does not exist"), "{problems}");
 }
 
 #[tokio::test(start_paused = true)]

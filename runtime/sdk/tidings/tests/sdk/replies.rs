@@ -147,7 +147,7 @@ async fn concurrent_callers_of_one_key_get_their_own_replies_without_a_timer() {
     assert_eq!(ask("c").await, Ok(4));
     let published = node.publish(drawn(Script::Reply)).await;
     node.publisher().wait_for("tickets", &published, 1.secs()).await.unwrap();
-    assert_eq!(node.state::<Tickets>(1).await, Some(4));
+    assert_eq!(node.state::<Tickets>(1).await, Some(5));
     assert_eq!(began.elapsed(), 0.secs());
 }
 

@@ -123,10 +123,11 @@ impl Subject {
         let seen = batches.next(now, true).unwrap().row.unwrap();
         let mut row = Row::parse(Bytes::clone(&seen)).unwrap();
         row.revision = Some(row.revision.unwrap_or_default().after(&writes));
-        change(&mut row);
         batches.change_row(row.encode(), writes);
         batches.finish(DeliveryResult::Done, now);
-        let report = batches.take_report(now).unwrap();
+        let mut report = batches.take_report(now).unwrap();
+        change(&mut row);
+        report.outcomes[0].change.as_mut().unwrap().row = Some(row.encode());
         let group = self.group;
         self.node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
         self.run();
