@@ -298,7 +298,7 @@ async fn an_ask_of_an_unknown_group_waits_and_the_status_names_that_group() {
     let asked = node.publisher().ask("orders", &request, 10.mins()).await;
     assert!(matches!(asked, Err(AskError::Timeout { .. })), "{asked:?}");
     assert!(node.published::<Reserve>().await.is_empty());
-    let problems = format!("{:?}", node.admin().status().await.problems);
+    let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
     assert!(problems.contains("the asked group stokc does not exist"), "{problems}");
 }
 
