@@ -47,16 +47,20 @@ use crate::publish::Request;
 /// # fn plan(plan: Plan<Orders>) -> Plan<Orders> { plan.on(Orders::reserved) }
 /// ```
 ///
-/// The type of the first request of an ask chooses the handler, and each type can have one such handler in a service.
+/// One handler must take all types of an ask, and each type can have one such handler in a service.
 /// It is an ordinary event of its key in the topic `tidings.timers.GROUP`, which is retried and becomes a dead letter as
 /// the plan says. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
 ///
 /// An answer that comes after the timeout is delivered once more to this handler, in an event that [is late](Self::is_late).
 ///
 /// # Errors of the reads
-/// If the store cannot be read, the event is retried without using an attempt, even if the handler ignores the error. If
-/// the ask no longer exists, as after a seek, the event is skipped. If a request or the context does not fit its type,
-/// the error makes the event a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts).
+/// These errors end the call, even if the handler ignores them:
+/// - The store cannot be read. The event is retried without using an attempt.
+/// - The ask has a request whose type `T` lacks, because another release has asked. The attempt fails.
+/// - The ask no longer exists, or a request does not fit its type. The event becomes a dead letter, or
+///   [pauses its key](crate::handler::HandlerExt::on_max_attempts).
+///
+/// A context that does not fit its type has the last effect only if the handler returns the error.
 pub struct Answers<T> {
     ended: EndedAsk,
     /// The worker sets it before a handler gets the value.
@@ -71,6 +75,15 @@ pub(crate) struct Reader {
     pub(crate) context: Arc<ServiceContext>,
     /// The first read that has failed, which ends the call.
     pub(crate) failure: Arc<OnceLock<Failure>>,
+    /// Whether the handler takes the answers to the requests with this wire name.
+    pub(crate) has_type: fn(&str) -> bool,
+}
+
+impl Reader {
+    /// Ends the call with its first failure, and returns that for the handler.
+    fn fail(&self, failure: Failure) -> Failure {
+        self.failure.get_or_init(|| failure).copy_for_event()
+    }
 }
 
 /// One request of an ask, with its outcome.
@@ -183,20 +196,37 @@ impl<T> Answers<T> {
     }
 
     async fn page(&self, from: u32) -> Handled<AnswersPage> {
-        if from == 0 { self.first_page().await.cloned() } else { self.read(from).await }
+        let page =
+            if from == 0 { self.first_page().await?.clone() } else { self.read(from).await? };
+        let reader = self.reader();
+        let unlisted = page
+            .items
+            .iter()
+            .filter_map(|item| item.request.as_ref())
+            .find(|asked| !(reader.has_type)(&asked.kind));
+        if let Some(asked) = unlisted {
+            // The retry may go to a process of the release that has asked.
+            let reason = format!("this handler takes no answers to {}", asked.kind);
+            return Err(reader.fail(Failure::retryable(reason)));
+        }
+        Ok(page)
+    }
+
+    fn reader(&self) -> &Reader {
+        self.reader.as_ref().expect("the worker has set the reader")
     }
 
     async fn read(&self, from: u32) -> Handled<AnswersPage> {
-        let reader = self.reader.as_ref().expect("the worker has set the reader");
+        let reader = self.reader();
         let group = reader.context.group.clone();
         let query = AnswersQuery { ask: self.ended.ask, late: self.ended.late.clone(), from };
         let page = reader.context.publisher().handle.read_answers(group, query).await;
         page.map_err(|error| {
-            let failure = match error {
-                ReadStateError::AskGone => Failure::skip(error),
-                _ => Failure::unavailable(format!("the answers cannot be read: {error}")),
-            };
-            reader.failure.get_or_init(|| failure).copy_for_event()
+            let reason = format!("the answers cannot be read: {error}");
+            reader.fail(match error {
+                ReadStateError::AskGone => Failure::unstorable(reason),
+                _ => Failure::unavailable(reason),
+            })
         })
     }
 }
@@ -269,7 +299,8 @@ impl<T, R: Request> Pages<'_, T, R> {
         while let Some(from) = self.next {
             let page = self.answers.page(from).await?;
             let typed = page.items.into_iter().filter_map(|item| decode::<R>(item).transpose());
-            let answers = typed.collect::<Handled<Vec<_>>>()?;
+            let answers = typed.collect::<Handled<Vec<_>>>();
+            let answers = answers.map_err(|failure| self.answers.reader().fail(failure))?;
             self.next = page.next;
             if !answers.is_empty() {
                 return Ok(Some(answers));
@@ -315,6 +346,10 @@ pub trait Requests: 'static {
     #[doc(hidden)]
     fn event_types() -> Vec<EventType>;
 
+    /// Whether `kind` is one of the types, or one of their earlier versions.
+    #[doc(hidden)]
+    fn has_type(kind: &str) -> bool;
+
     /// Whether `kind` is one of the types, and `json` is no reply to that type.
     #[doc(hidden)]
     fn is_undecodable(kind: &str, json: &str) -> bool;
@@ -323,6 +358,10 @@ pub trait Requests: 'static {
 impl<R: Request> Requests for R {
     fn event_types() -> Vec<EventType> {
         vec![EventType::of::<R>()]
+    }
+
+    fn has_type(kind: &str) -> bool {
+        is_version_of::<R>(kind)
     }
 
     fn is_undecodable(kind: &str, json: &str) -> bool {
@@ -335,6 +374,10 @@ macro_rules! tuple_of_requests {
         impl<$($request: Request),+> Requests for ($($request,)+) {
             fn event_types() -> Vec<EventType> {
                 vec![$(EventType::of::<$request>()),+]
+            }
+
+            fn has_type(kind: &str) -> bool {
+                $(is_version_of::<$request>(kind))||+
             }
 
             fn is_undecodable(kind: &str, json: &str) -> bool {

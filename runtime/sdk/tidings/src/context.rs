@@ -1,5 +1,6 @@
 //! The process in which a service runs.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +26,8 @@ pub struct ServiceContext {
     probes: Probes,
     /// The headers that the plan passes on to emitted events.
     propagated: Arc<[&'static str]>,
-    /// The types of the events with answers for which the plan has a handler.
-    answers_types: Arc<[&'static str]>,
+    /// For each type of requests whose answers have a handler, the place of that handler in the plan.
+    answer_handlers: Arc<BTreeMap<&'static str, usize>>,
 }
 
 /// The means by which tests observe handlers.
@@ -47,7 +48,7 @@ impl ServiceContext {
             publisher: Publisher::new(context.handle.clone(), service),
             probes,
             propagated: Arc::default(),
-            answers_types: Arc::default(),
+            answer_handlers: Arc::default(),
         }
     }
 
@@ -57,13 +58,14 @@ impl ServiceContext {
         Self { propagated: names.into(), ..self }
     }
 
-    /// The context of a worker whose plan handles the events with answers that have these types.
-    pub(crate) fn with_answers_types(self, kinds: impl Iterator<Item = &'static str>) -> Self {
-        Self { answers_types: kinds.collect(), ..self }
+    /// The context of a worker whose plan has these handlers of answers.
+    pub(crate) fn with_answer_handlers(self, handlers: BTreeMap<&'static str, usize>) -> Self {
+        Self { answer_handlers: Arc::new(handlers), ..self }
     }
 
-    pub(crate) fn handles_answers(&self, kind: &str) -> bool {
-        self.answers_types.iter().any(|&own| own == kind)
+    /// Identifies the handler of the answers to a type of requests, if the plan has one.
+    pub(crate) fn handler_of_answers(&self, request_type: &str) -> Option<usize> {
+        self.answer_handlers.get(request_type).copied()
     }
 
     pub(crate) fn propagated(&self) -> &[&'static str] {

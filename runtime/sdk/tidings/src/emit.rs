@@ -45,6 +45,8 @@ pub(crate) struct Emitted {
 #[derive(Debug, Default)]
 struct Conversation {
     asks: Asks,
+    /// The type with which the last ask has begun.
+    first_type: &'static str,
     /// The types of the requests in the asks.
     request_types: Vec<EventType>,
     replies: Replies,

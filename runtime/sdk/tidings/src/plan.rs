@@ -1,5 +1,6 @@
 //! The plan of a service: its event types, workers and tasks, and how it handles failures.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::service::TaskSpec;
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
+use tidings_types::ask::ANSWERS_TYPE_PREFIX;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
@@ -509,6 +511,16 @@ impl<S> Plan<S> {
     /// The topic and the wire name of each type that has a handler.
     pub(crate) fn types(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.handlers.iter().flat_map(PlannedHandler::types)
+    }
+
+    /// For each type of requests whose answers have a handler, the place of that handler.
+    pub(crate) fn answer_handlers(&self) -> BTreeMap<&'static str, usize> {
+        let mut places = BTreeMap::new();
+        for (place, planned) in self.handlers.iter().enumerate() {
+            let kinds = planned.types().filter_map(|(_, it)| it.strip_prefix(ANSWERS_TYPE_PREFIX));
+            places.extend(kinds.map(|kind| (kind, place)));
+        }
+        places
     }
 
     /// The event types and limits, as the leader gets them.

@@ -152,7 +152,8 @@ impl<T: Requests> Received for Answers<T> {
 
     fn in_call(mut self, cx: &mut Cx) -> Self {
         let failure = cx.emitted.read_failure();
-        self.set_reader(Reader { context: Arc::clone(&cx.context), failure });
+        let context = Arc::clone(&cx.context);
+        self.set_reader(Reader { context, failure, has_type: T::has_type });
         self
     }
 }

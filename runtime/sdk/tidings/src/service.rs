@@ -12,7 +12,6 @@ use tidings_actors::service::{
 use tidings_core::cron;
 use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_types::ask::is_answers_type;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused};
 use tidings_types::filter::ANY_TYPE;
@@ -541,8 +540,7 @@ where
 {
     Arc::new(move |env| {
         let context = ServiceContext::new(env, probes.clone()).for_worker(&plan.propagated);
-        let kinds = plan.types().map(|(_, kind)| kind);
-        let context = context.with_answers_types(kinds.filter(|kind| is_answers_type(kind)));
+        let context = context.with_answer_handlers(plan.answer_handlers());
         let plan = Arc::clone(&plan);
         let service = new_service(context.clone());
         Box::pin(async move {

@@ -245,11 +245,6 @@ impl Asks {
         self.n_bytes
     }
 
-    /// The type of the event with the answers, for each ask. The plan must have handlers for them.
-    pub fn answers_types(&self) -> impl Iterator<Item = &str> {
-        self.drafts.iter().map(|draft| draft.kind.as_str())
-    }
-
     /// The topics of all requests, direct or queued. Each must pass [`check_topic`].
     pub const fn topics(&self) -> &BTreeSet<TopicName> {
         &self.topics

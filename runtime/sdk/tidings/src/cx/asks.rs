@@ -29,7 +29,7 @@ impl StateCx {
     /// answers count as timeouts. If the group does not read the topic of the request, the attempt fails.
     ///
     /// The handled event becomes a dead letter in the cases of `emit`, and in these:
-    /// - The plan has no handler for the answers, or one call makes more than 1,000 asks.
+    /// - No handler in the plan takes the answers to all types of the ask, or one call makes more than 1,000 asks.
     /// - A request [has an id](crate::event::Event::with_id).
     /// - A broker stores the topic of a request, or cells share it.
     pub fn ask<R: Request>(&mut self, group: &str, request: R, timeout: Duration) -> Ask<'_> {

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use serde::Serialize;
 use tidings_actors::service::asks::{AskingCall, Asks, NewRequest, Route, check_topic};
 use tidings_core::worker_batches::Delivery;
-use tidings_types::ask::answers_type;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::name::{GroupName, TopicName};
 
@@ -31,9 +30,10 @@ impl Emitted {
         context: &ServiceContext,
     ) {
         self.try_asking(R::TYPE, |emitted| {
-            if !context.handles_answers(&answers_type(R::TYPE)) {
+            if context.handler_of_answers(R::TYPE).is_none() {
                 return Err("the plan has no handler that takes its `Answers`".to_owned());
             }
+            emitted.conversation().first_type = R::TYPE;
             let mut asks = std::mem::take(&mut emitted.conversation().asks);
             let ids = emitted.ids(cause, context);
             let begun = asks.begin(R::TYPE, timeout, ids, &asking_call(cause, context));
@@ -51,6 +51,12 @@ impl Emitted {
         context: &ServiceContext,
     ) {
         self.try_asking(R::TYPE, |emitted| {
+            let first_type = emitted.conversation().first_type;
+            if context.handler_of_answers(R::TYPE) != context.handler_of_answers(first_type) {
+                return Err(format!(
+                    "the ask also has {first_type}, so one handler must take both, as in `Answers<(A, B)>`"
+                ));
+            }
             let group = GroupName::new(group).map_err(|it| format!("group {group:?}: {it}"))?;
             let topic = TopicName::new(R::TOPIC).map_err(|error| error.to_string())?;
             let call = asking_call(cause, context);

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::service::asks::{check_cell, ticket_within, wants_reply};
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{BadReply, Reply};
+use tidings_types::limits::TICKET_GROUPS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
+use tracing::warn;
 
 use super::Emitted;
 use crate::codec::EncodeError;
@@ -52,6 +54,10 @@ impl Emitted {
                 Err(error) => self.refuse(format!("the group {name:?} of a ticket: {error}")),
             }
         }
+        let n_groups = self.conversation.as_ref().map_or(0, |it| it.ticket_groups.len());
+        if n_groups > TICKET_GROUPS_MAX {
+            self.refuse(BadReply::TooManyGroups { n_groups }.to_string());
+        }
         if self.is_for_dead_letter || !wants_reply(&request.delivery, context.group()) {
             return None;
         }
@@ -68,6 +74,11 @@ impl Emitted {
     ) -> ReplyStatus {
         let Some(ticket) = ticket else { return ReplyStatus::Sent };
         let reply = match check_cell(&ticket, self.cell(context)) {
+            // A reaction to a dead letter is not repeated, so its other effects would be lost.
+            Err(foreign) if self.is_for_dead_letter => {
+                warn!(group = context.group(), reason = %foreign, "a reply to a ticket is dropped");
+                return ReplyStatus::Sent;
+            }
             Err(foreign) => Err(foreign.to_string()),
             Ok(()) if ticket.is_expired(context.publisher().wall_ms()) => {
                 return ReplyStatus::Expired;

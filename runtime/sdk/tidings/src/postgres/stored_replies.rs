@@ -1,6 +1,7 @@
 //! The replies of a handler in the column `reply` of the inbox, from which a repeat of its event gives them again.
 //!
-//! A plain reply is stored as it is. All else is an object with one field, whose parts are named as in an ack over HTTP:
+//! A plain reply is stored as it is, unless it has the text `$tidings`. All else is an object with one field, whose
+//! parts are named as in an ack over HTTP:
 //!
 //! ```text
 //!   {"$tidings": {"reply": JSON, "reply_later": {"within_ms": N, "groups": […]}, "ticket_replies": [{"ticket": "…", "reply": JSON}]}}
@@ -66,7 +67,7 @@ impl StoredReplies {
 pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Option<String>> {
     match replies {
         [] => return Ok(None),
-        [Reply::Now { json, .. }] if StoredReplies::parse(json).is_none() => {
+        [Reply::Now { json, .. }] if !json.contains("$tidings") => {
             return Ok(Some(json.to_string()));
         }
         _ => {}
@@ -140,9 +141,10 @@ mod tests {
             assert_eq!(encode(&[now(json)], 0).unwrap().as_deref(), Some(json));
             assert!(StoredReplies::parse(json).is_none());
         }
-        let lookalike = r#"{"$tidings":{}}"#;
-        let column = encode(&[now(lookalike)], 0).unwrap().unwrap();
-        assert_eq!(StoredReplies::parse(&column).unwrap().reply.unwrap().get(), lookalike);
+        for lookalike in [r#"{"$tidings":{}}"#, r#"{"$tidings":1,"other":2}"#] {
+            let column = encode(&[now(lookalike)], 0).unwrap().unwrap();
+            assert_eq!(StoredReplies::parse(&column).unwrap().reply.unwrap().get(), lookalike);
+        }
     }
 
     #[test]

@@ -23,6 +23,8 @@ use crate::event::{Event, EventId, EventType, WithHeaders, WithId};
 /// How long a service that starts for the first time gets to create its group.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause before a request that has found no room is sent again. Callers over HTTP are told the same.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event whose handler returns a reply, so that a [publisher](Publisher::ask) or
 /// [another handler](crate::cx::StateCx::ask) can ask with it. The option `reply` of the derive implements it.
@@ -89,8 +91,8 @@ pub enum AskError {
     /// Another cell owns the key of the event, and only that cell can reply. Nothing was published.
     #[error(transparent)]
     ForeignKey(#[from] ForeignKey),
-    /// The open requests of this credential fill its share of the cluster's memory for requests. Nothing was
-    /// published, and a later try can succeed.
+    /// Until the timeout, the open requests of this credential have filled its share of the cluster's memory for
+    /// requests. Nothing was published, and a later try can succeed.
     #[error("{group} cannot be asked: {}", Refused::TooManyOpenRequests)]
     TooManyOpenRequests {
         /// The group that was asked.
@@ -180,12 +182,30 @@ impl Publisher {
     /// ```
     ///
     /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer, until ten minutes
-    /// after that answer. `docs/recipes/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
+    /// after that answer. `docs/recipes/replies.md` has the limits. `timeout` covers the wait for the reply, and before
+    /// that the wait for room among the open requests, but not the publish itself. A
     /// [broadcast](crate::plan::Plan::broadcast) service is asked in this process.
     ///
     /// # Errors
     /// See [`AskError`]. After [`AskError::Timeout`], the event is stored and will still be handled.
     pub async fn ask<R: Request>(
+        &self,
+        group: &str,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Reply, AskError> {
+        let mut time_left = timeout;
+        loop {
+            match self.ask_once(group, request, time_left).await {
+                Err(AskError::TooManyOpenRequests { .. }) if time_left > ROOM_CHECK_INTERVAL => {}
+                asked => return asked,
+            }
+            sleep(ROOM_CHECK_INTERVAL).await;
+            time_left -= ROOM_CHECK_INTERVAL;
+        }
+    }
+
+    async fn ask_once<R: Request>(
         &self,
         group: &str,
         request: &R,

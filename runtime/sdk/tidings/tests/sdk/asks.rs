@@ -77,6 +77,9 @@ enum Script {
     UnknownGroup,
     ChosenId,
     WithoutHandler,
+    /// It adds a request whose answers the handler does not take.
+    AlsoWeigh,
+    ManyGroups,
     LargeContext,
 }
 
@@ -126,6 +129,8 @@ impl Orders {
             Script::AlsoCount => _ = ask.and("stock", Count),
             Script::ChosenId => _ = ask.and("stock", Count.with_id("mine")),
             Script::LargeContext => _ = ask.with_context("a".repeat(70_000)),
+            Script::AlsoWeigh => _ = ask.and("stock", Weigh),
+            Script::ManyGroups => _ = cx.ticket_for::<()>("a b c d e f g h i".split(' '), TIMEOUT),
             Script::WithoutHandler => _ = cx.ask("stock", Weigh, TIMEOUT),
             _ => {}
         }
@@ -280,6 +285,8 @@ async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
         (Script::UnknownGroup, "stokc"),
         (Script::ChosenId, "cannot have a chosen id"),
         (Script::WithoutHandler, "stock.weigh.v1: the plan has no handler"),
+        (Script::AlsoWeigh, "stock.weigh.v1: the ask also has stock.reserve.v1"),
+        (Script::ManyGroups, "a ticket names 9 groups; the limit is 8"),
         (Script::LargeContext, "context of 70002 bytes exceeds 65536 bytes"),
     ] {
         let asked = node.publisher().ask("orders", &place(&["tea"], script), TIMEOUT).await;
@@ -319,6 +326,51 @@ async fn an_instance_asks_and_reads_its_answers_although_the_leader_crashes() {
     cluster.crash(cluster.leader().await).await;
     sleep(2 * TIMEOUT).await;
     assert_eq!(cluster.state::<Orders>("o").await.unwrap(), ["2 on time, others: []"]);
+}
+
+/// A release that knows only one of the two types of requests.
+struct OlderOrders;
+
+impl Service for OlderOrders {
+    const GROUP: &'static str = "orders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let once = Retry::exponential(1.millis()..=1.millis()).attempts(1);
+        plan.on(Self::place.without_reply()).on(Self::answered.retry(once))
+    }
+}
+
+impl Stateful for OlderOrders {
+    type State = Vec<String>;
+}
+
+impl OlderOrders {
+    async fn place(&mut self, _: &mut Vec<String>, _: Place, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+
+    async fn answered(
+        &mut self,
+        lines: &mut Vec<String>,
+        answers: Answers<Reserve>,
+        _: &mut Cx,
+    ) -> Handled {
+        lines.push(format!("{:?}", answers.have_all_replied().await.ok()));
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_of_a_type_that_the_handler_lacks_fails_it_although_it_ignores_the_error() {
+    let node = start().await;
+    node.publish(place(&["slow"], Script::AlsoCount)).await;
+    node.wait_until_settled("orders").await;
+    let older = TestNode::builder().service(|| OlderOrders).service(|| Stock);
+    let node = older.start_on(node.crash().await).await;
+    sleep(2 * TIMEOUT).await;
+    let dead_letters = format!("{:?}", node.dead_letters().await);
+    assert!(dead_letters.contains("takes no answers to stock.count.v1"), "{dead_letters}");
+    assert!(lines(&node).await.is_empty());
 }
 
 /// Anybody who may publish to a topic of the service can choose the type of an event.
