@@ -38,7 +38,8 @@ def rehearse_answers(service: Service[Any], *pages: list[dict[str, object]]) -> 
         for number, items in enumerate(pages)
     ]
 
-    async def read(group: str, ended: EndedAsk, start: int) -> AnswersPage:
+    async def read(group: str, ended: EndedAsk, start: int, timeout: float) -> AnswersPage:
+        assert timeout == 15, "an outage must end the read before the timeout ends the handler"
         if not pages[start]:
             raise tidings.Unavailable("no leader")
         return msgspec.json.decode(msgspec.json.encode(wire[start]), type=AnswersPage)
@@ -129,7 +130,25 @@ async def test_a_handler_gets_the_answers_of_all_pages() -> None:
     assert (mixed[2].error, mixed.context(Trip).name, mixed.is_late) == ("broken", "Rome", False)
     assert len(erased) == 1 and not erased.have_all_replied
     unknown = await rehearse_answers(service, [item(0, type="other.v1")]).handle(Job())
-    assert unknown["outcome"] == "undecodable"
+    assert unknown["outcome"] == "retry" and "no answers to other.v1" in unknown["error"]
+    unfit = await rehearse_answers(service, [item(0, data=7)]).handle(Job())
+    assert unfit["outcome"] == "unstorable"
+
+
+async def test_the_answers_of_an_ask_that_is_gone_are_not_skipped(tidings_node: StartNode) -> None:
+    service = Service("orders", state=int)
+
+    @service.on
+    async def place(job: Job) -> None: ...
+
+    @service.on
+    async def reserved(answers: Answers[Reserve]) -> None: ...
+
+    node = await tidings_node(service)
+    rehearsal = Rehearsal(service, _read_answers=node._read_answers)
+    rehearsal.fields = rehearse_answers(service, []).fields | {"answers": None}
+    outcome = await rehearsal.handle(Job())
+    assert outcome["outcome"] == "unstorable" and "T0318" in outcome["error"]
 
 
 async def test_a_page_that_cannot_be_read_fails_a_handler_that_swallows_the_error() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 from contextlib import suppress
+from enum import Enum
 from typing import Any, assert_type
 
 import pytest
@@ -30,6 +31,10 @@ class Invoiced(tidings.Event, topic="invoices", type="invoiced.v1", key=("seller
     order: int = 0
 
 
+class Size(Enum):
+    LARGE = "xl"
+
+
 OPEN = Map("open", int, Order)
 COUNTS = Map("counts", str, int)
 BY_DAY = Map("by_day", tuple[str, int], str)
@@ -46,7 +51,7 @@ class Store:
         state = {"version": 1, "revision": "delivered", "maps": {map.name: len(self.values)}}
         return Rehearsal(service, state, _read_entries=self.read)
 
-    async def read(self, group: str, key: str, map: str, query: EntryQuery) -> EntryPage:
+    async def read(self, group: str, key: str, map: str, query: EntryQuery, _: float) -> EntryPage:
         self.queries.append(query)
         names = [name for name in query.names or () if name in self.values]
         if query.names is None:
@@ -71,6 +76,7 @@ class Store:
 def test_the_fields_of_a_key_are_joined_and_reach_the_schema() -> None:
     key = encode(Invoiced(seller="a/b%2F", year=2026), None, None).key
     assert key == "a%2Fb%252F/2026"
+    assert tidings.join_key(True, Size.LARGE) == "true/xl"
     assert tidings.split_key(key) == ["a/b%2F", "2026"]
     assert schema_of(Invoiced, "serialization")["x-key"] == ["/seller", "/year"]
     with pytest.raises(tidings.PlanError, match="'yaer' is no field"):

@@ -6,12 +6,15 @@ from datetime import UTC, datetime, timedelta
 from typing import assert_type
 
 import pytest
+from msgspec import Raw
 from pydantic import BaseModel, ValidationError
 from support import ONCE
 
 import tidings
 from tidings import Batch, Cx, RawEvent, Service, Ticket
 from tidings._json_schema import schema_of
+from tidings._postgres.replies import to_column
+from tidings._wire import Outcome
 from tidings.failure import Unstorable
 from tidings.testing import StartNode, TestCx, make_ticket
 from tidings.ticket import _crc32c
@@ -70,7 +73,16 @@ async def test_a_test_context_makes_tickets_and_records_their_first_replies() ->
     assert not cx.reply_to(make_ticket(Checkout, deadline=now), Receipt(cents=3))
     assert cx.replies == {ticket: Receipt(cents=1)}
     with pytest.raises(Unstorable, match="9 groups; the limit is 8"):
-        cx.ticket(Checkout(cart="a"), 1, groups=list("abcdefghi"))
+        cx.ticket(Checkout(cart="a"), 1, groups=list("abcdefgh"))
+    # A reply that nobody gets is not encoded.
+    assert cx.reply_to(Ticket("t1.void"), float("nan"))
+    assert not cx.reply_to(Ticket(str(make_ticket(Checkout, deadline=now))), float("nan"))
+
+
+@pytest.mark.parametrize("reply", ['{"$tidings":{}}', '{"$tidings":1,"other":2}'])
+def test_the_inbox_wraps_a_reply_that_any_library_might_take_for_its_wrapper(reply: str) -> None:
+    column = to_column(Outcome("carts", 0, "ack", reply=Raw(reply)))
+    assert column == f'{{"$tidings":{{"reply":{reply}}}}}'
 
 
 async def test_a_batch_and_a_reaction_answer_tickets(tidings_node: StartNode) -> None:

@@ -10,7 +10,7 @@ from ._wire import AnswerItem, AnswersPage, EndedAsk
 from .answers import Answer, AnswerOutcome, AnswerPages, Answers, Page
 from .cx import Cx
 from .event import Request, declaration_of, decode_reply
-from .failure import Undecodable, describe
+from .failure import UnlistedRequest, Unstorable, describe
 
 _OUTCOMES: dict[str, AnswerOutcome] = {outcome: outcome for outcome in get_args(AnswerOutcome)}
 
@@ -61,8 +61,8 @@ class AnswerReader:
 
     async def _fetch(self, start: int, is_blocking: bool) -> AnswersPage:
         with self._cx._reading():
-            client = self._cx._reader(is_blocking)
-            return await client._read_answers(self._cx.group, self._ended, start)
+            client, timeout = self._cx._reader(is_blocking), self._cx._read_timeout()
+            return await client._read_answers(self._cx.group, self._ended, start, timeout)
 
     def _decode_page(self, page: AnswersPage) -> Page[Any]:
         kept = [item for item in page.items if item.outcome != "erased"]
@@ -75,11 +75,11 @@ class AnswerReader:
     def _decode(self, item: AnswerItem) -> Answer[Any]:
         model = self._requests.get(item.type)
         if model is None:
-            raise Undecodable(f"the ask has a request {item.type}, which its handler does not name")
+            raise UnlistedRequest(f"this handler takes no answers to {item.type}")
         try:
             request = model.__pydantic_validator__.validate_json(bytes(item.data))
         except Exception as error:
-            raise Undecodable(f"cannot decode the request {item.type} of the ask") from error
+            raise Unstorable(f"cannot decode the request {item.type} of the ask") from error
         outcome = _OUTCOMES.get(item.outcome, "unavailable")
         answer = Answer(
             request, outcome=outcome, error=item.error or "", group=item.group, index=item.index

@@ -23,7 +23,7 @@ from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
-from .failure import Fatal, RetryIn, Skip, Undecodable, Unstorable, describe
+from .failure import Fatal, RetryIn, Skip, Unstorable, describe
 from .plan import Function, Handler, Next, Plan
 from .state import Loaded, StateType
 from .supervision import is_cancelling
@@ -74,6 +74,7 @@ class Caller:
         except Exception as error:
             return _undecodable(delivery, scope, error)
         cx: Cx = Cx(delivery, scope)
+        cx._handler_timeout = handler.timeout
         try:
             if isinstance(event, EndedAsk) and isinstance(handler.model, AnswersType):
                 event = await AnswerReader(handler.model, event, cx).read()
@@ -226,8 +227,6 @@ def outcome_of(
             raise error
         case Unstorable() if is_final:
             return failed(delivery, scope, "unstorable", describe(error))
-        case Undecodable() if is_final:
-            return failed(delivery, scope, "undecodable", describe(error))
         case Fatal() if is_final:
             return failed(delivery, scope, "dead_letter", describe(error))
         case Skip() if is_final:

@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast, overload
 from ._blocking_io import complete
 from ._values import adapter_of, dump_any
 from .event import Reply, Request
-from .failure import Undecodable
+from .failure import Unstorable
 
 _Request = TypeVar("_Request", bound=Request[Any], covariant=True)
 _Chosen = TypeVar("_Chosen", bound=Request[Any])
@@ -129,11 +129,11 @@ class Answers(Sequence[Answer[_Request]]):
         return cast("list[Answer[_Chosen]]", chosen)
 
     def context(self, context_type: type[_Context]) -> _Context:
-        """The `context` of the ask. If it does not fit the type, the event is undecodable."""
+        """The `context` of the ask. Raises a `Fatal` if it does not fit the type."""
         try:
             context: _Context = adapter_of(context_type).validate_json(self._context)
         except ValueError as error:
-            raise Undecodable("cannot decode the context of the ask") from error
+            raise Unstorable("cannot decode the context of the ask") from error
         return context
 
 

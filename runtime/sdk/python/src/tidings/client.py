@@ -30,7 +30,7 @@ from .errors import (
     Unavailable,
 )
 from .event import Event, RawEvent, Reply, Request, declaration_of, decode_reply, encode, new_id
-from .failure import Skip, describe
+from .failure import Unstorable, describe
 from .key import Key, text_of_key, text_of_prefix
 from .maps import Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import AsyncTransaction
@@ -434,26 +434,34 @@ class AsyncClient:
                         raise Unavailable(str(refused), False) from None
 
     async def _read_entries(
-        self, group: str, key: str, map: str, query: _wire.EntryQuery
+        self, group: str, key: str, map: str, query: _wire.EntryQuery, timeout: float | None = None
     ) -> _wire.EntryPage:
         body = _encoder.encode(msgspec.structs.replace(query, key=key, map=map))
-        return await self._read("POST", f"{_path_of(group)}/state/entries", body, _wire.EntryPage)
+        path = f"{_path_of(group)}/state/entries"
+        return await self._read("POST", path, body, _wire.EntryPage, timeout)
 
     async def _read_answers(
-        self, group: str, ended: _wire.EndedAsk, start: int
+        self, group: str, ended: _wire.EndedAsk, start: int, timeout: float
     ) -> _wire.AnswersPage:
-        """Raises `Skip` if the ask is gone, since no later attempt could read its answers."""
+        """Raises `Unstorable` if the ask is gone, since no later attempt could read its answers."""
         late = {"late_from": ended.late.start, "late_to": ended.late.end} if ended.late else {}
         path = f"{_path_of(group)}/asks/{ended.ask}/answers?{urlencode({'from': start, **late})}"
         try:
-            return await self._read("GET", path, None, _wire.AnswersPage)
+            return await self._read("GET", path, None, _wire.AnswersPage, timeout)
         except Refused as refused:
             if refused.code == _ASK_GONE:
-                raise Skip(str(refused)) from None
+                raise Unstorable(f"the answers cannot be read: {refused}") from None
             raise
 
-    async def _read(self, method: str, path: str, body: bytes | None, expected: type[Body]) -> Body:
-        deadline = time.monotonic() + self._timeout
+    async def _read(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None,
+        expected: type[Body],
+        timeout: float | None = None,
+    ) -> Body:
+        deadline = time.monotonic() + (timeout or self._timeout)
         async with self._requests.hold(deadline):
             return await self._transport.request(method, path, body, expected, deadline=deadline)
 

@@ -32,7 +32,7 @@ from .client import AsyncClient, Group, name_of_group
 from .duration import Duration, millis
 from .errors import Refused, ServiceError, Unavailable, UnreadableState
 from .event import Event, RawEvent, Request, encode, reply_type_of
-from .failure import Skip, Undecodable, Unstorable
+from .failure import UnlistedRequest, Unstorable
 from .maps import BlockingKeyMap, KeyMap, Map, Name, Value
 from .state import State
 from .ticket import VOID, Ticket, typed_ticket
@@ -45,6 +45,9 @@ GROUP_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 
 _TIMER_NAME_BYTES_MAX = 128
 _TICKET_GROUPS_MAX = 8
+_GROUP_NAME_BYTES_MAX = 128
+# The least seconds that a read of a handler gets.
+_READ_TIMEOUT_MIN = 1.0
 
 
 @dataclass(slots=True)
@@ -82,6 +85,7 @@ class Cx(Generic[State, Db]):
         "_delivery",
         "_drafts",
         "_failed_read",
+        "_handler_timeout",
         "_has_ended",
         "_row",
         "_scope",
@@ -97,6 +101,7 @@ class Cx(Generic[State, Db]):
         self._scope = scope
         self._ack = Outcome(delivery.topic, delivery.offset, "ack")
         self._has_ended = False
+        self._handler_timeout = 0.0
         self._tickets: dict[str, ReplyLater] = {}
         self._drafts: dict[str, MapDraft] = {}
         # It decides the outcome, whatever the handler has made of it.
@@ -245,15 +250,15 @@ class Cx(Generic[State, Db]):
 
         This group and up to 8 further `groups` can answer it with `reply_to`. The request expires
         `within` the time after it was published, and after 90 days at the latest. Each attempt gets
-        an equal ticket. If nobody has asked, answers to the ticket do nothing.
+        an equal ticket. If nobody has asked, or in a reaction, answers to the ticket do nothing.
         """
         self._open_ack()
         delivery, within_ms = self._delivery, millis(within)
-        if delivery.given_up:
-            raise Unstorable("a request that becomes a dead letter cannot stay open")
         text = f"{delivery.ticket}.{delivery.asked_ms + within_ms}" if delivery.ticket else VOID
-        earlier = self._tickets[text].groups if text in self._tickets else []
-        self._tickets[text] = ReplyLater(within_ms, _groups_of_ticket(earlier, groups))
+        # All tickets of a call name one request, so they share the list of their groups.
+        names = next((later.groups for later in self._tickets.values()), [])
+        names[:] = _groups_of_ticket(names, groups)
+        self._tickets[text] = ReplyLater(within_ms, names)
         return typed_ticket(reply_type_of(type(request)), text)
 
     def reply_to(self, ticket: Ticket[_Reply], reply: _Reply) -> bool:
@@ -265,10 +270,10 @@ class Cx(Generic[State, Db]):
         ack = self._open_ack()
         if not isinstance(ticket, Ticket):
             raise Unstorable(f"reply_to takes a tidings.Ticket, but not a {type(ticket).__name__}")
-        encoded = _encode_reply(ticket._reply_type, reply)
         if (deadline := ticket.deadline) and deadline <= self.now():
             return False
         if ticket != VOID:
+            encoded = _encode_reply(ticket._reply_type, reply)
             if ack.ticket_replies is None:
                 ack.ticket_replies = []
             ack.ticket_replies.append(TicketReply(str(ticket), encoded))
@@ -401,8 +406,8 @@ class Cx(Generic[State, Db]):
 
     def _open_map(self, map: Map[Name, Value], is_blocking: bool) -> KeyMap[Name, Value]:
         async def fetch(query: EntryQuery) -> EntryPage:
-            reader = self._reader(is_blocking)
-            return await reader._read_entries(self.group, self.key, map.name, query)
+            reader, timeout = self._reader(is_blocking), self._read_timeout()
+            return await reader._read_entries(self.group, self.key, map.name, query, timeout)
 
         self._check_stateful()
         return KeyMap(map, fetch, self)
@@ -418,6 +423,10 @@ class Cx(Generic[State, Db]):
         client, blocking_client = self._clients()
         return blocking_client._of_process() if is_blocking else client
 
+    def _read_timeout(self) -> float:
+        """A read gives up before its handler times out, so that an outage uses no attempt."""
+        return max(self._handler_timeout / 2, _READ_TIMEOUT_MIN)
+
     @contextmanager
     def _reading(self) -> Iterator[None]:
         """Notes a failed read, because a handler must not go on as if nothing were stored."""
@@ -426,7 +435,7 @@ class Cx(Generic[State, Db]):
         except Refused as refused:
             self._failed_read = Unavailable(f"a read was refused: {refused}", False)
             raise self._failed_read from None
-        except (Unavailable, UnreadableState, Undecodable, Skip) as error:
+        except (Unavailable, UnreadableState, UnlistedRequest, Unstorable) as error:
             self._failed_read = error
             raise
 
@@ -468,7 +477,7 @@ def _groups_of_ticket(earlier: list[str], groups: Iterable[str | Group]) -> list
     if len(names) > _TICKET_GROUPS_MAX:
         raise Unstorable(f"a ticket names {len(names)} groups; the limit is {_TICKET_GROUPS_MAX}")
     for name in names:
-        if not GROUP_NAME.fullmatch(name):
+        if not GROUP_NAME.fullmatch(name) or len(name) > _GROUP_NAME_BYTES_MAX:
             raise Unstorable(f"a ticket names {name!r}, which cannot be a group")
     return names
 

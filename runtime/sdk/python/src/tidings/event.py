@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict
 from ._values import adapter_of, check_same, dump_typed, dump_untyped
 from ._wire import NewEvent
 from .errors import PlanError
-from .key import join_key
+from .key import KEY_FIELDS_MAX, join_key, text_of_field
 
 Reply = TypeVar("Reply", covariant=True)
 
@@ -85,8 +85,12 @@ class Event(BaseModel):
     @classmethod
     def __pydantic_init_subclass__(cls, **arguments: Any) -> None:
         key = arguments.get("key")
-        if isinstance(key, list) or (isinstance(key, tuple) and len(key) < 2):
-            raise PlanError(f"the key of {cls.__name__} must be one name, or a tuple of several")
+        if isinstance(key, list) or (
+            isinstance(key, tuple) and not 2 <= len(key) <= KEY_FIELDS_MAX
+        ):
+            raise PlanError(
+                f"the key of {cls.__name__} must be one name, or a tuple of 2 to {KEY_FIELDS_MAX}"
+            )
         for name in key if isinstance(key, tuple) else [key]:
             if isinstance(name, str) and name not in cls.model_fields:
                 raise PlanError(f"the key {name!r} is no field of {cls.__name__}")
@@ -208,7 +212,7 @@ def _key_of(event: Event, declared: Declaration) -> str | None:
     else:
         key = declared.key(event) if callable(declared.key) else None
     if not isinstance(key, tuple):
-        return None if key is None else str(key)
+        return None if key is None else text_of_field(key)
     if None in key:
         raise ValueError(f"a part of the key of {type(event).__name__} is None")
     return join_key(*key)

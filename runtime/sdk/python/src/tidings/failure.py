@@ -19,14 +19,17 @@ class Fatal(Exception):
 
 
 class Unstorable(Fatal):
-    """The library refuses a state, an entry, an emitted event, an ask or a reply.
+    """The library refuses a state, an entry, an emitted event, a reply, an ask or its answers.
 
     The author has not chosen a dead letter, so with `pause_key` the key is paused instead.
     """
 
 
-class Undecodable(Fatal):
-    """A part of an event does not fit its type. With `pause_key` the key is paused instead."""
+class UnlistedRequest(Exception):
+    """An ask has a request whose type its handler does not name, so the attempt fails.
+
+    The retry may go to a process of the release that has asked.
+    """
 
 
 class Skip(Exception):

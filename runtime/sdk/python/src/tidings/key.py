@@ -1,7 +1,10 @@
 """A key of several fields is one text, which all languages join in the same way."""
 
+from enum import Enum
 from typing import TypeAlias
 from uuid import UUID
+
+KEY_FIELDS_MAX = 8
 
 # A key as a text, or as the values of its fields.
 Key: TypeAlias = str | tuple[str | int | UUID, ...]
@@ -12,7 +15,14 @@ def join_key(*parts: object) -> str:
 
     In each part, `%` becomes `%25` and `/` becomes `%2F`.
     """
-    return "/".join(str(part).replace("%", "%25").replace("/", "%2F") for part in parts)
+    return "/".join(text_of_field(part).replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def text_of_field(value: object) -> str:
+    """The text that other languages make of a field. That of an enum is the text of its value."""
+    if isinstance(value, Enum):
+        value = value.value
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def split_key(key: str) -> list[str]:

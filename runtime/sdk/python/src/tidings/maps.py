@@ -99,12 +99,7 @@ class Map(Generic[Name, Value]):
 
     def _join(self, parts: tuple[object, ...]) -> str:
         texts = list(map(self._text_of_part, parts, self._parts))
-        text = join_key(*texts) if self._is_tuple else texts[0]
-        if (n_bytes := len(text.encode())) > _NAME_BYTES_MAX:
-            raise ValueError(
-                f"a name in the map {self.name} has {n_bytes} bytes; the limit is {_NAME_BYTES_MAX}"
-            )
-        return text
+        return join_key(*texts) if self._is_tuple else texts[0]
 
     def _text_of_part(self, part: object, kind: type) -> str:
         if kind is str and isinstance(part, str):
@@ -192,7 +187,10 @@ class MapReader(Generic[Name, Value]):
         """The entries that exist, in the order of the names. One request reads up to 1,000."""
         names = list(names)
         with self._reading():
-            entries = await self._entries().get(map(self._map._text_of, names))
+            texts = map(self._map._text_of, names)
+            entries = await self._entries().get(
+                it for it in texts if len(it.encode()) <= _NAME_BYTES_MAX
+            )
             return dict(map(self._decode, entries))
 
     async def range(self, **selection: Unpack[Range[Name]]) -> list[tuple[Name, Value]]:
@@ -274,9 +272,16 @@ class KeyMap(MapReader[Name, Value]):
 
     def _text_to_write(self, name: Name) -> str:
         try:
-            return self._map._text_of(name)
+            text = self._map._text_of(name)
+            n_bytes = len(text.encode())
         except ValueError as error:
             raise Unstorable("the name of an entry cannot be stored") from error
+        if n_bytes > _NAME_BYTES_MAX:
+            raise Unstorable(
+                f"a name in the map {self._map.name} has {n_bytes} bytes; "
+                f"the limit is {_NAME_BYTES_MAX}"
+            )
+        return text
 
     def _reading(self) -> AbstractContextManager[None]:
         return self._cx._reading()

@@ -74,7 +74,7 @@ def made_up_text() -> str:
 def _is_intact(text: str) -> bool:
     """A node checks this too, but only after the transaction of an inbox has committed."""
     form = _FORM.fullmatch(text)
-    if form is None:
+    if form is None or int(form[2] or 0) >= 2**64:
         return False
     return text.startswith(_text_of(urlsafe_b64decode(form[1] + "=")[:_NAME_BYTES]))
 

@@ -32,9 +32,9 @@ def check_size(ack: Outcome, event: Delivery) -> None:
 
 
 def to_column(ack: Outcome) -> str | None:
-    """A plain reply that looks like the wrapper is wrapped too."""
+    """A plain reply that a reader might take for the wrapper is wrapped too."""
     plain = bytes(ack.reply).decode() if ack.reply else None
-    if not (ack.reply_later or ack.ticket_replies or (plain and _unwrap(plain))):
+    if not (ack.reply_later or ack.ticket_replies or (plain and "$tidings" in plain)):
         return plain
     return outbox.to_json(
         _Wrapped(_Replies(ack.reply or ABSENT, ack.reply_later, ack.ticket_replies))
