@@ -39,7 +39,7 @@ const fanOut = service("fan-out", { state: z.null(), initial: () => null })
   })
   .onAnswers(Add, async (answers, cx) => {
     const counts = (await answers.all()).map(({ reply }) => reply ?? 0);
-    cx.replyTo(await answers.context(CountsTicket), counts);
+    cx.replyTo(await answers.context(CountsTicket), AddAll.reply, counts);
   });
 
 const progress = createServer((_, response) => response.end(String(handled)));

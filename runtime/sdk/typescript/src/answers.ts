@@ -1,6 +1,6 @@
 // The answers to an ask, as their handler reads them. The first page usually comes with the event.
 
-import { describe } from "./errors.js";
+import { Unstorable, describe } from "./errors.js";
 import type { RequestType } from "./event.js";
 import type { Json } from "./json.js";
 import { type AnswerItem, type AnswersPage, type EndedAsk, route } from "./protocol.js";
@@ -58,11 +58,25 @@ export interface Answers<R extends RequestType> {
   pages(): AsyncGenerator<Answer<R>[], void>;
   /** Whether each request has got a reply in time. It is false for late and for erased answers. */
   haveAllReplied(): Promise<boolean>;
-  /** The value of `withContext`. Without one, the schema gets `undefined`. */
+  /**
+   * The value of `withContext`. Without one, the schema gets `undefined`.
+   *
+   * @throws {Fatal} if it does not match the schema.
+   */
   context<S extends Schema>(schema: S): Promise<Output<S>>;
 }
 
 type AnyAnswer = Answer<RequestType>;
+
+/** The outcomes that this version knows. A newer node may send others. */
+const OUTCOMES = new Set([
+  "replied",
+  "no_reply",
+  "dead_letter",
+  "timeout",
+  "expired",
+  "unavailable",
+]);
 
 export class PagedAnswers implements Answers<RequestType> {
   readonly #ended: EndedAsk;
@@ -119,7 +133,11 @@ export class PagedAnswers implements Answers<RequestType> {
 
   async context<S extends Schema>(schema: S): Promise<Output<S>> {
     const { context } = (this.#first ??= await this.#read(0));
-    return this.#decode(schema, context, "context");
+    try {
+      return decode(schema, context as Json, "context");
+    } catch (cause) {
+      throw new Unstorable("cannot decode the context of the ask", { cause });
+    }
   }
 
   /** It does not use `pages`, because a generator costs several promises for the only page of a small ask. */
@@ -158,7 +176,8 @@ export class PagedAnswers implements Answers<RequestType> {
     const known = this.#types.get(type);
     // Another version of the service may have asked. The retry goes to another process.
     if (!known) throw this.#reader.fail("retry", `this handler takes no answers to ${type}`);
-    const request = this.#decode(known.data, data, "request");
+    const request = this.#decodeRequest(known, data);
+    if (!OUTCOMES.has(outcome)) outcome = "unavailable";
     let decoded;
     if (outcome === "replied") {
       try {
@@ -171,11 +190,11 @@ export class PagedAnswers implements Answers<RequestType> {
     return { type, index, group, key, request, outcome, reply: decoded, error } as AnyAnswer;
   }
 
-  #decode(schema: Schema, json: Json | undefined, name: string): unknown {
+  #decodeRequest({ type, data }: RequestType, json: Json): unknown {
     try {
-      return decode(schema, json as Json, name);
+      return decode(data, json, "request");
     } catch (cause) {
-      throw this.#reader.fail("undecodable", `cannot decode the ${name} of an ask`, cause);
+      throw this.#reader.fail("unstorable", `cannot decode the request ${type} of the ask`, cause);
     }
   }
 }

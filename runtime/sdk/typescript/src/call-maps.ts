@@ -56,6 +56,8 @@ export class CallMap<Name, Value> extends Entries<Name, Value> implements KeyMap
 
   set(name: Name, value: Value): void {
     const { codec } = this.type;
+    if (!this.#owner.openWrites().claimVersion(this.type.name, codec.version))
+      throw new Unstorable(`one call has set entries of two versions in the map ${this.type.name}`);
     this.#write(name, (text) => ({
       name: text,
       version: codec.version,
@@ -75,10 +77,6 @@ export class CallMap<Name, Value> extends Entries<Name, Value> implements KeyMap
   /** A new entry with the name of a deleted one does not inherit its fields. */
   forgetReads(): void {
     this.#unknown.clear();
-  }
-
-  hasType(type: object): boolean {
-    return type === this.type;
   }
 
   protected overlay(): Overlay {

@@ -164,12 +164,29 @@ export class Call implements CallView {
     if (cx.event.given_up) return onDeadLetter?.(cx.data, cx.event.given_up, cx);
     const hook = this.host.plan.hooks[hookIndex];
     if (hook) return hook(cx, () => this.#next(cx, hookIndex + 1));
-    if (isBatch) return handle([...this.#deliveries], cx);
-    const result = handle(cx.data, cx);
+    const result = handle(isBatch ? [...this.#deliveries] : cx.data, cx);
     if (!this.replySchema) return result;
-    return isPromiseLike(result)
-      ? Promise.resolve(result).then((value) => cx.reply(value))
-      : cx.reply(result);
+    const reply = (value: unknown) => (isBatch ? this.#replyToAll(value) : cx.reply(value));
+    return isPromiseLike(result) ? Promise.resolve(result).then(reply) : reply(result);
+  }
+
+  /** Takes the replies of a batch: one for each event, or for each event that has not failed. */
+  #replyToAll(returned: unknown): void {
+    const replies: unknown[] = Array.isArray(returned) ? returned : [];
+    const all = this.#deliveries;
+    const items = replies.length === all.length ? all : all.filter((item) => !item.failure);
+    if (items.length !== replies.length) {
+      throw new Unstorable(
+        `the handler has returned ${replies.length} replies for ${all.length} events`,
+      );
+    }
+    items.forEach((item, index) => {
+      try {
+        if (!item.failure) item.reply(replies[index]);
+      } catch (error) {
+        item.fail(error);
+      }
+    });
   }
 
   #next(cx: Delivery, hookIndex: number): Promise<void> {

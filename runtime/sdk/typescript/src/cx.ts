@@ -3,7 +3,7 @@
 import type { Ask } from "./ask.js";
 import type { KeyMap } from "./call-maps.js";
 import type { Client } from "./client.js";
-import type { EventFields, EventType, RawEvent, RequestType } from "./event.js";
+import type { EventFields, EventType, RawEvent, ReplyValue, RequestType } from "./event.js";
 import type { Log } from "./log.js";
 import type { MapType } from "./map.js";
 import type { Input, Schema } from "./schema.js";
@@ -71,11 +71,18 @@ export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
    * Replies to the request of a ticket if this call succeeds. The first reply counts, and later ones do nothing.
    * After the deadline of the ticket, it returns `expired` and sends nothing; the other effects of the call stay.
    *
-   * The reply is written as it is, with all its fields, and the caller decodes it with the schema of its request.
+   * ```ts
+   * cx.replyTo(order.ticket, Receipt, { cents: 950 });
+   * ```
    *
-   * @throws {Fatal} if the text is no ticket, or JSON cannot hold the reply.
+   * @param schema The `reply` of the request's type, which a ticket does not know at run time.
+   * @throws {Fatal} if the text is no ticket, or the reply does not match the schema.
    */
-  replyTo<Reply>(ticket: Ticket<Reply>, reply: NoInfer<Reply>): "sent" | "expired";
+  replyTo<Reply extends Schema>(
+    ticket: NoInfer<Ticket<ReplyValue<Reply>>>,
+    schema: Reply,
+    reply: NoInfer<ReplyValue<Reply>>,
+  ): "sent" | "expired";
 }
 
 /** The part of a context that the option `database` adds. */
@@ -140,8 +147,6 @@ export interface Item<Data, Reply = never>
   readonly data: Data;
   /** Fails this event as if its handler had thrown the error. Later events of its key come again. */
   fail(error: unknown): void;
-  /** Sets the answer for the caller of `ask`. With the ticket of this item, that answer comes later. */
-  reply(value: Reply | Ticket<Reply>): void;
 }
 
 /** A handler call, as a hook sees it. For a batch, the metadata belongs to its first event. */

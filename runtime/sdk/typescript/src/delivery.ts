@@ -7,10 +7,10 @@ import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Unstorable } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
-import { toJson } from "./json.js";
 import { type Log, type Logger, logWith } from "./log.js";
 import type { MapType } from "./map.js";
 import { bytesOf } from "./payload.js";
+import { checkName } from "./postgres/outbox.js";
 import type { Effects, LeasedEvent, NewAsk, NewEvent, ReplyLater } from "./protocol.js";
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
@@ -67,7 +67,8 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   readonly effects: Effects = {};
   /** The tickets that this call has made, by their texts. */
   protected deferrals: Map<string, ReplyLater> | undefined;
-  #maps: Map<string, CallMap<unknown, unknown>> | undefined;
+  #ticketGroups: string[] | undefined;
+  #maps: Map<MapType, CallMap<unknown, unknown>> | undefined;
   #reader: CallReader | undefined;
   readonly #host: Host;
   readonly #call: CallView;
@@ -182,29 +183,34 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     const within_ms = millis(within);
     const { ticket, asked_ms = 0 } = this.event;
     const text = ticket ? `${ticket}.${asked_ms + within_ms}` : VOID_TICKET;
-    // Tickets with one deadline are equal, so each of them must work for the groups of all.
-    const earlier = (ticket && this.deferrals?.get(text)?.groups) || [];
-    const names = [...new Set([...earlier, ...groups.map(nameOf)])];
-    if (names.length > TICKET_GROUPS_MAX) {
-      throw new Unstorable(
-        `a ticket names ${names.length} groups; the limit is ${TICKET_GROUPS_MAX}`,
-      );
+    // All tickets of a call name one request, so they share the list of their groups.
+    const names = (this.#ticketGroups ??= []);
+    const added = [...new Set(groups.map(nameOf))].filter((name) => !names.includes(name));
+    const nGroups = names.length + added.length;
+    if (nGroups > TICKET_GROUPS_MAX)
+      throw new Unstorable(`a ticket names ${nGroups} groups; the limit is ${TICKET_GROUPS_MAX}`);
+    try {
+      added.forEach((name) => checkName("group", name));
+    } catch (cause) {
+      throw new Unstorable("a ticket names a group that cannot exist", { cause });
     }
+    names.push(...added);
     (this.deferrals ??= new Map()).set(text, { within_ms, groups: names });
     return text as Ticket<Reply>;
   }
 
-  replyTo(ticket: string, value: unknown): "sent" | "expired" {
+  replyTo(ticket: string, schema: Schema, value: unknown): "sent" | "expired" {
     if (!isTicket(ticket))
       throw new Unstorable(`${JSON.stringify(String(ticket).slice(0, 80))} is not a ticket`);
     if (this.now().getTime() >= deadlineOf(ticket)) return "expired";
+    if (ticket === VOID_TICKET) return "sent";
     let reply;
     try {
-      reply = toJson(value, "reply");
+      reply = encodeInput(schema, value, "reply");
     } catch (cause) {
       throw new Unstorable("cannot encode the reply to a ticket", { cause });
     }
-    if (ticket !== VOID_TICKET) (this.#openEffects().ticket_replies ??= []).push({ ticket, reply });
+    (this.#openEffects().ticket_replies ??= []).push({ ticket, reply });
     return "sent";
   }
 
@@ -229,11 +235,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   map<Name, Value>(type: MapType<Name, Value>): KeyMap<Name, Value> {
-    const maps = (this.#maps ??= new Map<string, CallMap<unknown, unknown>>());
-    const map = maps.get(type.name) ?? this.#openMap(type);
-    if (!map.hasType(type))
-      throw new Unstorable(`this call uses two declarations of the map ${type.name}`);
-    maps.set(type.name, map);
+    const maps = (this.#maps ??= new Map<MapType, CallMap<unknown, unknown>>());
+    const map = maps.get(type) ?? this.#openMap(type);
+    maps.set(type, map);
     return map as KeyMap<Name, Value>;
   }
 

@@ -5,7 +5,7 @@ import { isAnyArrayBuffer, isUint8Array } from "node:util/types";
 import { DataError, PlanError } from "./errors.js";
 import { encodeInput } from "./input.js";
 import { type Json, isRecord, toJson } from "./json.js";
-import { type KeyPart, isKeyPart, joinKey } from "./key.js";
+import { KEY_FIELDS_MAX, type KeyPart, isKeyPart, joinKey } from "./key.js";
 import type { NewEvent } from "./protocol.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 
@@ -118,6 +118,8 @@ export function event<
       `the data of ${options.type} needs a Standard Schema, such as z.object({})`,
     );
   }
+  if (Array.isArray(options.key) && options.key.length > KEY_FIELDS_MAX)
+    throw new PlanError(`the key of ${options.type} can have at most ${KEY_FIELDS_MAX} fields`);
   const inTopic = (topic: string) => event({ ...options, topic });
   const withoutReply = () => event<Data, undefined, Name>({ ...options, reply: undefined });
   return Object.freeze({ ...options, in: inTopic, withoutReply }) as EventType<Data, Reply, Name>;

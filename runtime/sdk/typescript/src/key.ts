@@ -2,6 +2,8 @@
 
 import { DataError } from "./errors.js";
 
+export const KEY_FIELDS_MAX = 8;
+
 /** A field of a key. A number must be an integer. */
 export type KeyPart = string | number | bigint;
 

@@ -37,7 +37,7 @@ export class CallReader {
     } catch (cause) {
       if (!(cause instanceof RequestError)) throw cause;
       // An ask that is gone does not come back, so its key must not wait for it.
-      const outcome = cause.code === ASK_GONE ? "undecodable" : "unavailable";
+      const outcome = cause.code === ASK_GONE ? "unstorable" : "unavailable";
       throw this.fail(outcome, "cannot read from the store", cause);
     }
   }

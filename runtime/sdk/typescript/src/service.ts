@@ -30,6 +30,13 @@ type EventHandler<Data, Reply, Context> = Reply extends Schema
     ) => Awaitable<ReplyValue<Reply> | Ticket<ReplyValue<Reply>>>
   : (data: Data, cx: Context) => unknown;
 
+type BatchHandler<Data, Reply, Context> = Reply extends Schema
+  ? (
+      items: Item<Data, ReplyValue<Reply>>[],
+      cx: Context,
+    ) => Awaitable<readonly (ReplyValue<Reply> | Ticket<ReplyValue<Reply>>)[]>
+  : (items: Item<Data>[], cx: Context) => unknown;
+
 export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy {
   /**
    * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
@@ -88,16 +95,16 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
    * Adds a handler that takes several events at once, for sinks that commit once per batch. If it throws,
    * each event is retried alone; `Fatal` and `Skip` apply only to a batch of one. `item.fail` fails one event.
    * With a database, that rolls the transaction back, and the handler is called again without the event.
+   *
+   * If the type declares a `reply`, the handler returns a reply or a ticket for each item, in their order. It may leave
+   * out all the items that it has failed.
    */
   onBatch<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
     handler: IfStateful<
       State,
       "a stateful service cannot take batches",
-      (
-        items: Item<Output<Data>, Reply extends Schema ? ReplyValue<Reply> : never>[],
-        cx: WithDb<ServiceCx<Resources>, Db>,
-      ) => unknown
+      NoInfer<BatchHandler<Output<Data>, Reply, WithDb<ServiceCx<Resources>, Db>>>
     >,
     options: HandlerOptions<Output<Data>, Resources, Db> = {},
   ): this {

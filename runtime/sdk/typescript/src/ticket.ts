@@ -5,7 +5,11 @@ import type { Duration } from "./time.js";
 /** The ticket of an event for which nobody waits. */
 export const VOID_TICKET = "t1.void";
 
-const TICKET = /^t1\.(?:void|[\w-]{35}(?:\.(\d{1,20}))?)$/;
+/** The bytes that name a request. Their checksum follows them. */
+export const NAME_BYTES = 22;
+
+/** The name of the request, and the deadline in milliseconds since 1970. */
+const TICKET = /^t1\.([\w-]{35})(?:\.(\d{1,20}))?$/;
 
 declare const takes: unique symbol;
 
@@ -34,7 +38,7 @@ export interface HasTicket<Reply> {
 }
 
 /**
- * Whether a value has the form of a ticket. With it, a schema declares a field for a ticket:
+ * Whether a value is a ticket that was not changed on its way. With it, a schema declares a field for a ticket:
  *
  * ```ts
  * z.custom<Ticket<Receipt>>(isTicket);     // Zod
@@ -43,14 +47,34 @@ export interface HasTicket<Reply> {
  * ```
  */
 export function isTicket<Reply = never>(value: unknown): value is Ticket<Reply> {
-  return typeof value === "string" && TICKET.test(value);
+  if (typeof value !== "string") return false;
+  const [, name, deadline = "0"] = TICKET.exec(value) ?? [];
+  if (!name) return value === VOID_TICKET;
+  const text = textOfTicket(Buffer.from(name, "base64url").subarray(0, NAME_BYTES));
+  return value.startsWith(text) && BigInt(deadline) < 2n ** 64n;
+}
+
+/** The ticket for the bytes that name a request, without a deadline. */
+export function textOfTicket(name: Uint8Array): string {
+  const check = Buffer.alloc(4);
+  check.writeInt32LE(crc32c(name));
+  return `t1.${Buffer.concat([name, check]).toString("base64url")}`;
 }
 
 /** The time at which a ticket expires, in milliseconds since 1970. */
 export function deadlineOf(ticket: string): number {
-  return Number(TICKET.exec(ticket)?.[1] ?? Infinity);
+  return Number(TICKET.exec(ticket)?.[2] ?? Infinity);
 }
 
 export function nameOf(group: Group): string {
   return typeof group === "string" ? group : group.group;
+}
+
+function crc32c(bytes: Uint8Array): number {
+  let crc = -1;
+  for (const byte of bytes) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0x82f63b78 : 0);
+  }
+  return ~crc;
 }

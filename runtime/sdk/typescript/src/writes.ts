@@ -16,6 +16,14 @@ export class Writes {
   /** Whether all maps are emptied first. */
   #clearsAll = false;
   readonly #maps = new Map<string, MapWrites>();
+  #versions: Map<string, number> | undefined;
+
+  /** Whether a call can set entries of this version in a map. An ack has only one version for each map. */
+  claimVersion(map: string, version: number): boolean {
+    const versions = (this.#versions ??= new Map());
+    if (!versions.has(map)) versions.set(map, version);
+    return versions.get(map) === version;
+  }
 
   set(map: string, name: string, entry: StoredEntry | undefined): void {
     if (!this.#maps.has(map)) this.#maps.set(map, { clears: false, entries: new Map() });

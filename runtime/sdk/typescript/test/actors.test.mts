@@ -23,7 +23,7 @@ test("another service replies to a ticket, until it expires", async () => {
     return ticket;
   });
   const back = service("back").on(Passed, ({ by, ticket }, cx) =>
-    statuses.push(cx.replyTo(ticket, 2 * by)),
+    statuses.push(cx.replyTo(ticket, Own.reply, 2 * by)),
   );
   await node.start(front, back);
   assert.equal(await node.ask(front, Own, { key: "a", by: 2 }), 4);
@@ -87,7 +87,7 @@ test("the answers to a large ask come in pages", async () => {
         pageSizes.push(page.length);
         for (const { reply = 0 } of page) cx.state += reply;
       }
-      cx.replyTo(await answers.context(CountTicket), cx.state);
+      cx.replyTo(await answers.context(CountTicket), Add.reply, cx.state);
     });
   await node.start(parts, wide);
   assert.equal(await node.ask(wide, Own, { key: "a", by: 1_100 }), 1_100);

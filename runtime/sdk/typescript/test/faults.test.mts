@@ -163,9 +163,7 @@ suite("faults", { concurrency: true }, () => {
       body.outcomes?.some(({ reply }: { reply: number }) => reply === 13) &&
       problem(413, "too large");
     node.grant(add("a", 1), add("a", 13, { wants_reply: true }), add("a", 1), add("b", 1));
-    node.start(
-      service("counter").onBatch(Add, (items) => items.forEach((item) => item.reply(item.data.by))),
-    );
+    node.start(service("counter").onBatch(Add, (items) => items.map((item) => item.data.by)));
     assert.deepEqual(await node.settled(), ["ack", "unstorable", "release", "ack"]);
     assert.equal(node.outcomes[1].error, "too large");
   });
@@ -175,7 +173,7 @@ suite("faults", { concurrency: true }, () => {
     node.grant(add("a", "x"), add("a", 0), add("b", -1), add("b", 1), add("c", 1));
     node.grant(add("d", 0), add("e", 1));
     node.start(
-      service("counter").onBatch(Add, (items) => {
+      service("counter").onBatch(Add.withoutReply(), (items) => {
         if (items.some((item) => item.data.by === 0)) throw new Fatal("zero");
         items.find((item) => item.data.by < 0)?.fail(new Fatal("negative"));
       }),

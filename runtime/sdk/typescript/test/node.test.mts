@@ -214,7 +214,9 @@ test("each process of a broadcast service has all events when it is ready", asyn
   await node.publishAll(Own, adds("a", 1, 2, 3));
   for (const seen of [[], []] as number[][]) {
     const cache = service("cache", { broadcast: true, batch: { size: 2 } });
-    await node.start(cache.onBatch(Own, (items) => seen.push(...items.map(({ data }) => data.by))));
+    await node.start(
+      cache.onBatch(Own.withoutReply(), (items) => seen.push(...items.map(({ data }) => data.by))),
+    );
     assert.deepEqual(seen, [1, 2, 3]);
   }
 });

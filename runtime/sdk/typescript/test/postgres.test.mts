@@ -18,7 +18,7 @@ import {
   postgres,
   service,
 } from "tidings";
-import { type TestNode, type TestNodeOptions, testNode, testTicket } from "tidings/testing";
+import { type TestNode, type TestNodeOptions, testNode } from "tidings/testing";
 import { z } from "zod";
 import { serve } from "./databases.mts";
 import {
@@ -136,13 +136,11 @@ test("a repeat defers its request again, and replies to its tickets again", asyn
     })
     .on(Passed, async (ticket, cx) => {
       await note(cx.db, "replied");
-      cx.replyTo(ticket, 7);
+      cx.replyTo(ticket, Job.reply, 7);
     });
   // The first outcome of each event is discarded, so both acks come from the inbox.
   const node = await start(t, [deferring], { repeatEveryEvent: true });
   assert.equal(await node.ask(deferring, Job, ""), 7);
-  await node.publish(Passed, testTicket());
-  assert.match((await node.deadLetters())[0]!.message, /is not a ticket/);
   assert.deepEqual(await effects(), ["replied"]);
 });
 
@@ -332,7 +330,7 @@ slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) 
   let isMended = false;
   const sink = ledger({ batch: { size: 5, wait: "1s" } })
     .onBatch(
-      Job,
+      Job.withoutReply(),
       async (items, cx) => {
         sizes.push(items.length);
         for (const item of items) {

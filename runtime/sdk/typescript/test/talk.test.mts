@@ -8,7 +8,7 @@ import { testAnswers, testCx, testTicket } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
 import { jsonSchemaOf } from "../dist/json-schema.js";
-import { fromColumn, toColumn } from "../dist/postgres/replies.js";
+import { checkReplies, fromColumn, toColumn } from "../dist/postgres/replies.js";
 import { decode } from "../dist/schema.js";
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
 import { Add, COUNT, Noted } from "./support.mts";
@@ -50,7 +50,7 @@ suite("tickets and asks", { concurrency: true }, () => {
     node.start(
       service("counter")
         .on(Echo, (text, cx) => {
-          cx.ticket("1s", { groups: ["a"] });
+          cx.ticket("5s", { groups: ["a"] });
           const ticket = cx.ticket("1s", { groups: [{ group: "b" }] });
           tickets.push(ticket);
           return text === "later" ? ticket : text;
@@ -81,10 +81,10 @@ suite("tickets and asks", { concurrency: true }, () => {
         .onBatch(
           Add,
           ([first, second]) => {
-            first!.reply(first!.ticket("1m"));
-            second!.replyTo(TICKET, 2);
+            second!.replyTo(TICKET, Add.reply, 2);
+            return [first!.ticket("1m"), 0];
           },
-          { onDeadLetter: ({ by }, _, cx) => cx.replyTo(TICKET, by) },
+          { onDeadLetter: ({ by }, _, cx) => cx.replyTo(TICKET, Add.reply, by) },
         ),
     );
     await node.settled();
@@ -95,20 +95,45 @@ suite("tickets and asks", { concurrency: true }, () => {
     assert.deepEqual([watched.outcome, watched.reply], ["ack", undefined]);
   });
 
+  test("a batch returns a reply for each event, or for each that it has not failed", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.grant(add("a", -1, ASKED), add("b", 2, ASKED), add("c", 3, ASKED));
+    node.grant(add("d", 0, ASKED));
+    node.start(
+      service("counter").onBatch(Add, (items) => {
+        for (const item of items) if (item.data.by < 0) item.fail(new Fatal());
+        return items.filter(({ data }) => data.by > 0).map(({ data }) => 3 / (data.by - 1));
+      }),
+    );
+    assert.deepEqual(await node.settled(), ["dead_letter", "ack", "unstorable", "unstorable"]);
+    assert.equal(node.outcomes[1].reply, 3);
+    assert.match(node.outcomes[3].error, /0 replies for 1 events/);
+  });
+
   test("an expired ticket gets nothing, and a malformed one fails the call", () => {
     const cx = testCx({ now: new Date(10) });
     const [open, expired] = [11, 10].map((ms) => testTicket<number>({ deadline: new Date(ms) }));
     const nobody = "t1.void" as Ticket<number>;
     const tickets = [open!, expired!, nobody];
     assert.deepEqual(
-      tickets.map((ticket) => cx.replyTo(ticket, 1)),
+      tickets.map((ticket) => cx.replyTo(ticket, Add.reply, 1)),
       ["sent", "expired", "sent"],
     );
     assert.deepEqual(
       tickets.map((ticket) => cx.repliedTo(ticket)),
       [1, undefined, undefined],
     );
-    assert.throws(() => cx.replyTo(TICKET.slice(0, -1) as Ticket<number>, 1), Fatal);
+    for (const ticket of [expired!, nobody]) cx.replyTo(ticket, Add.reply, NaN);
+    const changed = `t1.${TICKET[3] === "A" ? "B" : "A"}${TICKET.slice(4)}`;
+    for (const text of [TICKET.slice(0, -1), changed, `${TICKET}.${2n ** 64n}`])
+      assert.throws(() => cx.replyTo(text as Ticket<number>, Add.reply, 1), Fatal);
+    assert.ok(isTicket("t1.AQAAAAIAAAAAAAAAAwAAAAAAAAAEAAUHK2Y"));
+    const row = { name: "Ada", password: "secret" };
+    assert.throws(
+      () => cx.replyTo(testTicket<{ name: string }>(), z.object({ name: z.string() }), row),
+      ({ cause }) => /reply\.password would be lost/.test(String(cause)),
+    );
+    assert.throws(() => cx.ticket("1m", { groups: ["A"] }), /cannot exist/);
     assert.throws(() => cx.ticket("1m", { groups: [..."abcdefghi"] }), /the limit is 8/);
   });
 
@@ -134,9 +159,9 @@ suite("tickets and asks", { concurrency: true }, () => {
     for (const replies of [{}, { reply: null }, { reply: { $tidings: {} } }, later, replied])
       assert.deepEqual(fromColumn(toColumn(replies)), replies);
     assert.equal(toColumn({ reply: [1] }), "[1]");
-    assert.throws(() => toColumn({ reply_later: { within_ms: 1, groups: ["A"] } }), /group "A"/);
-    const changed = [{ ticket: ticket.replace("AQ", "Ag"), reply: 1 }];
-    assert.throws(() => toColumn({ ticket_replies: changed }), /is not a ticket/);
+    assert.deepEqual(fromColumn('{"$tidings":1}'), { reply: { $tidings: 1 } });
+    const ticket_replies = Array(20).fill({ ticket, reply: "a".repeat(60_000) });
+    assert.throws(() => checkReplies({ ticket_replies }), /replies exceed 1048576 bytes/);
   });
 
   test("a caller learns that its ticket has expired, or that the table is full", async (t) => {
@@ -207,10 +232,11 @@ suite("tickets and asks", { concurrency: true }, () => {
       item(1, "replied", { reply: "five" }),
       item(2, "dead_letter", { error: "down" }),
       item(3, "timeout"),
+      item(4, "of_a_newer_node"),
     ];
     const erased = [items[0], { index: 1, outcome: "erased" }];
     node.grantApart(
-      ended("a", { requests: 4 }, { context: "c", items, next: null }),
+      ended("a", { requests: 5 }, { context: "c", items, next: null }),
       ended("b", { requests: 2 }, { items: erased, next: null }),
       ended("c", { requests: 0 }, { items: [], next: null }),
     );
@@ -219,6 +245,7 @@ suite("tickets and asks", { concurrency: true }, () => {
       service("counter", COUNT)
         .on(Noted, () => {})
         .onAnswers(Add, async (answers, cx) => {
+          await assert.rejects(answers.context(z.int()), Fatal);
           seen[cx.key] = [
             await answers.haveAllReplied(),
             await answers.context(z.string().optional()),
@@ -239,6 +266,7 @@ suite("tickets and asks", { concurrency: true }, () => {
         [1, "undecodable", "reply"],
         [2, "dead_letter", "down"],
         [3, "timeout", undefined],
+        [4, "unavailable", undefined],
       ],
       b: [false, undefined, [0, "replied", 5]],
       c: [true, undefined],
@@ -279,7 +307,7 @@ suite("tickets and asks", { concurrency: true }, () => {
           seen.push(answers.size, (await answers.all()).length);
         }),
     );
-    assert.deepEqual(await node.settled(), ["ack", "unavailable", "undecodable", "retry"]);
+    assert.deepEqual(await node.settled(), ["ack", "unavailable", "unstorable", "retry"]);
     assert.deepEqual(seen, [[8], [9], 2, 2]);
   });
 

@@ -73,7 +73,10 @@ plain.on(Noted, () => {}, { timeout: "10 seconds" });
 // @ts-expect-error: the data is unknown.
 plain.onAny("*", (any) => any.id);
 // @ts-expect-error: the reply is a number.
-plain.onBatch(Add, (items) => items[0]?.reply("1"));
+plain.onBatch(Add, (items) => items.map(() => "1"));
+// @ts-expect-error: the replies are missing.
+plain.onBatch(Add, () => {});
+plain.onBatch(Add.withoutReply(), () => {});
 
 const Order = z.object({ status: z.enum(["new", "paid"]), lines: z.array(z.string()) });
 const Pay = event({ ...names, data, key: "id", reply: Order });
@@ -124,16 +127,18 @@ const defer = (_: unknown, cx: StateCx<Order> & HasTicket<Order>) => cx.ticket("
 orders.on(Pay, defer);
 defer(null, testCx<Order>());
 orders.on(Pay, async ({ n }, cx) => (n > 0 ? cx.ticket("1m", { groups: [plain, "b"] }) : cx.state));
-plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, { status: "paid", lines: [] }));
-plain.onBatch(Add, (items) => items.forEach((item) => item.reply(item.ticket("1m"))));
+plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, Order, { status: "paid", lines: [] }));
+plain.onBatch(Add, (items) => items.map((item) => item.data.by || item.ticket("1m")));
 v.parse(v.object({ t: v.custom<Ticket<number>>(isTicket) }), null).t satisfies Ticket<number>;
 type({ t: type("string").narrow(isTicket<number>) }).assert(null).t satisfies Ticket<number>;
 // @ts-expect-error: the ticket takes an order.
-plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, 1));
+plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, Order, 1));
+// @ts-expect-error: the schema is not that of the ticket.
+plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, z.int(), 1));
 // @ts-expect-error: this ticket takes a number.
 plain.on(Add, (_, cx) => (cx.emit(Passed, { ticket: cx.ticket("1m") }), 1));
 // @ts-expect-error: a string is no ticket.
-plain.on(Noted, (note, cx) => cx.replyTo(note, 1));
+plain.on(Noted, (note, cx) => cx.replyTo(note, z.int(), 1));
 // @ts-expect-error: the event is no request.
 plain.on(Noted, (_, cx) => cx.ticket("1m"));
 
@@ -148,7 +153,7 @@ orders.onAnswers([Add, Book], async (answers, cx) => {
     else if (answer.outcome === "dead_letter") answer.error satisfies string;
   }
   (await answers.of(Book))[0]?.reply satisfies string | undefined;
-  cx.replyTo(await answers.context(OrderTicket), cx.state);
+  cx.replyTo(await answers.context(OrderTicket), Order, cx.state);
   // @ts-expect-error: the handler does not list this type.
   await answers.of(Pay);
   // @ts-expect-error: the reply may be missing.

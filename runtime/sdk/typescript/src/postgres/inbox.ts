@@ -9,7 +9,7 @@ import type { Registry } from "../registry.js";
 import { monotonicMs } from "../time.js";
 import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
 import { type Row, toRows } from "./outbox.js";
-import { fromColumn, toColumn } from "./replies.js";
+import { checkReplies, fromColumn, toColumn } from "./replies.js";
 import * as sqlstate from "./sqlstate.js";
 import { type InboxRow, Transaction } from "./transaction.js";
 
@@ -208,6 +208,7 @@ export class InboxCall implements Work {
     const replies: InboxRow[] = [];
     for (const [event, { emit = [], ...outcome }] of outcomes) {
       try {
+        checkReplies(outcome, event.key);
         emitted.push(toRows(complete(emit, event, host.plan, host.now())));
         const reply = toColumn(outcome);
         if (reply !== undefined) replies.push({ ...this.#keyOf(event), reply });

@@ -19,7 +19,7 @@ const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning true`;
 const NO_TRANSACTION =
   '`within` needs a client of pg on which you have run "begin", and not a pool';
 
-const EVENTS_BYTES_MAX = 1024 * 1024;
+export const EVENTS_BYTES_MAX = 1024 * 1024;
 const HEADERS_BYTES_MAX = 16 * 1024;
 const KEY_BYTES_MAX = 1024;
 const NAME_BYTES_MAX = 128;

@@ -8,9 +8,7 @@ import { toJson } from "../json.js";
 import type { AnswerItem, AnswersPage, EndedAsk } from "../protocol.js";
 import { CallReader, type ReadHost } from "../reader.js";
 import type { Input } from "../schema.js";
-import type { Ticket } from "../ticket.js";
-
-const TICKET_BYTES = 26;
+import { NAME_BYTES, type Ticket, textOfTicket } from "../ticket.js";
 
 /** A request with its reply, or with another outcome. With several types, `type` says which one it has. */
 export type TestAnswer<R extends RequestType> = R extends RequestType
@@ -62,7 +60,7 @@ export function testAnswers<R extends RequestType>(
 
 /** Creates a ticket for the data or the state of a handler. Without a `deadline`, it never expires. */
 export function testTicket<Reply>({ deadline }: { deadline?: Date } = {}): Ticket<Reply> {
-  const name = `t1.${randomBytes(TICKET_BYTES).toString("base64url")}`;
+  const name = textOfTicket(randomBytes(NAME_BYTES));
   return (deadline ? `${name}.${deadline.getTime()}` : name) as Ticket<Reply>;
 }
 
