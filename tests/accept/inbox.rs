@@ -5,6 +5,7 @@
 
 mod failures;
 mod repeats;
+mod tickets;
 mod tls;
 
 use std::time::Duration;

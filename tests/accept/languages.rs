@@ -12,19 +12,24 @@
 //! | `canceller` | it schedules events and cancels some, and writes the results |
 //! | `waiter` | it sends one request, waits for minutes, and writes the result |
 //! | `hog` | its only handler blocks its thread for ever |
+//! | `asker` | it runs only `trips`, which asks `hotels`, answers their tickets, and reads `shelves` |
+//! | `asked` | it runs only `hotels` and `shelves` |
 //! | any other | nothing special |
 
+mod asks;
 mod backlog;
 mod blame;
 mod deployment;
 mod handlers;
 mod hosts;
+mod maps;
 mod operations;
 mod read_models;
 mod requests;
 mod scheduled;
 mod shared;
 mod state;
+mod tickets;
 mod values;
 
 /// Makes a module with a test for each language out of each function, such as `cases_of_one_process::python`.
@@ -58,6 +63,7 @@ macro_rules! in_each_language {
 in_each_language!("acceptance", shared:
     cases_of_one_process,
     cases_of_two_processes,
+    cases_of_two_languages,
 );
 
 in_each_language!("acceptance", operations:
@@ -77,6 +83,10 @@ in_each_language!("acceptance", read_models:
 );
 
 mod slow {
+    in_each_language!("slow", shared:
+        cases_of_an_asker_in_its_own_language,
+    );
+
     in_each_language!("slow", hosts:
         an_exit_in_a_handler_is_charged_to_its_event,
     );

@@ -310,6 +310,41 @@ fn requests_and_state_work_for_own_keys_and_name_the_owner_of_other_keys() {
     assert_eq!(one.events("marks").len(), 3, "a refused request was stored");
 }
 
+/// Starts a cell of `trips` and `hotels` that shares one topic, and lets a trip ask a hotel.
+fn ask_in_cell(broker: &Broker, shared_topic: &str) -> Node {
+    let mut node = Node::new();
+    let mut command = broker.cell_command(&node, "trips", "1/2");
+    command.env("TIDINGS_CELL__TOPICS", shared_topic);
+    node.start(command);
+    node.wait_for_text("group show hotels", "hotel.book.v1");
+    node.wait_for_text("group show trips", "trip.planned.v1");
+    let data = json!({ "trip": "rome", "hotels": ["ritz"], "timeout_s": 3_600, "is_noted": true });
+    let planned = json!({ "type": "trip.planned.v1", "key": "rome", "data": data });
+    node.post_events("trips", [planned]).unwrap();
+    node
+}
+
+#[test]
+#[ignore = "broker"]
+fn an_ask_through_a_shared_topic_is_a_dead_letter_that_says_why() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let one = ask_in_cell(&broker, "hotels");
+    let shown = one.wait_for_text("dead show trips trips@0", "asks do not cross cells yet");
+    assert_contains(&shown, "cells share the topic hotels");
+    assert!(one.events("hotels").is_empty(), "a request of the refused ask was stored");
+    assert_eq!(one.json("/v1/groups/trips/state/keys")["keys"], json!([]));
+}
+
+/// The handler of the answers gives them up, so its dead letter shows them.
+#[test]
+#[ignore = "broker"]
+fn an_ask_through_a_topic_of_one_cell_is_answered() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let one = ask_in_cell(&broker, "marks");
+    let shown = one.wait_for_text("dead show trips tidings.timers.trips@0", "no trip today");
+    assert_contains(&shown, "replied");
+}
+
 /// The new events get offsets that the other cell has already seen from this cell.
 #[test]
 #[ignore = "broker"]

@@ -19,13 +19,26 @@ const N_KEYS: u64 = 5;
 
 const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --consume audit=orders.* \
     --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
-    --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts";
+    --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts \
+    --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
+    --publish trips --publish hotels --publish shelves";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Language {
     Rust,
     Python,
     TypeScript,
+}
+
+impl Language {
+    /// The languages follow each other in a ring.
+    pub(super) fn next(self) -> Self {
+        match self {
+            Self::Rust => Self::Python,
+            Self::Python => Self::TypeScript,
+            Self::TypeScript => Self::Rust,
+        }
+    }
 }
 
 /// A line of the program's journal.
@@ -66,13 +79,20 @@ impl Deployment {
         cluster.up(&format!("-n {}", nodes.len())).text();
         let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
         let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();
-        let program_ports = match language {
-            Language::Rust => ports.iter().map(|&port| instances_address(port).port()).collect(),
-            Language::Python | Language::TypeScript => ports.clone(),
-        };
-        let deployment = Self { language, cluster, ports, program_ports };
+        let mut deployment = Self { language, cluster, ports, program_ports: Vec::new() };
+        deployment.switch_to(language);
         deployment.write_secret(created["secret"].as_str().unwrap());
         deployment
+    }
+
+    /// Sets the language of the processes that start from now on.
+    pub(super) fn switch_to(&mut self, language: Language) {
+        let port_for = |&port: &u16| match language {
+            Language::Rust => instances_address(port).port(),
+            Language::Python | Language::TypeScript => port,
+        };
+        self.program_ports = self.ports.iter().map(port_for).collect();
+        self.language = language;
     }
 
     /// Replaces the file with the secret of the program at once, as Kubernetes does.
@@ -141,11 +161,27 @@ impl Deployment {
         RUNTIME.block_on(connection.post(path, JSON, body.to_string())).unwrap().json().unwrap()
     }
 
+    /// Sends a request to a group and to the topic of that name. The answer may be `pending`.
+    #[track_caller]
+    pub(super) fn ask_within(&self, group: &str, request: &Value, wait_ms: u64) -> Value {
+        let path = format!("/v1/topics/{group}/events?reply_from={group}&wait_ms={wait_ms}");
+        self.post(&path, request)
+    }
+
+    /// Repeats a request until it has its answer.
+    #[track_caller]
+    pub(super) fn ask(&self, group: &str, request: &Value) -> Value {
+        eventually(PATIENCE, || match self.ask_within(group, request, 5_000) {
+            answer if answer["outcome"] == "pending" => Err(answer),
+            answer => Ok(answer),
+        })
+    }
+
     pub(super) fn create_topic(&self, name: &str) {
         self.post("/v1/topics", &json!({"name": name}));
     }
 
-    /// Publishes events to `jobs` or `accounts`, and waits until the group of that name has settled them.
+    /// Publishes events to a topic, and waits until the group of that name has settled them.
     #[track_caller]
     pub(super) fn handle(&self, topic: &str, events: impl IntoIterator<Item = Value>) {
         self.publish(topic, events);

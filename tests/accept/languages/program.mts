@@ -12,7 +12,10 @@ import {
   Fatal,
   RetryIn,
   Skip,
+  type Ticket,
   event,
+  isTicket,
+  map,
   run,
   service,
 } from "tidings";
@@ -239,6 +242,143 @@ const limited = service("limited", {
   limitPerKeyPrefix: { separator: ":", concurrency: 1 },
 }).onAny("calls", work);
 
+const Stay = event({
+  topic: "hotels",
+  type: "stay.v1",
+  key: "hotel",
+  data: z.object({ hotel: z.string() }),
+  reply: z.int(),
+});
+const Settle = event({
+  topic: "trips",
+  type: "settle.v1",
+  key: "key",
+  data: Keyed.extend({ ticket: z.custom<Ticket<number>>(isTicket), nights: z.int() }),
+});
+
+const hotels = service("hotels").on(Stay, ({ hotel }, cx) => {
+  const [word = ""] = hotel.split("-");
+  if (word === "skipped") throw new Skip("the hotel is unknown");
+  if (word === "closed") throw new Fatal("closed for the winter");
+  if (!["later", "relayed", "hasty", "private"].includes(word)) return hotel.length;
+  const groups = word === "private" ? [] : ["trips"];
+  const ticket = cx.ticket(word === "hasty" ? 0 : "10m", { groups });
+  if (hotel === "relayed") cx.emit(Settle, { key: hotel, ticket, nights: 100 });
+  else cx.emit(Done, { key: hotel, text: ticket });
+  return ticket;
+});
+
+const Shelf = z.object({ room: z.string(), shelf: z.int() });
+const Edit = event({
+  topic: "shelves",
+  type: "edit.v1",
+  key: ["room", "shelf"],
+  data: Shelf.extend({ action: z.string(), year: z.int(), title: z.string() }),
+});
+const Books = map("books", {
+  name: ["integer", "string"],
+  value: z.object({ note: z.string() }),
+  version: 2,
+  upgrade: (_, old) => ({ note: `old ${old}` }),
+});
+const OldBooks = map("books", { name: ["integer", "string"], value: z.int() });
+
+function listing(books: [readonly [number, string], { note: string }][]): string {
+  return books.map(([[year, title], book]) => `${year} ${title} ${book.note}`).join(", ");
+}
+
+const shelves = service("shelves", { state: z.int(), initial: () => 0 }).on(
+  Edit,
+  async ({ action, year, title }, cx) => {
+    cx.state += 1;
+    const name = [year, title] as const;
+    const [books, oldBooks] = [cx.map(Books), cx.map(OldBooks)];
+    if (action === "put" || action === "put_and_skip") books.set(name, { note: "new" });
+    if (action === "put_large") books.set(name, { note: "x".repeat(300_000) });
+    if (action === "put_old") oldBooks.set(name, 7);
+    if (action === "look_old") await oldBooks.get(name).catch(() => {});
+    if (action === "take") books.delete(name);
+    if (action === "clear") books.clear();
+    if (action === "delete") cx.deleteState();
+    const last = await books.range({ reverse: true, limit: 2 });
+    const edited = await books.get(name);
+    note(cx.eventId, `${await books.size()}: ${listing(last)}`);
+    note(cx.eventId, edited?.note ?? "none");
+    if (action === "put_and_skip") throw new Skip("the book is lost");
+  },
+);
+
+const Summary = z.object({
+  nights: z.array(z.int()),
+  missing: z.array(z.string()),
+  error: z.string(),
+  n_pages: z.int(),
+  is_late: z.boolean(),
+  is_complete: z.boolean(),
+});
+type Summary = z.output<typeof Summary>;
+
+const Journey = event({
+  topic: "trips",
+  type: "journey.v1",
+  key: "key",
+  data: Keyed.extend({ hotels: z.array(z.string()), timeout_ms: z.int() }),
+  reply: Summary,
+});
+const Donate = event({ topic: "trips", type: "donate.v1", key: "room", data: Shelf });
+const Browse = event({
+  topic: "trips",
+  type: "browse.v1",
+  key: "room",
+  data: Shelf,
+  reply: z.array(z.string()),
+});
+
+const trips = service("trips", { state: z.array(Summary), initial: () => [] })
+  .on(Journey, (journey, cx) => {
+    const ticket = cx.ticket("10m");
+    const stays = journey.hotels.map((hotel) => ({ hotel }));
+    cx.askAll("hotels", Stay, stays, journey.timeout_ms).withContext(ticket);
+    return ticket;
+  })
+  .onAnswers(Stay, async (answers, cx) => {
+    const summary: Summary = {
+      nights: [],
+      missing: [],
+      error: "",
+      n_pages: 0,
+      is_late: answers.isLate,
+      is_complete: await answers.haveAllReplied(),
+    };
+    for await (const page of answers.pages()) {
+      summary.n_pages += 1;
+      for (const { index, request, outcome, reply, error = "" } of page) {
+        summary.error += error;
+        if (outcome === "replied") summary.nights.push(reply);
+        else summary.missing.push(`${index} ${request.hotel} ${outcome}`);
+      }
+    }
+    cx.replyTo(await answers.context(z.custom<Ticket<Summary>>(isTicket)), Summary, summary);
+    cx.state.push(summary);
+  })
+  .on(Settle, ({ ticket, nights }, cx) => note(cx.eventId, cx.replyTo(ticket, Stay.reply, nights)))
+  .on(Donate, (shelf, cx) => cx.emit(Edit, { ...shelf, action: "put", year: 1, title: "gift" }))
+  .on(Browse, async ({ room, shelf }, cx) => {
+    const keys = [];
+    for await (const [key, n] of cx.client.states(shelves, { prefix: [room] }))
+      keys.push(`${key} ${n}`);
+    const books = cx.client.map(shelves, [room, shelf], Books);
+    const last = await books.snapshot({ reverse: true, limit: 1 });
+    return [
+      `keys: ${keys.join(", ")}`,
+      `count: ${await books.size()}`,
+      `one: ${(await books.get([19, "a"]))?.note}`,
+      `prefix: ${listing(await books.range({ prefix: [19] }))}`,
+      `after: ${listing(await books.range({ after: [19, "a"] }))}`,
+      `last of ${last.state}: ${listing(last.entries)}`,
+    ];
+  });
+
 async function cancel(client: Client): Promise<void> {
   for (const id of ["reminder/kept", "reminder/unwanted"])
     await client.schedule(Done, { key: "reminder", text: "later" }, { id, delay: "2h" });
@@ -281,5 +421,7 @@ async function wait(client: Client): Promise<void> {
 if (NAME === "caller") await call(new Client());
 else if (NAME === "waiter") await wait(new Client());
 else if (NAME === "hog") await run(hog);
+else if (NAME === "asker") await run(trips);
+else if (NAME === "asked") await run(hotels, shelves);
 else if (NAME === "canceller") await cancel(new Client());
 else await run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited);

@@ -13,7 +13,7 @@ from datetime import timedelta
 from pydantic import BaseModel, Field
 
 import tidings
-from tidings import Cx, Limit, Retry, Service
+from tidings import Cx, Limit, Retry, Service, Ticket
 
 NAME = os.environ["TIDINGS_PROGRAM_VERSION"]
 
@@ -323,6 +323,175 @@ async def record(_: tidings.AnyEvent, cx: Cx) -> None:
     await work(cx)
 
 
+class Stay(tidings.Request[int], topic="hotels", type="stay.v1", key="hotel"):
+    hotel: str
+
+
+class Settle(tidings.Event, topic="trips", type="settle.v1", key="key"):
+    key: str
+    ticket: Ticket[int]
+    nights: int
+
+
+hotels = Service("hotels")
+
+
+@hotels.on
+async def stay(request: Stay, cx: Cx) -> int | Ticket[int]:
+    match request.hotel.split("-")[0]:
+        case "later" | "relayed":
+            ticket = cx.ticket(request, within=600, groups=["trips"])
+        case "hasty":
+            ticket = cx.ticket(request, within=0, groups=["trips"])
+        case "private":
+            ticket = cx.ticket(request, within=600)
+        case "skipped":
+            raise tidings.Skip("the hotel is unknown")
+        case "closed":
+            raise tidings.Fatal("closed for the winter")
+        case _:
+            return len(request.hotel)
+    if request.hotel == "relayed":
+        cx.emit(Settle(key=request.hotel, ticket=ticket, nights=100))
+    else:
+        cx.emit(Done(key=request.hotel, text=ticket))
+    return ticket
+
+
+class Edit(tidings.Event, topic="shelves", type="edit.v1", key=("room", "shelf")):
+    room: str
+    shelf: int
+    action: str
+    year: int
+    title: str
+
+
+class Book(BaseModel):
+    note: str
+
+
+BOOKS = tidings.Map(
+    "books", tuple[int, str], Book, version=2, upgrade=lambda _, old: Book(note=f"old {old}")
+)
+OLD_BOOKS = tidings.Map("books", tuple[int, str], int)
+
+
+def listing(books: list[tuple[tuple[int, str], Book]]) -> str:
+    return ", ".join(f"{year} {title} {book.note}" for (year, title), book in books)
+
+
+def note_of(book: Book | None) -> str:
+    return book.note if book else "none"
+
+
+shelves = Service("shelves", state=int)
+
+
+@shelves.on
+async def edit(event: Edit, cx: Cx[int]) -> None:
+    cx.state += 1
+    name, books = (event.year, event.title), cx.map(BOOKS)
+    match event.action:
+        case "put" | "put_and_skip":
+            books.set(name, Book(note="new"))
+        case "put_large":
+            books.set(name, Book(note="x" * 300_000))
+        case "put_old":
+            cx.map(OLD_BOOKS).set(name, 7)
+        case "look_old":
+            with suppress(tidings.UnreadableState):
+                await cx.map(OLD_BOOKS).get(name)
+        case "take":
+            books.remove(name)
+        case "clear":
+            books.clear()
+        case "delete":
+            cx.delete_state()
+    last, edited = await books.range(reverse=True, limit=2), await books.get(name)
+    note(cx.event_id, f"{await books.len()}: {listing(last)}")
+    note(cx.event_id, note_of(edited))
+    if event.action == "put_and_skip":
+        raise tidings.Skip("the book is lost")
+
+
+class Summary(BaseModel):
+    nights: list[int] = []
+    missing: list[str] = []
+    error: str = ""
+    n_pages: int = 0
+    is_late: bool
+    is_complete: bool = True
+
+
+class Journey(tidings.Request[Summary], topic="trips", type="journey.v1", key="key"):
+    key: str
+    hotels: list[str]
+    timeout_ms: int
+
+
+class Donate(tidings.Event, topic="trips", type="donate.v1", key="room"):
+    room: str
+    shelf: int
+
+
+class Browse(tidings.Request[list[str]], topic="trips", type="browse.v1", key="room"):
+    room: str
+    shelf: int
+
+
+trips = Service("trips", state=list[Summary])
+
+
+@trips.on
+async def journey(request: Journey, cx: Cx[list[Summary]]) -> Ticket[Summary]:
+    ticket = cx.ticket(request, within=600)
+    stays = [Stay(hotel=hotel) for hotel in request.hotels]
+    cx.ask_all("hotels", stays, timeout=request.timeout_ms / 1000, context=ticket)
+    return ticket
+
+
+@trips.on
+async def answered(pages: tidings.AnswerPages[Stay], cx: Cx[list[Summary]]) -> None:
+    summary = Summary(is_late=pages.is_late)
+    async for answers in pages:
+        summary.n_pages += 1
+        summary.is_complete &= answers.have_all_replied
+        for answer in answers:
+            summary.error += answer.error
+            if answer.reply is None:
+                summary.missing.append(f"{answer.index} {answer.request.hotel} {answer.outcome}")
+            else:
+                summary.nights.append(answer.reply)
+    cx.reply_to(pages.context(Ticket[Summary]), summary)
+    cx.state.append(summary)
+
+
+@trips.on
+async def settle(event: Settle, cx: Cx[list[Summary]]) -> None:
+    note(cx.event_id, "sent" if cx.reply_to(event.ticket, event.nights) else "expired")
+
+
+@trips.on
+async def donate(event: Donate, cx: Cx[list[Summary]]) -> None:
+    cx.emit(Edit(room=event.room, shelf=event.shelf, action="put", year=1, title="gift"))
+
+
+@trips.on
+async def browse(request: Browse, cx: Cx[list[Summary]]) -> list[str]:
+    keys = [f"{key} {n}" async for key, n in cx.client.states(shelves, prefix=(request.room,))]
+    key = (request.room, request.shelf)
+    books = cx.client.map(shelves, key, BOOKS)
+    last = await cx.client.state_with_entries(shelves, key, BOOKS, reverse=True, limit=1)
+    return [
+        f"keys: {', '.join(keys)}",
+        f"count: {await books.len()}",
+        f"one: {note_of(await books.get((19, 'a')))}",
+        f"prefix: {listing(await books.range(prefix=19))}",
+        f"after: {listing(await books.range(after=(19, 'a')))}",
+        f"last of {last.state}: {listing(last.entries)}",
+    ]
+
+
 def cancel(client: tidings.Client) -> None:
     for id in ["reminder/kept", "reminder/unwanted"]:
         client.schedule(Done(key="reminder", text="later"), timedelta(hours=2), id=id)
@@ -363,5 +532,9 @@ elif NAME == "waiter":
         note("waiter", f"balance {account.balance}")
 elif NAME == "hog":
     tidings.run(hog)
+elif NAME == "asker":
+    tidings.run(trips)
+elif NAME == "asked":
+    tidings.run(hotels, shelves)
 else:
     tidings.run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited)

@@ -21,6 +21,8 @@ pub(crate) fn add_to(node: Node) -> Node {
         "canceller" => return node.task("canceller", Restart::Temporary, cancel),
         "waiter" => return node.task("waiter", Restart::Temporary, wait),
         "hog" => return node.service(|| Hog),
+        "asker" => return node.service(|| Trips),
+        "asked" => return node.service(|| Hotels).service(|| Shelves),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -512,6 +514,261 @@ impl Service for Limited {
         plan.limit(Limit::concurrency(2).per_second(20))
             .limit_per_key_prefix(':', Limit::concurrency(1))
             .on_any("calls", record::<Self>)
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "hotels", type = "stay.v1", key = hotel, reply = usize)]
+struct Stay {
+    hotel: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "trips", type = "settle.v1", key = key)]
+struct Settle {
+    key: String,
+    ticket: Ticket<usize>,
+    nights: usize,
+}
+
+struct Hotels;
+
+impl Service for Hotels {
+    const GROUP: &'static str = "hotels";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::stay)
+    }
+}
+
+impl Hotels {
+    async fn stay(&mut self, Stay { hotel }: Stay, cx: &mut Cx) -> Handled<Reply<usize>> {
+        let ticket: Ticket<usize> = match hotel.split('-').next().unwrap_or_default() {
+            "later" | "relayed" => cx.ticket_for(["trips"], 10.mins()),
+            "hasty" => cx.ticket_for(["trips"], 0.secs()),
+            "private" => cx.ticket(10.mins()),
+            "skipped" => return Err(Failure::skip("the hotel is unknown")),
+            "closed" => return Err(Failure::fatal("closed for the winter")),
+            _ => return Ok(Reply::Now(hotel.len())),
+        };
+        if hotel == "relayed" {
+            cx.emit(Settle { key: hotel, ticket, nights: 100 });
+        } else {
+            cx.emit(Done { key: hotel, text: ticket.to_string() });
+        }
+        Ok(Reply::Later(ticket))
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "shelves", type = "edit.v1", key = (room, shelf))]
+struct Edit {
+    room: String,
+    shelf: u32,
+    action: String,
+    year: u32,
+    title: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Book {
+    note: String,
+}
+
+/// A year and a title.
+type BookName = (u32, String);
+
+const BOOKS: Map<BookName, Book> = Map::new("books").version(2, upgrade_book);
+const OLD_BOOKS: Map<BookName, u32> = Map::new("books");
+
+fn upgrade_book(_: u32, json: &[u8]) -> Result<Book, Failure> {
+    let old: u32 = Json::decode(json)?;
+    Ok(Book { note: format!("old {old}") })
+}
+
+fn listing(books: &[(BookName, Book)]) -> String {
+    let lines = books.iter().map(|((year, title), book)| format!("{year} {title} {}", book.note));
+    lines.collect::<Vec<_>>().join(", ")
+}
+
+fn note_of(book: Option<Book>) -> String {
+    book.map_or_else(|| "none".to_owned(), |book| book.note)
+}
+
+struct Shelves;
+
+impl Service for Shelves {
+    const GROUP: &'static str = "shelves";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::edit)
+    }
+}
+
+impl Stateful for Shelves {
+    type State = u32;
+}
+
+impl Shelves {
+    async fn edit(&mut self, n_edits: &mut u32, edit: Edit, cx: &mut StateCx) -> Handled {
+        *n_edits += 1;
+        let name: BookName = (edit.year, edit.title);
+        let mut books = cx.map(BOOKS);
+        let mut old_books = cx.map(OLD_BOOKS);
+        match edit.action.as_str() {
+            "put" | "put_and_skip" => books.insert(&name, &Book { note: "new".to_owned() }),
+            "put_large" => books.insert(&name, &Book { note: "x".repeat(300_000) }),
+            "put_old" => old_books.insert(&name, &7),
+            "look_old" => drop(old_books.get(&name).await),
+            "take" => books.remove(&name),
+            "clear" => books.clear(),
+            "delete" => cx.delete_state(),
+            _ => {}
+        }
+        let n_books = books.len().await?;
+        let last = books.range(..).rev().limit(2).await?;
+        let edited = books.get(&name).await?;
+        note(cx.event_id(), &format!("{n_books}: {}", listing(&last)));
+        note(cx.event_id(), &note_of(edited));
+        if edit.action == "put_and_skip" {
+            return Err(Failure::skip("the book is lost"));
+        }
+        Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "trips", type = "journey.v1", key = key, reply = Summary)]
+struct Journey {
+    key: String,
+    hotels: Vec<String>,
+    timeout_ms: u64,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Summary {
+    nights: Vec<usize>,
+    missing: Vec<String>,
+    error: String,
+    n_pages: usize,
+    is_late: bool,
+    is_complete: bool,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "trips", type = "donate.v1", key = room)]
+struct Donate {
+    room: String,
+    shelf: u32,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "trips", type = "browse.v1", key = room, reply = Vec<String>)]
+struct Browse {
+    room: String,
+    shelf: u32,
+}
+
+struct Trips;
+
+impl Service for Trips {
+    const GROUP: &'static str = "trips";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let plan = plan.on(Self::journey).on(Self::answered).on(Self::settle);
+        plan.on(Self::donate).on(Self::browse)
+    }
+}
+
+impl Stateful for Trips {
+    type State = Vec<Summary>;
+}
+
+impl Trips {
+    async fn journey(
+        &mut self,
+        _: &mut Vec<Summary>,
+        journey: Journey,
+        cx: &mut StateCx,
+    ) -> Handled<Ticket<Summary>> {
+        let ticket = cx.ticket(10.mins());
+        let stays = journey.hotels.into_iter().map(|hotel| Stay { hotel });
+        cx.ask_all("hotels", stays, journey.timeout_ms.millis()).with_context(ticket);
+        Ok(ticket)
+    }
+
+    async fn answered(
+        &mut self,
+        summaries: &mut Vec<Summary>,
+        answers: Answers<Stay>,
+        cx: &mut StateCx,
+    ) -> Handled {
+        let is_complete = answers.have_all_replied().await?;
+        let mut summary = Summary { is_late: answers.is_late(), is_complete, ..Summary::default() };
+        let mut pages = answers.pages();
+        while let Some(page) = pages.next_page().await? {
+            summary.n_pages += 1;
+            for Answer { index, request, outcome, .. } in page {
+                let outcome = match outcome {
+                    Ok(nights) => {
+                        summary.nights.push(nights);
+                        continue;
+                    }
+                    Err(NoAnswer::DeadLetter(error)) => {
+                        summary.error = error;
+                        "dead_letter"
+                    }
+                    Err(NoAnswer::NoReply) => "no_reply",
+                    Err(NoAnswer::Timeout) => "timeout",
+                    Err(NoAnswer::Expired) => "expired",
+                    Err(_) => "other",
+                };
+                summary.missing.push(format!("{index} {} {outcome}", request.hotel));
+            }
+        }
+        let ticket: Ticket<Summary> = answers.context().await?;
+        cx.reply_to(ticket, summary.clone());
+        summaries.push(summary);
+        Ok(())
+    }
+
+    async fn settle(&mut self, _: &mut Vec<Summary>, settle: Settle, cx: &mut Cx) -> Handled {
+        let is_sent = cx.reply_to(settle.ticket, settle.nights) == ReplyStatus::Sent;
+        note(cx.event_id(), if is_sent { "sent" } else { "expired" });
+        Ok(())
+    }
+
+    async fn donate(&mut self, _: &mut Vec<Summary>, donate: Donate, cx: &mut Cx) -> Handled {
+        let Donate { room, shelf } = donate;
+        cx.emit(Edit { room, shelf, action: "put".to_owned(), year: 1, title: "gift".to_owned() });
+        Ok(())
+    }
+
+    async fn browse(
+        &mut self,
+        _: &mut Vec<Summary>,
+        browse: Browse,
+        cx: &mut Cx,
+    ) -> Handled<Vec<String>> {
+        let room = CompositeKey::new(browse.room);
+        let keys = cx.publisher().states::<Shelves>(room.clone().prefix()).await?;
+        let keys: Vec<_> =
+            keys.into_iter().map(|(key, n)| format!("{key} {}", n.unwrap_or_default())).collect();
+        let books = cx.publisher().key::<Shelves>(room.and(browse.shelf)).map(BOOKS);
+        let name: BookName = (19, "a".to_owned());
+        let n_books = books.len().await?;
+        let one = books.get(&name).await?;
+        let of_year = books.prefix(19_u32).await?;
+        let later = books.range(..).after(&name).await?;
+        let (n_edits, last) = books.range(..).rev().limit(1).with_state().await?;
+        Ok(vec![
+            format!("keys: {}", keys.join(", ")),
+            format!("count: {n_books}"),
+            format!("one: {}", note_of(one)),
+            format!("prefix: {}", listing(&of_year)),
+            format!("after: {}", listing(&later)),
+            format!("last of {}: {}", n_edits.unwrap_or_default(), listing(&last)),
+        ])
     }
 }
 

@@ -4,7 +4,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
-use super::{blame, handlers, hosts, operations, requests, scheduled, state, values};
+use super::{
+    asks, blame, handlers, hosts, maps, operations, requests, scheduled, state, tickets, values,
+};
 
 type Case = (&'static str, fn(&Deployment));
 
@@ -57,6 +59,23 @@ const TWO_PROCESSES: &[Case] = cases![
     state::a_caller_tells_replies_timeouts_and_dead_letters_apart,
 ];
 
+/// These cases share a node and the processes `asker` and `asked`.
+const ASKER_AND_ASKED: &[Case] = cases![
+    tickets::another_service_answers_a_ticket_once,
+    tickets::the_ticket_of_a_plain_event_is_void,
+    tickets::an_expired_ticket_gets_no_reply,
+    tickets::a_changed_ticket_and_a_foreign_ticket_give_no_right,
+    asks::each_request_has_its_outcome_in_one_event,
+    asks::an_ask_without_requests_ends_at_once,
+    asks::an_answer_after_the_timeout_comes_as_a_late_one,
+    maps::a_handler_sees_the_writes_of_its_batch,
+    maps::an_entry_or_a_name_above_its_limit_changes_nothing,
+    maps::an_older_entry_is_upgraded_and_a_newer_one_makes_its_key_wait,
+    maps::a_client_reads_the_entries_of_keys_with_several_fields,
+];
+
+const LARGE_ASKS: &[Case] = cases![asks::a_large_ask_is_read_in_pages,];
+
 pub(super) fn cases_of_one_process(language: Language) {
     let deployment = Deployment::on_one_node(language);
     handlers::publish_before_the_first_start(&deployment);
@@ -68,6 +87,22 @@ pub(super) fn cases_of_two_processes(language: Language) {
     let deployment = Deployment::on_one_node(language);
     let _processes = deployment.start(["blue", "green"]);
     run_all(&deployment, TWO_PROCESSES);
+}
+
+/// The asker has this language, and the asked services have the next one. So each language plays both parts.
+pub(super) fn cases_of_two_languages(language: Language) {
+    let mut deployment = Deployment::on_one_node(language.next());
+    let _asked = deployment.start(["asked"]);
+    deployment.switch_to(language);
+    let _asker = deployment.start(["asker"]);
+    println!("`asker` is in {language:?}, and `asked` in {:?}", language.next());
+    run_all(&deployment, ASKER_AND_ASKED);
+}
+
+pub(super) fn cases_of_an_asker_in_its_own_language(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    let _processes = deployment.start(["asked", "asker"]);
+    run_all(&deployment, &[ASKER_AND_ASKED, LARGE_ASKS].concat());
 }
 
 /// Goes on after a failure, and names all cases that have failed.

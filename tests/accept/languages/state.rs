@@ -10,17 +10,6 @@ fn change(key: &str, action: &str) -> Value {
     json!({"type": "change.v1", "id": id, "key": key, "data": {"key": key, "action": action}})
 }
 
-fn ask_within(it: &Deployment, request: &Value, wait_ms: u64) -> Value {
-    it.post(&format!("/v1/topics/accounts/events?reply_from=accounts&wait_ms={wait_ms}"), request)
-}
-
-fn ask(it: &Deployment, request: &Value) -> Value {
-    eventually(PATIENCE, || match ask_within(it, request, 5_000) {
-        answer if answer["outcome"] == "pending" => Err(answer),
-        answer => Ok(answer),
-    })
-}
-
 /// The handlers change the state before they skip or fail.
 pub(super) fn only_successes_change_the_state(it: &Deployment) {
     let [first, overdraft, last] = [5, -100, 2].map(|n| deposit(&format!("ann{n}"), "ann", n));
@@ -74,12 +63,12 @@ pub(super) fn state_can_be_deleted_or_expire(it: &Deployment) {
 }
 
 pub(super) fn a_repeated_request_gets_the_same_reply(it: &Deployment) {
-    let reply = |id| ask(it, &deposit(id, "dan", 5))["reply"]["balance"].clone();
+    let reply = |id| it.ask("accounts", &deposit(id, "dan", 5))["reply"]["balance"].clone();
     assert_eq!(["dan-1", "dan-2", "dan-1"].map(reply), [5, 10, 5]);
     assert_eq!(it.steps("dan-1"), ["start 1", "end"]);
-    assert_eq!(ask(it, &change("dan", "cancel_fee"))["outcome"], "no_reply");
+    assert_eq!(it.ask("accounts", &change("dan", "cancel_fee"))["outcome"], "no_reply");
     for _ in 0..2 {
-        let answer = ask(it, &deposit("dan-3", "dan", -100));
+        let answer = it.ask("accounts", &deposit("dan-3", "dan", -100));
         assert_eq!(answer["outcome"], "dead_letter");
         assert_contains(answer["error"].as_str().unwrap(), "the account is overdrawn");
     }
@@ -88,10 +77,10 @@ pub(super) fn a_repeated_request_gets_the_same_reply(it: &Deployment) {
 pub(super) fn a_request_that_times_out_is_still_handled(it: &Deployment) {
     let hold = it.hold("eve");
     let request = deposit("eve", "eve", 5);
-    assert_eq!(ask_within(it, &request, 50)["outcome"], "pending");
+    assert_eq!(it.ask_within("accounts", &request, 50)["outcome"], "pending");
     drop(hold);
     it.wait_until_settled("accounts");
-    assert_eq!(ask(it, &request)["reply"], json!({"balance": 5}));
+    assert_eq!(it.ask("accounts", &request)["reply"], json!({"balance": 5}));
     assert_eq!(it.steps("eve"), ["start 1", "end"]);
 }
 

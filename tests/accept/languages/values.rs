@@ -23,7 +23,7 @@ fn state_of(it: &Deployment, key: &str) -> Value {
 
 /// Waits until the only group of an event has it in this state, and returns its history there.
 #[track_caller]
-fn wait_until_event_is(it: &Deployment, id: &str, state: &str) -> Value {
+pub(super) fn wait_until_event_is(it: &Deployment, id: &str, state: &str) -> Value {
     eventually(PATIENCE, || {
         let history = it.get(&format!("/v1/events/{id}"))["groups"][0].take();
         if history["state"] == state { Ok(history) } else { Err(history.to_string()) }
@@ -31,7 +31,7 @@ fn wait_until_event_is(it: &Deployment, id: &str, state: &str) -> Value {
 }
 
 #[track_caller]
-fn first_error(it: &Deployment, id: &str) -> String {
+pub(super) fn first_error(it: &Deployment, id: &str) -> String {
     eventually(PATIENCE, || {
         let history = it.get(&format!("/v1/events/{id}"));
         let message = history["groups"][0]["attempt_history"][0]["message"].as_str();

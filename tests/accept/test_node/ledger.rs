@@ -55,6 +55,21 @@ struct Booked {
     name: String,
 }
 
+/// Its handler books its ticket, and replies later.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "entries", type = "deferred.v1", key = name, reply = String)]
+struct Deferred {
+    name: String,
+}
+
+/// Its handler answers the ticket with the name.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "entries", type = "cleared.v1", key = name)]
+struct Cleared {
+    name: String,
+    ticket: Ticket<String>,
+}
+
 /// It has one attempt, so each failure that counts makes a dead letter.
 #[derive(Clone)]
 struct Ledger(Postgres);
@@ -66,6 +81,8 @@ impl Service for Ledger {
         let once = || Retry::exponential(1.millis()..=1.millis()).attempts(1);
         plan.on(Self::entry.retry(once()).timeout(10.mins()))
             .on(Self::hurried.retry(once()).timeout(1.secs()))
+            .on(Self::deferred.retry(once()).timeout(10.mins()))
+            .on(Self::cleared.retry(once()).timeout(10.mins()))
             .on_dead_letter(Self::given_up)
             .on_dead_letter(Self::hurried_given_up)
     }
@@ -90,6 +107,19 @@ impl Ledger {
             _ => result.fatal()?,
         }
         Ok(name)
+    }
+
+    async fn deferred(&mut self, _: Deferred, cx: &mut DbCx) -> Handled<Ticket<String>> {
+        let ticket: Ticket<String> = cx.ticket(1.hours());
+        let text = ticket.to_string();
+        cx.db().execute(BOOK, &[&"ticket", &text]).await?;
+        Ok(ticket)
+    }
+
+    async fn cleared(&mut self, Cleared { name, ticket }: Cleared, cx: &mut DbCx) -> Handled {
+        cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
+        cx.reply_to(ticket, name);
+        Ok(())
     }
 
     async fn hurried(&mut self, Hurried(entry): Hurried, cx: &mut DbCx) -> Handled {

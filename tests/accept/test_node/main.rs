@@ -104,7 +104,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "ledger" => ledger::add_to(node)?,
         "marks" => marks::add_to(node)?,
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
-        "trips" => node.service(|| trips::Trips).service(|| trips::Hotels),
+        "trips" => node.service(|| trips::Trips).service(|| trips::Hotels).bridges()?,
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),
