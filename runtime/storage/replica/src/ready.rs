@@ -38,7 +38,6 @@ use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
 use crate::message_check::Heartbeat;
 use crate::options::{LAST_LOG_BYTES, ReplicaOptions, TimeoutProfile};
-use crate::ready::commit_notice::CommitNotice;
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::send_window::SendWindow;
 use crate::storage::{ConsensusState, RaftStorage};
@@ -113,6 +112,13 @@ pub(crate) struct ReadyWork {
     /// The last entry of the snapshot that has replaced the log, if there is one.
     pub(crate) restored: Option<EntryId>,
     pub(crate) committed: Vec<Entry>,
+}
+
+/// A [commit notice](commit_notice) that is not sent yet.
+#[derive(Clone, Copy)]
+struct CommitNotice {
+    due_at: Duration,
+    is_urgent: bool,
 }
 
 impl Consensus {

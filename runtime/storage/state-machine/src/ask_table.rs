@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_ASKS_BYTES_MAX;
+use tidings_types::offset::LogIndex;
 
 use crate::agenda::Agenda;
 use crate::chunked_map::ChunkedMap;
-use crate::complete_asks::CompleteAsks;
 use crate::kept_ask::KeptAsk;
 use crate::request_table::AskId;
 use crate::tally::Tally;
@@ -59,6 +59,24 @@ impl Indexed {
             n_bytes: ask.n_bytes(),
             stored_bytes: ask.stored_bytes,
         }
+    }
+}
+
+/// The totals of the complete asks of one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CompleteAsks {
+    /// The timer topic of the group.
+    pub(crate) topic: TopicId,
+    pub(crate) n_asks: u64,
+    pub(crate) n_bytes: u64,
+    /// The last entry that has removed or replaced a row.
+    pub(crate) changed_at: LogIndex,
+}
+
+impl CompleteAsks {
+    /// Notes that the entry `index` deletes all of them.
+    pub(crate) const fn clear(&mut self, index: LogIndex) {
+        *self = Self { topic: self.topic, n_asks: 0, n_bytes: 0, changed_at: index };
     }
 }
 

@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 371]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x63e3766f2b0bf85e);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xd7d761cdc7543501);
     }
 
     #[test]

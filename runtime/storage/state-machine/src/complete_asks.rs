@@ -1,10 +1,11 @@
-//! The asks of which each answer is in an event. They are only [rows](tidings_types::layout::complete_ask), and the state
-//! has their totals. So their number needs no limit, and memory returns without a handler of the asking group.
+//! The asks of which each answer is in an event.
+//!
+//! They are only [rows](tidings_types::layout::complete_ask), and the state has their totals. So their number needs no
+//! limit, and memory returns without a handler of the asking group.
 //!
 //! The state machine cannot read rows. So, as for [dead letters](crate::dead_letters), a command describes the asks
 //! that it discards, and is refused if any complete ask of the group was changed after its proposer has read them.
 
-use serde::{Deserialize, Serialize};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::ask_rows::rows_of;
@@ -17,24 +18,6 @@ use tidings_types::store::{StoreWrite, Table};
 use crate::kept_ask::{Item, KeptAsk, erase_request_rows};
 use crate::request_table::AskId;
 use crate::state::StateMachine;
-
-/// The totals of the complete asks of one group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CompleteAsks {
-    /// The timer topic of the group.
-    topic: TopicId,
-    pub(crate) n_asks: u64,
-    pub(crate) n_bytes: u64,
-    /// The last entry that has removed or replaced a row.
-    changed_at: LogIndex,
-}
-
-impl CompleteAsks {
-    /// Notes that the entry `index` deletes all of them.
-    pub(crate) const fn clear(&mut self, index: LogIndex) {
-        *self = Self { topic: self.topic, n_asks: 0, n_bytes: 0, changed_at: index };
-    }
-}
 
 impl StateMachine {
     /// The groups that have complete asks.

@@ -1,5 +1,6 @@
-//! The stateful group asks the second group, and both answer tickets. This module has their handlers, and the input of
-//! the [model](Asks).
+//! The stateful group asks the second group, and both answer tickets.
+//!
+//! This module has their handlers, and the input of the [model](Asks).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

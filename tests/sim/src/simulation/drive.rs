@@ -21,7 +21,7 @@ const ENTRIES_BYTES: usize = 32 * 1024;
 const PART_BYTES: usize = 1_000;
 /// Bytes per page of rows, so that a small store takes many pages.
 const ROWS_BYTES: usize = 512;
-/// The time for which an entry gathers sections. It stands for the inputs in the mailbox of a busy node.
+/// The time for which an entry gathers sections. It stands for the inputs that wait at a busy node.
 const GATHERING_US: u64 = 50;
 /// The average number of steps between two postponements of delivery.
 const STEPS_PER_PAUSE: u64 = 60;

@@ -455,7 +455,7 @@ impl GroupProblems<'_> {
              for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
              itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \
              give up these events with `tidings group dead-letter` and redrive them later, or let the asked group \
-             skip the requests with `tidings group seek`, which answers them with no reply.",
+             skip the requests with a seek, which answers them with no reply; see `tidings group seek --help`.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),

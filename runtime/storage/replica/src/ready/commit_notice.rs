@@ -12,17 +12,10 @@ use std::time::Duration;
 use raft::eraftpb::Entry;
 use tidings_types::layout::entry::{EntryData, SectionKind};
 
-use crate::ready::Consensus;
+use crate::ready::{CommitNotice, Consensus};
 
 /// The longest time for which a notice waits for the next entry.
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(5);
-
-/// A notice that is not sent yet.
-#[derive(Clone, Copy)]
-pub(super) struct CommitNotice {
-    due_at: Duration,
-    is_urgent: bool,
-}
 
 impl Consensus {
     /// Sends or schedules the notice of these newly committed entries.
