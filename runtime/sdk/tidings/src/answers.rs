@@ -57,8 +57,8 @@ use crate::publish::Request;
 /// These errors end the call, even if the handler ignores them:
 /// - The store cannot be read. The event is retried without using an attempt.
 /// - The ask has a request whose type `T` lacks, because another release has asked. The attempt fails.
-/// - The ask no longer exists, or a request does not fit its type. The event becomes a dead letter, or
-///   [pauses its key](crate::handler::HandlerExt::on_max_attempts).
+/// - The ask no longer exists, a request does not fit its type, or the handler reads a type that `T` lacks. The event
+///   becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts).
 ///
 /// A context that does not fit its type has the last effect only if the handler returns the error.
 pub struct Answers<T> {
@@ -167,7 +167,11 @@ impl<T> Answers<T> {
     pub async fn context<C: DeserializeOwned>(&self) -> Handled<C> {
         let json: &[u8] = &self.first_page().await?.context;
         Json::decode(if json.is_empty() { b"null".as_slice() } else { json }).map_err(|error| {
-            let reason = if json.is_empty() { "the ask has none" } else { error.reason.as_str() };
+            let reason = if json.is_empty() {
+                "the ask has none; attach one with `with_context`"
+            } else {
+                error.reason.as_str()
+            };
             Failure::unstorable(format!("the context of the ask cannot be decoded: {reason}"))
         })
     }
@@ -296,11 +300,19 @@ impl<T, R: Request> Pages<'_, T, R> {
     /// # Errors
     /// See [`Answers`].
     pub async fn next_page(&mut self) -> Handled<Option<Vec<Answer<R>>>> {
+        let reader = self.answers.reader();
+        if !(reader.has_type)(R::TYPE) {
+            let reason = format!(
+                "the handler reads the answers to {}, but its `Answers` lacks that type",
+                R::TYPE
+            );
+            return Err(reader.fail(Failure::unstorable(reason)));
+        }
         while let Some(from) = self.next {
             let page = self.answers.page(from).await?;
             let typed = page.items.into_iter().filter_map(|item| decode::<R>(item).transpose());
             let answers = typed.collect::<Handled<Vec<_>>>();
-            let answers = answers.map_err(|failure| self.answers.reader().fail(failure))?;
+            let answers = answers.map_err(|failure| reader.fail(failure))?;
             self.next = page.next;
             if !answers.is_empty() {
                 return Ok(Some(answers));

@@ -24,6 +24,14 @@ pub trait HasState {}
 pub trait CanAsk {}
 
 #[diagnostic::on_unimplemented(
+    message = "a plain `Cx` has no maps, because a map belongs to a key with a state",
+    label = "this needs `cx: &mut StateCx`",
+    note = "write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`",
+    note = "a service that keeps only maps has `type State = ();`"
+)]
+pub trait HasMaps {}
+
+#[diagnostic::on_unimplemented(
     message = "a plain `Cx` has no database",
     label = "this needs `cx: &mut DbCx`",
     note = "take `cx: &mut DbCx`, and implement `Transactional`; both need the feature `postgres` of tidings"
@@ -76,9 +84,9 @@ impl Cx {
 
     pub fn map<K, V>(&self, _map: Map<K, V>) -> MapHandle<K, V>
     where
-        for<'a> &'a Self: HasState,
+        for<'a> &'a Self: HasMaps,
     {
-        unreachable!("nothing implements `HasState`")
+        unreachable!("nothing implements `HasMaps`")
     }
 
     /// It has the result of the real method if it can, so that the use of that result is no second error.

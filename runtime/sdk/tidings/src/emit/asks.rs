@@ -1,5 +1,6 @@
 //! The asks of a handler call, and the reads of the answers that it has got.
 
+use std::any::type_name;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -31,7 +32,10 @@ impl Emitted {
     ) {
         self.try_asking(R::TYPE, |emitted| {
             if context.handler_of_answers(R::TYPE).is_none() {
-                return Err("the plan has no handler that takes its `Answers`".to_owned());
+                let request = type_name::<R>();
+                return Err(format!(
+                    "the plan has no handler for the answers; add a method that takes `Answers<{request}>` with `plan.on`"
+                ));
             }
             emitted.conversation().first_type = R::TYPE;
             let mut asks = std::mem::take(&mut emitted.conversation().asks);

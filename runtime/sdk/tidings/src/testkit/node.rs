@@ -232,9 +232,21 @@ impl TestNode {
     /// Publishes a request, and waits in virtual time for the reply of `group`.
     ///
     /// # Panics
-    /// After any error of [`Publisher::ask`], with a timeout of an hour. To test an error, call that method.
+    /// After any error of [`Publisher::ask`], with a timeout of an hour. The message also has the problems that
+    /// `tidings status` would show. To test an error, call that method.
     pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
-        self.caller.ask(group, request).await
+        let error = match self.publisher().ask(group, &request, self.caller.timeout).await {
+            Ok(reply) => return reply,
+            Err(error) => error,
+        };
+        // The cause often lies in a later step of a process, of which the error knows nothing.
+        let problems = self.admin.status().await.map(|status| status.problems).unwrap_or_default();
+        let mut lines = vec![error.to_string()];
+        for problem in problems {
+            lines.push(format!("{}: {}", problem.title, problem.detail));
+            lines.extend(problem.error);
+        }
+        panic!("{}", lines.join("\n"))
     }
 
     /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.

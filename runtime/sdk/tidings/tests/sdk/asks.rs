@@ -82,6 +82,8 @@ enum Script {
     AlsoWeigh,
     ManyGroups,
     LargeContext,
+    /// The handler of the answers reads a type that it does not take.
+    ReadWeigh,
 }
 
 #[derive(Serialize, Deserialize, Debug, PartialEq)]
@@ -147,6 +149,9 @@ impl Orders {
         let Context { ticket, script } = answers.context().await?;
         if script == Script::Fatal && lines.is_empty() {
             return Err(Failure::fatal("as told"));
+        }
+        if script == Script::ReadWeigh {
+            answers.of::<Weigh>().await?;
         }
         let when = if answers.is_late() { "late" } else { "on time" };
         let summary = summarize(&answers).await?;
@@ -282,11 +287,26 @@ async fn a_reaction_reads_the_answers_that_its_handler_has_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reading_a_type_that_the_handler_does_not_take_is_an_error() {
+    let node = start().await;
+    let summary = node.ask("orders", place(&["tea"], Script::ReadWeigh)).await;
+    let reason =
+        "the handler reads the answers to stock.weigh.v1, but its `Answers` lacks that type";
+    assert_eq!(summary.others, [reason]);
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "1 dead letter")]
+async fn a_test_that_gets_no_reply_learns_the_problems_of_its_node() {
+    start().await.ask("orders", place(&["tea"], Script::ChosenId)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
     let node = start().await;
     for (script, expected) in [
         (Script::ChosenId, "cannot have a chosen id"),
-        (Script::WithoutHandler, "stock.weigh.v1: the plan has no handler"),
+        (Script::WithoutHandler, "Weigh>` with `plan.on`"),
         (Script::AlsoWeigh, "stock.weigh.v1: the ask also has stock.reserve.v1"),
         (Script::ManyGroups, "a ticket names 9 groups; the limit is 8"),
         (Script::LargeContext, "context of 70002 bytes exceeds 65536 bytes"),

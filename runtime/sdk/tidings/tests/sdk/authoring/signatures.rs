@@ -216,6 +216,8 @@ fn timers_and_state_need_a_handler_with_state() {
         Case { body, ..PLAIN }
             .fails_with(&["has no timers and no state", "this needs `cx: &mut StateCx`"]);
     }
+    Case { body: r#"cx.map(Map::<u64, u64>::new("open"));"#, ..PLAIN }
+        .fails_with(&["has no maps", "this needs `cx: &mut StateCx`"]);
     Case { traits: STATEFUL, arguments: "_: Placed, _: &mut StateCx", ..PLAIN }
         .fails_with(&["no state cannot take", "state: &mut State"]);
     Case { traits: STATEFUL, arguments: "_: Timer, _: &mut Cx", ..PLAIN }
