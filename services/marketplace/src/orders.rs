@@ -73,20 +73,22 @@ impl Orders {
         answers: Answers<Reserve>,
         cx: &mut StateCx,
     ) -> Handled {
+        if answers.is_late() {
+            order.give_back(answers.all().await?, cx);
+            return Ok(());
+        }
         let mut reserved = Vec::new();
-        for Answer { index, request: Reserve { sku, units }, outcome, .. } in answers.all().await? {
-            match outcome {
-                Ok(true) if answers.is_late() => {
-                    order.given_back.push(sku.clone());
-                    cx.emit(ReservationEnded { sku, units, is_sold: false });
-                }
-                Ok(true) => reserved.extend(order.lines.get(index).cloned()),
-                Err(NoAnswer::Timeout) => order.timed_out.push(sku),
+        for answer in answers.all().await? {
+            match answer.outcome {
+                Ok(true) => reserved.extend(order.lines.get(answer.index).cloned()),
+                Err(NoAnswer::Timeout) => order.timed_out.push(answer.request.sku),
                 Ok(false) | Err(_) => {}
             }
         }
-        if !answers.is_late() {
-            order.lines = reserved;
+        order.lines = reserved;
+        if order.lines.is_empty() {
+            order.enter(Status::Refused, cx);
+        } else {
             order.invoice(answers.key(), cx);
         }
         Ok(())
@@ -114,10 +116,18 @@ impl Orders {
 }
 
 impl Order {
-    fn invoice(&mut self, id: &str, cx: &mut Cx) {
-        if self.lines.is_empty() {
-            return self.enter(Status::Refused, cx);
+    /// Frees the units that the stock has reserved after the order has gone on without them.
+    fn give_back(&mut self, late_answers: Vec<Answer<Reserve>>, cx: &mut Cx) {
+        for answer in late_answers {
+            if answer.outcome == Ok(true) {
+                let Reserve { sku, units } = answer.request;
+                self.given_back.push(sku.clone());
+                cx.emit(ReservationEnded { sku, units, is_sold: false });
+            }
         }
+    }
+
+    fn invoice(&mut self, id: &str, cx: &mut Cx) {
         let status = Status::Invoiced;
         for (seller, lines) in by_seller(&self.lines) {
             cx.emit(SellerOrderChanged { seller, order: id.to_owned(), status, lines });
@@ -131,6 +141,7 @@ impl Order {
         self.enter(status, cx);
     }
 
+    /// Records a status, and answers the checkout if the customer waits for that status.
     fn enter(&mut self, status: Status, cx: &mut Cx) {
         self.history.push(status);
         if matches!(status, Status::Refused | Status::PaymentFailed | Status::Shipped) {

@@ -16,6 +16,7 @@ use crate::events::{
 pub struct Payment {
     pub cents: u64,
     pub is_paid: bool,
+    /// It is always 1. The driver checks that, to find an invoice that was handled twice.
     pub n_invoices: u32,
 }
 
@@ -47,30 +48,10 @@ impl Payments {
     ) -> Handled {
         let is_paid = self.call_bank("authorize", cx.event_id(), &invoice).await.unavailable()?
             && self.call_bank("capture", cx.event_id(), &invoice).await.unavailable()?;
-        let InvoiceIssued { order, customer, lines, .. } = invoice;
-        payment.cents = total_cents(&lines);
+        payment.cents = total_cents(&invoice.lines);
         payment.is_paid = is_paid;
         payment.n_invoices += 1;
-
-        // Each key that the payment concerns gets its own event. All of them are stored in one commit.
-        for line in &lines {
-            cx.emit(ReservationEnded {
-                sku: line.sku.clone(),
-                units: line.units,
-                is_sold: is_paid,
-            });
-        }
-        for (seller, lines) in by_seller(&lines) {
-            let order = order.clone();
-            if is_paid {
-                cx.emit(SellerOrderChanged { seller, order, status: Status::Paid, lines });
-            } else {
-                let cents = total_cents(&lines);
-                cx.emit(SellerOrderClosed { seller, order, cents, is_delivered: false });
-            }
-        }
-        cx.emit(CustomerCharged { customer, is_paid });
-        cx.emit(PaymentEnded { order, customer, lines, is_paid });
+        announce(invoice, is_paid, cx);
         Ok(())
     }
 
@@ -85,4 +66,23 @@ impl Payments {
         let answer = BufReader::new(stream).lines().next_line().await?;
         Ok(answer.ok_or(io::ErrorKind::UnexpectedEof)? == "yes")
     }
+}
+
+/// Emits one event for each key that a payment concerns. All of them are stored in one commit.
+fn announce(invoice: InvoiceIssued, is_paid: bool, cx: &mut Cx) {
+    let InvoiceIssued { order, customer, lines, .. } = invoice;
+    for line in &lines {
+        cx.emit(ReservationEnded { sku: line.sku.clone(), units: line.units, is_sold: is_paid });
+    }
+    for (seller, lines) in by_seller(&lines) {
+        let order = order.clone();
+        if is_paid {
+            cx.emit(SellerOrderChanged { seller, order, status: Status::Paid, lines });
+        } else {
+            let cents = total_cents(&lines);
+            cx.emit(SellerOrderClosed { seller, order, cents, is_delivered: false });
+        }
+    }
+    cx.emit(CustomerCharged { customer, is_paid });
+    cx.emit(PaymentEnded { order, customer, lines, is_paid });
 }

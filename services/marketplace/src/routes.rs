@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::Duration;
 
 use tidings::axum::extract::{Path, Query, State};
 use tidings::axum::http::StatusCode;
@@ -19,6 +20,7 @@ use crate::products::Products;
 use crate::sellers::{OPEN, OpenOrder, Sellers, Totals};
 
 const PAGE_ORDERS: usize = 100;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Response<T> = Result<Json<T>, (StatusCode, String)>;
 
@@ -63,21 +65,16 @@ async fn ask<S: Service, R: Request>(
     Path(id): Path<String>,
     Json(request): Json<R>,
 ) -> Response<R::Reply> {
-    match publisher.ask(S::GROUP, &request.with_id(id), 20.secs()).await {
-        Ok(reply) => Ok(Json(reply)),
-        // The request is stored, and a repeat waits for the same reply.
-        Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
-        Err(error) => Err(unavailable(error)),
-    }
+    respond(publisher.ask(S::GROUP, &request.with_id(id), REPLY_TIMEOUT).await)
 }
 
 /// The receipt comes from another service than the one that is asked, and the route need not know that.
 async fn check_out(
-    publisher: State<Publisher>,
-    request: Json<CheckoutRequested>,
+    State(publisher): State<Publisher>,
+    Json(request): Json<CheckoutRequested>,
 ) -> Response<Receipt> {
-    let id = Path(request.order.clone());
-    ask::<Carts, _>(publisher, id, request).await
+    let id = request.order.clone();
+    respond(publisher.ask(Carts::GROUP, &request.with_id(id), REPLY_TIMEOUT).await)
 }
 
 /// The totals of a seller and a page of its open orders, as they were at one moment.
@@ -89,6 +86,15 @@ async fn dashboard(
     let page = publisher.key::<Sellers>(seller).map(OPEN).range(..).after(after).limit(PAGE_ORDERS);
     let (totals, open) = page.with_state().await.map_err(unavailable)?;
     Ok(Json(Dashboard { totals: totals.unwrap_or_default(), open: open.into_iter().collect() }))
+}
+
+fn respond<T>(asked: Result<T, AskError>) -> Response<T> {
+    match asked {
+        Ok(reply) => Ok(Json(reply)),
+        // The request is stored, and a repeat waits for the same reply.
+        Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
+        Err(error) => Err(unavailable(error)),
+    }
 }
 
 fn unavailable(error: impl Display) -> (StatusCode, String) {
