@@ -116,13 +116,12 @@ async def test_a_ticket_in_a_state_expires_for_both_sides(tidings_node: StartNod
         ticket: Ticket[Receipt] | None = None
         is_answered: bool | None = None
 
-    carts, has_ticket = Service("carts", state=Cart), asyncio.Event()
+    carts = Service("carts", state=Cart)
 
     @carts.on
     async def wait(request: Checkout, cx: Cx[Cart]) -> Ticket[Receipt]:
         cx.state.ticket = cx.ticket(request, within=60)
         cx.set_timer("answer", 120)
-        has_ticket.set()
         return cx.state.ticket
 
     @carts.timer("answer")
@@ -132,9 +131,42 @@ async def test_a_ticket_in_a_state_expires_for_both_sides(tidings_node: StartNod
 
     node = await tidings_node(carts)
     asking = asyncio.create_task(node.ask(carts, Checkout(cart="a"), timeout=60))
-    await asyncio.wait_for(has_ticket.wait(), 60)
     await node.advance(minutes=3)
     with pytest.raises(tidings.AskExpired):
         await asking
     cart = await node.state(carts, "a")
     assert cart and cart.is_answered is False
+
+
+async def test_a_forgotten_ticket_is_a_dead_letter(tidings_node: StartNode) -> None:
+    carts, batches = Service("carts"), Service("batches")
+
+    @carts.on
+    async def forget(request: Checkout, cx: Cx) -> None:
+        cx.ticket(request, within=60)
+
+    @batches.on
+    async def forget_all(batch: Batch[Checkout]) -> None:
+        for item in batch:
+            item.ticket(item.event, within=60)
+
+    node = await tidings_node(carts, batches)
+    for service in (carts, batches):
+        with pytest.raises(tidings.DeadLettered, match="has taken a ticket"):
+            await node.ask(service, Checkout(cart="a"))
+
+
+async def test_a_timeout_in_a_test_names_the_group_without_a_right(tidings_node: StartNode) -> None:
+    carts, strangers = Service("carts"), Service("strangers")
+    carts.on(checkout)
+
+    @strangers.on
+    async def placed(order: Placed, cx: Cx) -> None:
+        cx.reply_to(order.ticket, Receipt(cents=1))
+
+    node = await tidings_node(carts, strangers)
+    asking = asyncio.create_task(node.ask(carts, Checkout(cart="a"), id="1"))
+    await node.wait_until_settled()
+    with pytest.raises(tidings.AskTimeout, match="strangers: 1 event retrying"):
+        await node.ask(carts, Checkout(cart="a"), id="1", timeout=0.2)
+    asking.cancel()

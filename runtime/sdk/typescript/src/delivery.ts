@@ -160,7 +160,14 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** Only a ticket that this call has made defers the reply, so any other string is an ordinary reply. */
   reply(value: unknown): void {
     const schema = this.#call.replySchema;
-    if (!schema || value === undefined || !this.event.wants_reply) return;
+    if (!schema || !this.event.wants_reply) return;
+    if (value === undefined) {
+      const hasReply = this.effects.reply !== undefined || this.effects.reply_later !== undefined;
+      if (!this.deferrals || hasReply) return;
+      throw new Unstorable(
+        "the handler has taken a ticket, but its caller would get no reply; return the ticket, or a reply",
+      );
+    }
     const effects = this.#openEffects();
     const deferral = typeof value === "string" && this.deferrals?.get(value);
     if (deferral) {

@@ -38,6 +38,30 @@ test("another service replies to a ticket, until it expires", async () => {
   assert.deepEqual(statuses, ["sent", "expired"]);
 });
 
+test("a forgotten ticket is a dead letter", async () => {
+  const Own = Add.in("forgotten");
+  // @ts-expect-error: only JavaScript can omit the reply.
+  const forgetful = service("forgetful").on(Own, (_, cx) => void cx.ticket("1h"));
+  await node.start(forgetful);
+  await assert.rejects(node.ask(forgetful, Own, { key: "a", by: 1 }), /has taken a ticket, but/);
+});
+
+test("the clock waits for a running ask, and a timeout names the failing group", async () => {
+  const Own = Add.in("unanswered");
+  const silent = service("silent").on(Own, ({ by }, cx) => {
+    if (by < 0) throw new RetryIn("1d", "the bank is closed");
+    return cx.ticket("1m");
+  });
+  await node.start(silent);
+  const expiring = node.ask(silent, Own, { key: "a", by: 1 });
+  await Promise.all([assert.rejects(expiring, { outcome: "expired" }), node.advance("2m")]);
+
+  const ask = () => node.ask(silent, Own, { key: "b", by: -1 }, { id: "closed", timeout: 100 });
+  await assert.rejects(ask(), { outcome: "pending" });
+  await node.settle();
+  await assert.rejects(ask(), /silent: .*the bank is closed/);
+});
+
 test("answers come as one event, and an answer after the timeout as a late one", async () => {
   const [Own, Start] = [
     Add.in("asked"),

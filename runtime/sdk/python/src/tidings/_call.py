@@ -31,6 +31,7 @@ from .supervision import is_cancelling
 log = logging.getLogger("tidings")
 
 _RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
+_FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no reply"
 
 _Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
@@ -88,6 +89,8 @@ class Caller:
             if failure := _outcome_of_failed_read(cx):
                 return failure
             cx._set_reply(event, reply)
+            if cx._is_ticket_forgotten():
+                raise Unstorable(f"{_FORGOTTEN_TICKET}; return the ticket, or a reply")
             if state_type:
                 _store_state(state_type, before, cx)
             return cx._ack
@@ -119,6 +122,9 @@ class Caller:
                 return outcome_of(item._failure, item._delivery, scope)
             if failure:
                 return replace(failure, topic=item.topic, offset=item.offset)
+            if item._is_ticket_forgotten():
+                error = Unstorable(f"{_FORGOTTEN_TICKET}; give it to `item.reply`")
+                return outcome_of(error, item._delivery, scope)
             return item._ack
 
         return [outcome_of_item(item) if isinstance(item, Item) else item for item in decoded]

@@ -80,10 +80,16 @@ def types_of_handler(
     if request_type:
         if types := answered.get(declaration_of(request_type).type):
             return types
-        raise Unstorable(f"{group} has no handler of Answers[{request_type.__name__}]")
+        raise Unstorable(
+            f"{group} has no handler of Answers[{request_type.__name__}]; add a handler whose "
+            f"first parameter is `answers: tidings.Answers[{request_type.__name__}]`"
+        )
     handlers = set(answered.values())
     if not handlers:
-        raise Unstorable(f"{group} has no handler of Answers")
+        raise Unstorable(
+            f"{group} has no handler of Answers; add a handler whose first parameter is "
+            "`answers: tidings.Answers[...]`, with the type of the requests"
+        )
     if len(handlers) > 1:
         # Looking at the first request would hide this mistake until a list is empty.
         raise Unstorable(

@@ -400,6 +400,11 @@ class Cx(Generic[State, Db]):
             with suppress(Unstorable):
                 ack.reply = _encode_reply(reply_type, None)
 
+    def _is_ticket_forgotten(self) -> bool:
+        """Whether the call has taken a ticket for a caller, and left neither it nor a reply."""
+        has_reply = self._ack.reply is not None or self._ack.reply_later is not None
+        return bool(self._tickets) and self._delivery.wants_reply and not has_reply
+
     def _note_requests(self, ask: Ask, group: str, requests: list[Request[Any]]) -> None:
         self._open_ack()
         self._scope.emitted_types.update(map(type, requests))

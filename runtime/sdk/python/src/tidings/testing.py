@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from time import monotonic
 from typing import Any, Protocol, Self, TypeVar
+from urllib.parse import quote
 from uuid import uuid4
 
 import aiohttp
@@ -25,7 +26,7 @@ from .ask import Ask
 from .client import AsyncClient, Group, name_of_group
 from .cx import Cx, Db, Scope
 from .duration import Duration, millis
-from .errors import Refused, ServiceError
+from .errors import AskTimeout, Refused, ServiceError, TidingsError
 from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_type_of
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
@@ -38,6 +39,7 @@ _Event = TypeVar("_Event", bound=Event)
 _Reply = TypeVar("_Reply")
 
 _PROCESS_TIMEOUT = 60.0
+_POLL_INTERVAL = 0.005
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,15 @@ class _DeadLetterPage(Response):
     next: str | None = None
 
 
+class _Problem(msgspec.Struct):
+    title: str
+    error: str | None = None
+
+
+class _Status(Response):
+    problems: list[_Problem]
+
+
 class TestNode(AsyncClient):
     """A client of an empty node whose clock can jump. With pytest, use `tidings_node`.
 
@@ -91,6 +102,7 @@ class TestNode(AsyncClient):
         self.url = url
         self._repeats_every_event = repeats_every_event
         self._has_outbox = False
+        self._ids_of_asks: list[str] = []
         self._node = AsyncExitStack()
         self._instances = AsyncExitStack()
 
@@ -131,6 +143,30 @@ class TestNode(AsyncClient):
         await super().close()
         await self._node.aclose()
 
+    async def ask(
+        self,
+        group: str | Group,
+        request: Request[_Reply],
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> _Reply:
+        """Asks like any client. An `AskTimeout` also names the problems that the node knows.
+
+        To test a timeout, start the ask with `asyncio.create_task`, call `advance`, and then await
+        the task.
+        """
+        id = id or str(uuid4())
+        self._ids_of_asks.append(id)
+        try:
+            return await super().ask(group, request, id=id, headers=headers, timeout=timeout)
+        except AskTimeout as error:
+            reason = error.reason + await self._describe_problems()
+            raise AskTimeout(error.event_id, error.offset, reason) from error.__cause__
+        finally:
+            self._ids_of_asks.remove(id)
+
     async def advance(
         self,
         seconds: Duration = 0,
@@ -142,9 +178,12 @@ class TestNode(AsyncClient):
     ) -> None:
         """Moves the clock, and waits for all timers, retries, deadlines and scheduled events.
 
+        The clock moves only after the requests of all running calls of `ask` are stored.
+
         Raises `TimeoutError` with the open events if that takes more real time than `timeout`.
         """
         ms = millis(seconds) + millis(timedelta(minutes=minutes, hours=hours, days=days))
+        await self._wait_until_asks_are_stored()
         # A handler may block the event loop of the test while the request is half sent.
         advancing = _advance(self.url, ms, millis(timeout))
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(advancing, background_loop()))
@@ -196,6 +235,32 @@ class TestNode(AsyncClient):
             for page in pages
             for dead in page.dead_letters
         ]
+
+    async def _wait_until_asks_are_stored(self) -> None:
+        await asyncio.sleep(0)  # A task that the test has just created begins its ask.
+        for id in list(self._ids_of_asks):
+            while id in self._ids_of_asks and not await self._is_stored(id):
+                await asyncio.sleep(_POLL_INTERVAL)
+
+    async def _is_stored(self, id: str) -> bool:
+        try:
+            await self._get(f"/v1/events/{quote(id, safe='')}?related=false", Response)
+        except Refused as refused:
+            if refused.status == 404:
+                return False
+            raise
+        return True
+
+    async def _describe_problems(self) -> str:
+        """A line for each problem of `tidings status`, which a test has no other way to show."""
+        try:
+            status = await self._get("/v1/status", _Status)
+        except TidingsError:
+            return ""
+        return "".join(
+            f"\n  {problem.title}: {problem.error}" if problem.error else f"\n  {problem.title}"
+            for problem in status.problems
+        )
 
     async def _get(self, path: str, expected: type[Body]) -> Body:
         return await self._transport.request(

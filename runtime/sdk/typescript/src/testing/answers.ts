@@ -67,7 +67,11 @@ export function testTicket<Reply>({ deadline }: { deadline?: Date } = {}): Ticke
 function itemOf(types: RequestType[], answer: TestAnswer<RequestType>, index: number): AnswerItem {
   const { group = "test", request, outcome = "replied" } = answer;
   const type = answer.type ?? (types.length === 1 ? types[0] : undefined);
-  if (!type) throw new TypeError(`the answer ${index} needs a type, because the ask has several`);
+  if (!type) {
+    throw new TypeError(
+      `the answer ${index} needs a type, because the ask has several; write { type: BookHotel, request, reply }`,
+    );
+  }
   const { key = "", data = null } = encodeEvent(type, request, {});
   const item: AnswerItem = { index, group, type: type.type, key, data, outcome };
   if ("reply" in answer) item.reply = encodeInput(type.reply, answer.reply, "reply");

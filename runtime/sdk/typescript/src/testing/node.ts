@@ -1,19 +1,24 @@
 // A real node for one test, with services and a clock that the test moves.
 
-import { Client } from "../client.js";
-import { RequestError } from "../errors.js";
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, type PublishOptions } from "../client.js";
+import { AskError, RequestError } from "../errors.js";
 import type { DataOf, EventType } from "../event.js";
 import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
 import { stringify } from "../json.js";
 import { type Logger, defaultLogger } from "../log.js";
 import { dataOf, isTombstone } from "../payload.js";
 import { type StoredEvent, route } from "../protocol.js";
+import type { Input, Output, Schema } from "../schema.js";
 import type { AnyService } from "../service.js";
 import type { ClientOptions } from "../settings.js";
+import type { Group } from "../ticket.js";
 import { type Duration, endsWithin, millis } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
 
 const REQUEST_MS = 120_000;
+const POLL_MS = 5;
 
 export interface TestNodeOptions {
   /**
@@ -52,6 +57,8 @@ export class TestNode extends Client implements AsyncDisposable {
   readonly #options: ClientOptions;
   readonly #isRepeating: boolean;
   readonly #instances: Instance[] = [];
+  /** The running calls of `ask`, with the ids of their requests. */
+  readonly #asks = new Set<{ id: string }>();
 
   constructor(
     server: TestServer,
@@ -74,8 +81,37 @@ export class TestNode extends Client implements AsyncDisposable {
     throw new Error(`the services are not ready after ${START_MS} ms; their log says why`);
   }
 
-  /** Moves the clock, and handles each timer, deadline, scheduled event and retry on the way. Returns the new time. */
+  /**
+   * Asks like any client. After a timeout, the error also names the problems that the node knows. To test a timeout,
+   * keep the promise, call {@link advance}, and then await the promise.
+   */
+  override async ask<Data extends Schema, Reply extends Schema>(
+    service: Group,
+    type: EventType<Data, Reply>,
+    data: Input<Data>,
+    options: PublishOptions = {},
+  ): Promise<Output<Reply>> {
+    const ask = { id: options.id ?? randomUUID() };
+    this.#asks.add(ask);
+    try {
+      return await super.ask(service, type, data, { ...options, id: ask.id });
+    } catch (error) {
+      if (!(error instanceof AskError && error.outcome === "pending")) throw error;
+      const message = error.message + (await this.#describeProblems());
+      throw new AskError(message, error.outcome, error.eventId, error.offset, { cause: error });
+    } finally {
+      this.#asks.delete(ask);
+    }
+  }
+
+  /**
+   * Moves the clock, and handles each timer, deadline, scheduled event and retry on the way. Returns the new time.
+   * The clock moves only after the requests of all running calls of {@link ask} are stored.
+   */
   async advance(duration: Duration): Promise<Date> {
+    for (const ask of [...this.#asks]) {
+      while (this.#asks.has(ask) && !(await this.#isStored(ask.id))) await sleep(POLL_MS);
+    }
     const body = stringify({ ms: millis(duration) });
     const request = { method: "POST", path: "/v1/test/advance", body } as const;
     const { now_ms } = await this.transport.sendOnce<{ now_ms: number }>(request, REQUEST_MS);
@@ -126,6 +162,25 @@ export class TestNode extends Client implements AsyncDisposable {
 
   protected override beforeRead(): Promise<void> {
     return this.settle();
+  }
+
+  async #isStored(id: string): Promise<boolean> {
+    try {
+      await this.#get(route`/v1/events/${id}?related=false`);
+      return true;
+    } catch (error) {
+      if (error instanceof RequestError && error.status === 404) return false;
+      throw error;
+    }
+  }
+
+  /** A line for each problem of `tidings status`, which a test has no other way to show. */
+  async #describeProblems(): Promise<string> {
+    type Status = { problems: { title: string; error: string | null }[] };
+    const status = await this.#get<Status>("/v1/status").catch(() => undefined);
+    return (status?.problems ?? [])
+      .map(({ title, error }) => (error ? `\n  ${title}: ${error}` : `\n  ${title}`))
+      .join("");
   }
 
   #get<T>(path: string): Promise<T> {
