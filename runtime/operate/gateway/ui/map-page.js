@@ -125,7 +125,7 @@ function otherProblems(problems) {
             { href: linkOf(problem), title: problem.detail },
             h('i', { class: toneOf(problem) }),
             h('b', problem.title),
-            h('span.soft.cut', prose(problem.detail)),
+            h('span.soft.cut', problem.error ?? prose(problem.detail)),
             h('span.soft', problem.since ? since(problem.since) : ''),
           ),
         ),

@@ -328,7 +328,7 @@ function subscriptionsView(service) {
                 'a',
                 { href: `#/topics/${it.topic}` },
                 h('i.dot', { class: colour(it.topic) }),
-                isInternal(it.topic) ? `its own ${it.topic.split('.')[1]}` : it.topic,
+                isInternal(it.topic) ? nameOfOwnTopic(it.topic) : it.topic,
               ),
             ),
             service.isEverywhere ? h('td.soft', it.group) : null,
@@ -452,4 +452,10 @@ function describe({
     restarts ? `, ${count(restarts, 'restart')}` : null,
     reason ? `, last: ${reason}` : null,
   ];
+}
+
+/** The topic of the timers of a service also has the answers to its asks. */
+function nameOfOwnTopic(topic) {
+  const kind = topic.split('.')[1];
+  return kind === 'timers' ? 'its own timers and answers' : `its own ${kind}`;
 }

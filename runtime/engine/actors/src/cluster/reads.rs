@@ -154,7 +154,9 @@ pub enum ReadStateError {
     #[error("the entries of the key have changed since its event was delivered")]
     StaleRevision,
     /// The ask has not ended, or its answers were handled, erased or reset.
-    #[error("the group has no ended ask with this id; its answers were handled, erased or reset")]
+    #[error(
+        "the group has no ended ask with this id; the ask is still open, or its answers were handled, erased or reset"
+    )]
     AskGone,
     /// The query breaks a limit, so it always fails.
     #[error("{reason}")]
