@@ -3,18 +3,28 @@
 use std::fs;
 use std::path::Path;
 
+use bytes::Bytes;
 use tidings_fuzz::node::{Node, directory, sections};
 use tidings_fuzz::split::joined;
 use tidings_log::{Disk, MemoryDisk};
 use tidings_replica::Input;
-use tidings_types::id::NodeId;
+use tidings_types::ask::answers_type;
+use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
-use tidings_types::offset::LogIndex;
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::reply::Reply;
+use tidings_types::layout::row::Row;
+use tidings_types::name::GroupName;
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use tidings_types::ticket::Ticket;
 
 fn main() {
     http();
     entries();
+    key_transactions();
     messages();
     files();
     for (name, bytes) in tidings_fuzz::instance::seeds() {
@@ -85,6 +95,59 @@ fn entries() {
     put("frame", "purge", &joined(&[frames[0], &[0, 2, 0, 1, 1, 0, 0, 0, 0, 0]]));
     let reset = [&[0, 3, 0, 1, 1, 0, 0, 0, 0, 0][..], &[7; 8]].concat();
     put("frame", "reset", &joined(&[frames[0], &reset]));
+}
+
+/// A handler call that writes entries, asks, takes a ticket, and answers it.
+fn key_transactions() {
+    let key = b"user-1";
+    let position = TopicOffset::new(TopicId::new(1), Offset::new(0));
+    let group = GroupName::new("mails").expect("it is good");
+
+    let mut writes = EntryWrites::default();
+    writes.set("open", "a".to_owned(), Some(Entry { version: 1, json: "{}".into() }));
+    writes.set("open", "b".to_owned(), None);
+    let row = Row { revision: Some(Revision { number: 1, digest: 2 }), ..Row::default() };
+    let write = RowWrite::with_entries(key, &Bytes::new(), row.encode(), &writes, &[]);
+
+    let request = QueuedRequest { key: "k".into(), headers: Bytes::new(), payload: "1".into() };
+    let queued = QueuedRequests {
+        topic: TopicId::new(2),
+        group: group.clone(),
+        kind: "a.v1".to_owned(),
+        requests: vec![request],
+    };
+    let ask = NewAsk {
+        number: 1,
+        n_requests: 1,
+        deadline_ms: 9_000,
+        context: b"7",
+        id: "ask-1",
+        kind: &answers_type("a.v1"),
+        key,
+        headers: &[],
+        queued: &[queued],
+    }
+    .section();
+
+    let ticket = Ticket { position, identity: 7, cell: 0, deadline_ms: Some(9_000) };
+    let later = Reply::Later { ticket, groups: vec![group] };
+    let answer = Reply::ToTicket { ticket, json: "true".into() };
+    let [later, answer] = [later, answer].map(|reply| reply.section(key).expect("it is small"));
+
+    let transaction = KeyTransaction {
+        key: Bytes::from_static(key),
+        events: vec![position],
+        write: Some(write.expect("it keeps the limits")),
+        emitted: vec![ask, later, answer],
+    };
+    let section = KeyTransactions {
+        group: GroupId::new(1),
+        epoch: GroupEpoch::new(2),
+        transactions: vec![transaction],
+    };
+    let mut builder = EntryBuilder::with_capacity(256);
+    builder.push(SectionKind::KeyTransactions, &section.encode());
+    put("entry", "key_transactions", &builder.finish(NodeId::new(1), 5, 5));
 }
 
 /// Three replicas elect a leader and commit; their messages are the seeds.
