@@ -53,9 +53,36 @@ fn check(node: &Node, answers: &BTreeMap<String, Value>, secret: &str) {
         becomes(secs(60), json!(1), || {
             node.run(&format!("group show {prefix}-reminders"))["lag"].clone()
         });
+        check_entries(node, prefix);
+        check_open_requests(node, prefix);
         node.run(&format!("dead redrive {prefix} --all"));
         assert_eq!(node.run(&format!("group show {prefix}"))["redriven"], 2);
     }
+}
+
+fn check_entries(node: &Node, prefix: &str) {
+    let entries = node.list(&format!("state entries {prefix} ada amounts"));
+    let amounts: Vec<_> = entries.iter().map(|entry| entry["value"].clone()).collect();
+    assert_eq!(amounts, [5, 7, 1, 1, 1, 1]);
+}
+
+/// A ticket and an ask were open, and their deadlines have long passed.
+fn check_open_requests(node: &Node, prefix: &str) {
+    let reply = format!(
+        "/v1/topics/{prefix}.approvals/events/0/reply?id=open&reply_from={prefix}-approvals"
+    );
+    becomes(secs(60), json!("expired"), || node.json(&reply)["outcome"].clone());
+
+    let timer_topic = format!("tidings.timers.{prefix}-audits");
+    let ended = || node.events(&timer_topic).into_iter().find(|event| event["key"] == "bob");
+    becomes(secs(60), true, || ended().is_some());
+    let ask = ended().unwrap()["data"]["ask"].clone();
+    let path = format!("/v1/groups/{prefix}-audits/asks/{ask}/answers");
+    let items = json!([
+        {"key": "ada", "outcome": "replied", "reply": {"balance": 16}},
+        {"key": "bob", "outcome": "timeout"},
+    ]);
+    assert_includes(&node.json(&path), &json!({"context": "bob", "items": items}), &path);
 }
 
 /// A newer release may answer with further fields.
