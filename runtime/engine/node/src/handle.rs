@@ -99,10 +99,15 @@ impl NodeHandle {
     pub fn earliest_arrival(&self) -> Duration {
         let now = self.now();
         // The clock of a test jumps while the node runs.
-        if self.parts.test_mode.is_some() {
+        if self.is_in_test_mode() {
             return now;
         }
         self.parts.suspensions.note_running(now).unwrap_or(now)
+    }
+
+    /// Whether the node is that of one test, which can advance its time.
+    pub(crate) fn is_in_test_mode(&self) -> bool {
+        self.parts.test_mode.is_some()
     }
 
     /// As [`ProcessHandle::wall_ms`], but a node that has just started waits until it has reached the
