@@ -117,6 +117,7 @@ impl WorkerBatches {
         assert!(self.is_idle(), "a worker gets a batch only after its last report");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
         self.batch = Some(batch);
+        self.outcomes.reserve(deliveries.len());
         self.rest = deliveries.into();
     }
 

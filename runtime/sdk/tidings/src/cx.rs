@@ -20,7 +20,7 @@ use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
-use crate::map::call::CallEntries;
+use crate::map::call::LazyEntries;
 use crate::map::{Map, MapHandle};
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
@@ -153,7 +153,7 @@ impl Deref for Cx {
 pub struct StateCx {
     pub(crate) cx: Cx,
     pub(crate) edits: RowEdits,
-    pub(crate) entries: CallEntries,
+    pub(crate) entries: LazyEntries,
 }
 
 impl StateCx {
@@ -164,7 +164,7 @@ impl StateCx {
             map,
             key: Bytes::copy_from_slice(self.cx.metadata.delivery.event.key()),
             context: Arc::clone(&self.cx.context),
-            entries: self.entries.clone(),
+            entries: self.entries.open(),
         }
     }
 

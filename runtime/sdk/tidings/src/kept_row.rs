@@ -18,8 +18,9 @@ use tidings_types::limits::COMPRESSED_BYTES_MIN;
 use crate::stored::Loaded;
 
 /// The row of a key after its last success.
+#[derive(Default)]
 pub(crate) struct KeptRow {
-    key: Box<[u8]>,
+    key: Vec<u8>,
     encoded: Bytes,
     /// Whether `encoded` was left uncompressed, because another event of the key was waiting.
     awaits_compression: bool,
@@ -32,28 +33,19 @@ pub(crate) struct KeptRow {
 /// The place of a [`KeptRow`] between two events. The mutex is never locked: it lets futures share the context of a
 /// worker, although a state need not be `Sync`.
 #[derive(Default)]
-pub(crate) struct RowSlot(Mutex<Option<KeptRow>>);
+pub(crate) struct RowSlot(Mutex<Option<Box<KeptRow>>>);
 
 impl RowSlot {
-    /// The row that a started event brings.
-    pub(crate) fn take_for(&mut self, delivery: &Delivery) -> KeptRow {
-        let key = delivery.event.key();
-        let encoded = delivery.row.as_deref();
-        let kept = self.get().take().filter(|it| *it.key == *key && encoded == Some(&it.encoded));
-        kept.unwrap_or_else(|| {
-            let row = row_of(delivery);
-            KeptRow {
-                key: key.into(),
-                encoded: encoded.cloned().unwrap_or_default(),
-                awaits_compression: false,
-                entries: EntryView::of_row(&row),
-                row,
-                state: None,
-            }
-        })
+    /// The row that a started event brings. All events of a batch use the same box.
+    pub(crate) fn take_for(&mut self, delivery: &Delivery) -> Box<KeptRow> {
+        let mut kept = self.get().take().unwrap_or_default();
+        if kept.key != delivery.event.key() || delivery.row.as_deref() != Some(&kept.encoded) {
+            kept.reset(delivery);
+        }
+        kept
     }
 
-    pub(crate) fn put(&mut self, kept: KeptRow) {
+    pub(crate) fn put(&mut self, kept: Box<KeptRow>) {
         *self.get() = Some(kept);
     }
 
@@ -63,12 +55,23 @@ impl RowSlot {
         self.get().take_if(|_| events.peek().is_none());
     }
 
-    fn get(&mut self) -> &mut Option<KeptRow> {
+    fn get(&mut self) -> &mut Option<Box<KeptRow>> {
         self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl KeptRow {
+    /// Forgets the last event, and starts from the delivered row.
+    fn reset(&mut self, delivery: &Delivery) {
+        let Self { key, encoded, awaits_compression, row, entries, state } = self;
+        delivery.event.key().clone_into(key);
+        *encoded = delivery.row.as_deref().cloned().unwrap_or_default();
+        *awaits_compression = false;
+        *row = row_of(delivery);
+        *entries = EntryView::of_row(row);
+        *state = None;
+    }
+
     /// The state that the last call has stored, as decoding the row would give it.
     pub(crate) fn take_state<T: 'static>(&mut self) -> Option<Loaded<T>> {
         self.state.take()?.downcast().ok().map(|loaded| *loaded)
@@ -92,7 +95,9 @@ impl KeptRow {
         }
         self.encoded = if self.awaits_compression { row.encode() } else { row.encode_compressed() };
         self.row = row;
-        self.entries.record(writes.clone());
+        if !writes.is_empty() {
+            self.entries.record(writes.clone());
+        }
         events.change_row(self.encoded.clone(), writes);
     }
 }

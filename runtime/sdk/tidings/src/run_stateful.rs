@@ -22,7 +22,7 @@ use crate::given_cx::PartOf;
 use crate::handler::StatefulHandler;
 use crate::kept_row::KeptRow;
 use crate::map::UnreadableEntry;
-use crate::map::call::{CallEntries, EntryWork};
+use crate::map::call::{EntryProblems, LazyEntries};
 use crate::metadata::Metadata;
 use crate::received::{Received, run_from};
 use crate::returned::Encoder;
@@ -99,19 +99,21 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
         worker_context.warn_of_kept_field(name);
     }
     let cx = worker_context.new_cx(events, delivery, Emitted::default());
-    let entries = CallEntries::begin(mem::take(&mut kept.entries));
+    let entries = LazyEntries::begin(mem::take(&mut kept.entries));
     let mut cx = StateCx { cx, edits: RowEdits::default(), entries };
     let running = worker_context.started(&cx.metadata.delivery, events);
     let event = event.in_call(&mut cx);
     let call = worker_context.prepare_call(&cx.metadata, 1);
     let handled = call.run(handler.call(service, &mut loaded.value, event, C::of(&mut cx))).await;
     let handled = cx.conclude(handled, encode);
-    let EntryWork { view, kept_fields, problems, .. } = cx.entries.end();
-    kept.entries = view;
-    cx.edits.entries = kept.entries.take_writes();
-    for name in &kept_fields {
-        worker_context.warn_of_kept_field(name);
+    let mut problems = EntryProblems::default();
+    if let Some(work) = cx.entries.end(&mut kept.entries) {
+        for name in &work.kept_fields {
+            worker_context.warn_of_kept_field(name);
+        }
+        problems = work.problems;
     }
+    cx.edits.entries = kept.entries.take_writes();
     if let Some(error) = &problems.unreadable {
         let result = unreadable_entry(worker_context, &cx.metadata.delivery, error);
         running.into_iter().for_each(|running| running.end(&result));
@@ -176,7 +178,11 @@ async fn commit(
     worker_context: &WorkerContext,
     events: &WorkerEvents,
 ) -> Result<DeliveryResult, Failure> {
-    let sections = emitted.seal(&worker_context.context, delivery).await?;
+    let sections = if emitted.is_unused() {
+        Vec::new()
+    } else {
+        emitted.seal(&worker_context.context, delivery).await?
+    };
     let n_bytes = row.n_bytes() + writes.n_bytes(delivery.event.key()) + emitted_bytes(&sections);
     if n_bytes > TRANSACTION_BYTES_MAX {
         let entries = if writes.is_empty() { "" } else { ", the written entries" };

@@ -97,6 +97,9 @@ fn revise(
     origin: Revision,
     mut writes: EntryWrites,
 ) -> Result<EntryWrites, BadEntry> {
+    if writes.is_empty() {
+        return Ok(writes);
+    }
     writes.check()?;
     // Only the revision tells that a key has no entries: the maps of a row lack the earlier writes of its batch.
     if row.revision.is_none() {

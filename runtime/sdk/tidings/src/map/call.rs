@@ -1,13 +1,22 @@
 //! The entries of a key during one handler call, which all maps that it has opened share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tidings_core::worker_batches::entry_view::EntryView;
 
 use crate::failure::{Failure, Handled};
 use crate::map::UnreadableEntry;
 use crate::stored::UnknownFields;
+
+/// The entries in the context of a call. Nothing is allocated or locked until the handler opens a map.
+#[derive(Debug)]
+pub(crate) struct LazyEntries {
+    /// The view, until the first map takes it.
+    unopened: Mutex<EntryView>,
+    opened: OnceLock<CallEntries>,
+}
 
 /// The entries of the running call; empty once it has ended. A map shares them instead of borrowing the context, so
 /// that a handler can hold several maps and emit meanwhile. The lock is never held during a read.
@@ -33,18 +42,56 @@ pub(crate) struct EntryProblems {
     pub(super) unstorable: Option<String>,
 }
 
+impl LazyEntries {
+    pub(crate) const fn begin(view: EntryView) -> Self {
+        Self { unopened: Mutex::new(view), opened: OnceLock::new() }
+    }
+
+    /// The entries for a map.
+    pub(crate) fn open(&self) -> CallEntries {
+        let begin = || {
+            let mut view = self.unopened.lock().unwrap_or_else(PoisonError::into_inner);
+            CallEntries::begin(mem::take(&mut *view))
+        };
+        self.opened.get_or_init(begin).clone()
+    }
+
+    /// Empties all maps of the key.
+    pub(crate) fn clear_all(&mut self) {
+        if let Some(opened) = self.opened.get() {
+            opened.clear_all();
+        } else {
+            self.unopened().writes().clear_all();
+        }
+    }
+
+    /// Ends the call, and moves its view into `view`. Returns the rest of its work, if it has opened a map.
+    pub(crate) fn end(&mut self, view: &mut EntryView) -> Option<EntryWork> {
+        let Some(opened) = self.opened.take() else {
+            mem::swap(view, self.unopened());
+            return None;
+        };
+        let mut work = opened.end();
+        mem::swap(view, &mut work.view);
+        Some(work)
+    }
+
+    fn unopened(&mut self) -> &mut EntryView {
+        self.unopened.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl CallEntries {
-    pub(crate) fn begin(view: EntryView) -> Self {
+    fn begin(view: EntryView) -> Self {
         Self(Arc::new(Mutex::new(Some(EntryWork { view, ..EntryWork::default() }))))
     }
 
     /// Ends the call. A map that has outlived it panics from now on, because its writes would be lost.
-    pub(crate) fn end(&self) -> EntryWork {
+    fn end(&self) -> EntryWork {
         self.lock().take().expect("a call ends once")
     }
 
-    /// Empties all maps of the key.
-    pub(crate) fn clear_all(&self) {
+    fn clear_all(&self) {
         self.with(|work| {
             work.view.writes().clear_all();
             work.unknown.clear();
