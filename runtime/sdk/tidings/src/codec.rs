@@ -16,6 +16,9 @@ use thiserror::Error;
 use crate::codec::checked::{Checked, Nulls, in_field};
 use crate::codec::tree::{Tree, is_reordering};
 
+/// The first capacity of a buffer for JSON of an unknown size.
+const USUAL_JSON_BYTES: usize = 128;
+
 /// An event's content cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("content cannot be encoded: {reason}")]
@@ -89,8 +92,12 @@ impl Json {
     /// # Errors
     /// A [`DecodeError`] if the bytes are not JSON of this type. It names the field, such as `lines[2].cents`.
     pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
-        serde_json::from_slice(payload)
-            .map_err(|error| DecodeError::new(in_field(&wrong_field::<T>(payload), error)))
+        // One check of the whole text is faster than the check of each name and string in it.
+        let decoded: serde_json::Result<T> = match str::from_utf8(payload) {
+            Ok(text) => serde_json::from_str(text),
+            Err(_) => serde_json::from_slice(payload),
+        };
+        decoded.map_err(|error| DecodeError::new(in_field(&wrong_field::<T>(payload), error)))
     }
 }
 
@@ -109,7 +116,7 @@ fn wrong_field<T: DeserializeOwned>(payload: &[u8]) -> String {
 
 /// As [`Json::encode`], for a value that only another type decodes.
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
-    to_json_with_capacity(value, 0)
+    to_json_with_capacity(value, USUAL_JSON_BYTES)
 }
 
 /// As [`to_json`], if the size of the JSON can be guessed. The buffer then need not grow step by step.

@@ -12,7 +12,7 @@ use tidings_types::derived_id::DerivedIds;
 use tidings_types::disk_share::Emission;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records, RecordsBuilder};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -133,8 +133,10 @@ impl Emitted {
         new.check().map_err(|error| error.to_string())?;
         let spans = PublishSpans::start(|| E::TOPIC.to_owned(), &[new]);
         let new = spans.traced_one(&new);
-        self.check_size(new.encoded_bytes())?;
-        Self::builder::<E>(&mut self.sections, is_scheduled)?.push_with(&new, id.duplicate_check());
+        let n_bytes = new.encoded_bytes();
+        self.check_size(n_bytes)?;
+        let builder = Self::builder::<E>(&mut self.sections, is_scheduled, n_bytes)?;
+        builder.push_with(&new, id.duplicate_check());
         Ok(())
     }
 
@@ -159,9 +161,11 @@ impl Emitted {
         Ok(())
     }
 
+    /// The section for an event of `n_bytes`. A new section has room for it.
     fn builder<E: Event>(
         sections: &mut Vec<EmittedSection>,
         is_scheduled: bool,
+        n_bytes: usize,
     ) -> Result<&mut RecordsBuilder, String> {
         let is_its = |section: &EmittedSection| {
             section.first_type.topic == E::TOPIC && section.is_scheduled == is_scheduled
@@ -171,7 +175,7 @@ impl Emitted {
             Some(idx) => idx,
             None => {
                 TopicName::new(E::TOPIC).map_err(|error| error.to_string())?;
-                let mut builder = RecordsBuilder::with_capacity(0);
+                let mut builder = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + n_bytes);
                 if is_scheduled {
                     builder.mark_scheduled();
                 }

@@ -197,8 +197,8 @@ impl Event {
 
     /// The first value of the header with exactly this name. Malformed headers count as none.
     pub fn header(&self, name: &str) -> Option<&str> {
-        let headers = parse(self.headers()).ok()?;
-        headers.into_iter().find(|header| header.0 == name).map(|header| header.1)
+        let (_, value) = raw_pairs(self.headers()).find(|pair| pair.0 == name.as_bytes())?;
+        str::from_utf8(value).ok()
     }
 
     /// Where the original of the event is stored; `None` unless the event is a copy.
@@ -304,6 +304,26 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
     Ok(headers)
 }
 
+/// The names and values that [`parse`] returns, as bytes and without an allocation. Malformed headers count as none.
+pub fn raw_pairs(encoded: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let (_, mut bytes) = split_prefix(encoded);
+    if !are_well_formed(bytes) {
+        bytes = &[];
+    }
+    std::iter::from_fn(move || take_pair(&mut bytes))
+}
+
+fn are_well_formed(mut pairs: &[u8]) -> bool {
+    // The check for ASCII is much faster, and usually enough.
+    let is_text = |part: &[u8]| part.is_ascii() || str::from_utf8(part).is_ok();
+    while let Some((name, value)) = take_pair(&mut pairs) {
+        if !is_text(name) || !is_text(value) {
+            return false;
+        }
+    }
+    pairs.is_empty()
+}
+
 /// The first value of the header with this name, whatever its case. Unlike [`parse`], it allocates nothing.
 pub fn find<'a>(encoded: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let (_, mut bytes) = split_prefix(encoded);
@@ -334,6 +354,17 @@ mod tests {
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc"), ("d", "")]));
         bytes.pop();
         assert!(parse(&bytes).is_err());
+    }
+
+    #[test]
+    fn raw_pairs_of_malformed_headers_are_none() {
+        let mut bytes = encode([("a", "ü"), ("b", "c")].into_iter()).unwrap();
+        let pairs: Vec<_> = raw_pairs(&bytes).collect();
+        assert_eq!(pairs, [("a".as_bytes(), "ü".as_bytes()), ("b".as_bytes(), "c".as_bytes())]);
+        bytes.pop();
+        assert_eq!(raw_pairs(&bytes).count(), 0, "they are cut off");
+        bytes.push(0xff);
+        assert_eq!(raw_pairs(&bytes).count(), 0, "the last value is not UTF-8");
     }
 
     #[test]

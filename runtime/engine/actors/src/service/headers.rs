@@ -15,6 +15,8 @@ const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
 /// The shortest delay that counts as intended. An event with this delay repeats on purpose, like a timer, so its rounds
 /// are not counted.
 const INTENDED_DELAY_MS: u64 = 50;
+/// The bytes by which the headers of an emitted event usually exceed its own and those of its cause, at most.
+const ADDED_BYTES: usize = 128;
 
 /// The headers that the publisher has set. Malformed headers count as none.
 pub fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
@@ -65,7 +67,8 @@ fn encode(
     propagated: &[&str],
 ) -> Result<Vec<u8>, String> {
     let own = headers::parse(event.headers).unwrap_or_default();
-    let mut encoded = Vec::new();
+    let inherited = cause.event.headers();
+    let mut encoded = Vec::with_capacity(event.headers.len() + inherited.len() + ADDED_BYTES);
     headers::put(&mut encoded, CAUSE, cause.event.id());
     headers::put(&mut encoded, SOURCE, group);
     if counts_rounds {
@@ -81,11 +84,14 @@ fn encode(
     let inherits_key = !event.key.is_empty()
         && event.key == cause.event.key()
         && !own.iter().any(|(name, _)| OF_KEY.contains(name));
-    for (name, value) in all(cause) {
-        let is_it = |other: &str| other.eq_ignore_ascii_case(name);
+    for (name, value) in headers::raw_pairs(inherited) {
+        let is_it = |other: &str| other.as_bytes().eq_ignore_ascii_case(name);
         let is_propagated = ALWAYS_PROPAGATED.iter().chain(propagated).any(|other| is_it(other))
-            || (inherits_key && OF_KEY.contains(&name));
-        if is_propagated && !own.iter().any(|(other, _)| is_it(other)) {
+            || (inherits_key && OF_KEY.iter().any(|other| other.as_bytes() == name));
+        if is_propagated
+            && !own.iter().any(|(other, _)| is_it(other))
+            && let (Ok(name), Ok(value)) = (str::from_utf8(name), str::from_utf8(value))
+        {
             headers::put(&mut encoded, name, value);
         }
     }
