@@ -6,6 +6,7 @@
 //! ```
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -287,7 +288,7 @@ impl Attacker<'_> {
     }
 
     /// Without further choices, a valid change by one event with this key, which has seen this row.
-    fn change(&mut self, key: &[u8], row: Option<&Bytes>) -> Option<Box<StateChange>> {
+    fn change(&mut self, key: &[u8], row: Option<&Bytes>) -> Option<Arc<StateChange>> {
         let n_events = (self.number() as u32).wrapping_add(1);
         let key = Bytes::copy_from_slice(self.pick(&[key, b"", b"l", &[b'k'; 2_000]]));
         let seen = row_hash(row.map_or(&[], |row| row)) ^ u64::from(self.byte());
@@ -324,7 +325,7 @@ impl Attacker<'_> {
             3 => None,
             _ => return None,
         };
-        Some(Box::new(StateChange { key, seen, n_events, row, entries }))
+        Some(Arc::new(StateChange { key, seen, n_events, row, entries }))
     }
 
     fn outcome(&mut self, group: GroupId, delivery: &Delivery) -> Outcome {

@@ -17,6 +17,7 @@
 //! Messages come from another process. An invalid message is refused with a [`BadMessage`]; it must
 //! never cause a panic.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -169,7 +170,7 @@ pub struct ResumeEvent {
     /// The result of the event; `None` while the event is in flight.
     pub result: Option<DeliveryResult>,
     /// See [`Outcome::change`](crate::worker_batches::Outcome::change).
-    pub change: Option<Box<StateChange>>,
+    pub change: Option<Arc<StateChange>>,
 }
 
 /// A message that no member of ours sends. The leader closes the link to its sender.

@@ -1,5 +1,6 @@
 //! Held batch: a batch at this member, until all of its outcomes are confirmed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, TopicId, WorkerId};
@@ -31,7 +32,7 @@ pub(super) struct HeldBatch {
 #[derive(Clone, Debug)]
 struct HeldResult {
     result: DeliveryResult,
-    change: Option<Box<StateChange>>,
+    change: Option<Arc<StateChange>>,
 }
 
 /// The fields that a leader needs to find an event.

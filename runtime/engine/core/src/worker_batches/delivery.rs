@@ -156,8 +156,9 @@ pub struct Outcome {
     pub result: DeliveryResult,
     /// How long the handler ran.
     pub duration: Duration,
-    /// In a stateful group, the change of the run that ends with this success.
-    pub change: Option<Box<StateChange>>,
+    /// In a stateful group, the change of the run that ends with this success. The member shares it with the leader
+    /// until the outcome is confirmed.
+    pub change: Option<Arc<StateChange>>,
 }
 
 impl Outcome {

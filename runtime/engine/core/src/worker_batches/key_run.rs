@@ -71,9 +71,9 @@ impl KeyRun {
             previous.change.take_if(|change| n_maps(&change.entries, &entries) <= KEY_MAPS_MAX)
         });
         self.added_bytes = own_bytes + if continued.is_some() { self.added_bytes } else { 0 };
-        let mut change = continued.unwrap_or_else(|| {
+        let mut shared = continued.unwrap_or_else(|| {
             let key = Bytes::copy_from_slice(delivery.event.key());
-            Box::new(StateChange {
+            Arc::new(StateChange {
                 key,
                 seen: row_hash(seen),
                 n_events: 0,
@@ -81,13 +81,15 @@ impl KeyRun {
                 entries: EntryWrites::default(),
             })
         });
+        // Nobody shares a change before it is reported, so this copies nothing.
+        let change = Arc::make_mut(&mut shared);
         change.n_events += 1;
         if let Some(row) = new_row {
             self.row = Some(Arc::new(row.clone()));
             change.row = Some(row);
             change.entries.append(entries);
         }
-        outcome.change = Some(change);
+        outcome.change = Some(shared);
         self.is_open = true;
     }
 }

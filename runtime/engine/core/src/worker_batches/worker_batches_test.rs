@@ -287,7 +287,7 @@ fn changes_of(calls: Vec<Call>) -> Vec<StateChange> {
         batches.finish(result, START);
     }
     let outcomes = batches.take_report(START).unwrap().outcomes;
-    outcomes.into_iter().filter_map(|outcome| Some(*outcome.change?)).collect()
+    outcomes.into_iter().filter_map(|outcome| outcome.change.map(Arc::unwrap_or_clone)).collect()
 }
 
 #[test]

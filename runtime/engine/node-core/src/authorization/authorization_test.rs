@@ -1,5 +1,7 @@
 //! The messages that an instance with a valid credential must not get through.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidings_core::session::{Resume, ResumeBatch, SessionId};
 use tidings_core::worker_batches::{BatchId, BatchReport, Outcome, StateChange};
@@ -446,7 +448,7 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
             entries: EntryWrites::default(),
         };
         if let ToLeader::Report { report, .. } = &mut message {
-            report.outcomes.iter_mut().for_each(|it| it.change = Some(Box::new(change.clone())));
+            report.outcomes.iter_mut().for_each(|it| it.change = Some(Arc::new(change.clone())));
         }
         Cluster::new().pass(message).err()
     };
@@ -469,7 +471,7 @@ fn entries_keep_their_limits() {
         let mut message = report(OWN, &[DeliveryResult::Done]);
         let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: None, entries };
         if let ToLeader::Report { report, .. } = &mut message {
-            report.outcomes[0].change = Some(Box::new(change));
+            report.outcomes[0].change = Some(Arc::new(change));
         }
         Cluster::new().pass(message).err()
     };

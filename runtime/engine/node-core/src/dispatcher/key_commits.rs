@@ -22,6 +22,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_core::message::CommandFailure;
@@ -101,7 +102,7 @@ struct HeldResult {
     delivery_id: u32,
     batch: MemberBatch,
     result: DeliveryResult,
-    change: Option<Box<StateChange>>,
+    change: Option<Arc<StateChange>>,
     /// The sizes of the first [entries that the change replaces](replaced_entries).
     old_sizes: Vec<u32>,
 }

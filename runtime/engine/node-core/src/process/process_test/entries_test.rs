@@ -1,6 +1,7 @@
 //! The entries of a key on their way from a worker through the dispatcher and the log into the store.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -127,7 +128,7 @@ impl Subject {
         batches.finish(DeliveryResult::Done, now);
         let mut report = batches.take_report(now).unwrap();
         change(&mut row);
-        report.outcomes[0].change.as_mut().unwrap().row = Some(row.encode());
+        Arc::make_mut(report.outcomes[0].change.as_mut().unwrap()).row = Some(row.encode());
         let group = self.group;
         self.node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
         self.run();
