@@ -39,7 +39,8 @@ impl RangeSet {
     }
 
     pub(crate) fn contains(&self, key: &Bytes) -> bool {
-        self.last_from(key).is_some_and(|it| it.contains(key))
+        let last = self.ends_by_start.range::<Bytes, _>(..=key).next_back();
+        last.is_some_and(|(_, end)| key < end)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Range<&Bytes>> {

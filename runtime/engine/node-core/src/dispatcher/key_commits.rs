@@ -105,6 +105,8 @@ struct HeldResult {
     change: Option<Arc<StateChange>>,
     /// The sizes of the first [entries that the change replaces](replaced_entries).
     old_sizes: Vec<u32>,
+    /// The size of the result and the change.
+    n_bytes: usize,
 }
 
 /// A key whose first run lacks sizes.
@@ -145,12 +147,6 @@ enum Verdict {
     RefuseEdit,
     /// The key has no result and no edit left.
     Unlock,
-}
-
-impl HeldResult {
-    fn n_bytes(&self) -> usize {
-        self.result.n_bytes() + self.change.as_ref().map_or(0, |change| change.n_bytes())
-    }
 }
 
 impl KeyCommits {
@@ -212,7 +208,7 @@ impl KeyCommits {
 
     fn take_result(&mut self, hash: u64) -> HeldResult {
         let held = self.held(hash).results.pop_front().expect("the verdict has counted it");
-        self.n_bytes -= held.n_bytes();
+        self.n_bytes -= held.n_bytes;
         held
     }
 
@@ -229,7 +225,7 @@ impl KeyCommits {
         let n_before = results.len();
         results.retain(|held| {
             let is_open = scheduler.events().awaits_commit(held.id, held.delivery_id);
-            n_bytes += if is_open { 0 } else { held.n_bytes() };
+            n_bytes += if is_open { 0 } else { held.n_bytes };
             is_open
         });
         let has_forgotten = results.len() < n_before;
@@ -407,8 +403,10 @@ impl KeyCommits {
         let result = outcome.result.clone();
         let delivery_id = scheduler.get(id).delivery_id;
         let change = outcome.change.take();
-        let held = HeldResult { id, delivery_id, batch, result, change, old_sizes: Vec::new() };
-        self.n_bytes += held.n_bytes();
+        let n_bytes = result.n_bytes() + change.as_deref().map_or(0, StateChange::n_bytes);
+        let held =
+            HeldResult { id, delivery_id, batch, result, change, old_sizes: Vec::new(), n_bytes };
+        self.n_bytes += n_bytes;
         self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
         scheduler.await_commit(id, Stage::Reported);
     }

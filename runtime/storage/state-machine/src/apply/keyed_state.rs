@@ -47,6 +47,8 @@ pub(super) fn apply_key_transactions(
     let mut handles_own_events = state.handles_own_events(group);
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
     let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    // Most transactions write a row, and have one effect for each emitted section.
+    effects.reserve(transactions.iter().map(|it| 1 + it.emitted.len()).sum());
     for transaction in transactions {
         end += transaction.encoded_bytes();
         let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
