@@ -23,11 +23,11 @@ impl Record {
         self.lines.len()
     }
 
-    /// Turns the first end of a handler after `n_lines` lines into a failure, because the leader has done the same.
-    pub(crate) fn fail_success(&mut self, n_lines: usize) {
+    /// Gives the first end of a handler after `n_lines` lines the outcome that the leader has made of it.
+    pub(crate) fn correct_outcome(&mut self, n_lines: usize, corrected: HandlerOutcome) {
         for line in self.lines.iter_mut().skip(n_lines) {
             if let HistoryEvent::Ended { outcome, .. } = &mut line.seen {
-                *outcome = HandlerOutcome::Again;
+                *outcome = corrected;
                 return;
             }
         }

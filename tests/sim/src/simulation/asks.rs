@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_checker::history::HandlerOutcome;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node_core::asks::read_answers;
 use tidings_store::Store;
@@ -42,6 +43,9 @@ const REQUEST_TYPE: EventType = EventType::Happened;
 pub(crate) struct Asking {
     pub(crate) model: Asks,
     doubted: Vec<DoubtedSuccess>,
+    /// Those that a leader has turned into failures. Until the next attempt, their members can still report them to the
+    /// next leader, which may have no objection.
+    objected: Vec<DoubtedSuccess>,
 }
 
 /// A success at a first attempt that the leader may turn into a failure, by its state when the report arrives.
@@ -340,15 +344,21 @@ impl Simulation {
     pub(crate) fn first_attempt_failed(&mut self, group: GroupId, place: Place) {
         let failed: Vec<_> =
             self.asking.doubted.extract_if(.., |it| it.is_of(group, place)).collect();
-        for DoubtedSuccess { at, worker, delivery, n_lines } in failed {
+        for success in failed {
             self.stats.objections += 1;
-            self.record.fail_success(n_lines);
+            self.record.correct_outcome(success.n_lines, HandlerOutcome::Again);
             let after = Duration::ZERO;
             let class = FailureClass::Error;
             let failure = DeliveryResult::Retry { after, class, message: String::new() };
-            self.attempt_ended(at, worker, &delivery, &failure);
+            self.attempt_ended(success.at, success.worker, &success.delivery, &failure);
             self.disturb();
+            self.asking.objected.push(success);
         }
+    }
+
+    /// Records that an event is attempted again, so that its earlier success no longer counts.
+    pub(crate) fn forget_objected(&mut self, group: GroupId, place: Place) {
+        self.asking.objected.retain(|it| !it.is_of(group, place));
     }
 }
 
@@ -382,6 +392,10 @@ impl Simulation {
         let applied = self.node(at).replica().map(|replica| replica.state().applied());
         let Some(applied) = applied.filter(|_| self.plan.asks) else { return };
         self.asking.doubted.retain(|it| !it.is_of(group, place));
+        for resumed in self.asking.objected.extract_if(.., |it| it.is_of(group, place) && !is_dead)
+        {
+            self.record.correct_outcome(resumed.n_lines, HandlerOutcome::Done);
+        }
         let result = self.asking.model.settle(group, place, is_dead, applied, &mut self.stats);
         self.require(result);
     }

@@ -218,6 +218,7 @@ impl Simulation {
     /// A handler starts on an event.
     pub(crate) fn attempt_started(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
         let place = Place::of(delivery.topic, delivery.offset);
+        self.forget_objected(key.group, place);
         let attempt = Attempt {
             worker: WorkerName { node: self.id(at).get(), number: key.worker.get() },
             place,
