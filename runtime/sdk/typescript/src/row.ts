@@ -12,7 +12,7 @@ export interface Handover {
 }
 
 export class Row {
-  /** The changes of entries since the delivery. The store may have them or not, so each read is laid under them. */
+  /** The changes of entries since the delivery. The store may have them or not, so they are laid over each read. */
   writes: Writes | undefined;
   /** The calls that have made these changes. */
   nChanges = 0;
