@@ -107,6 +107,20 @@ request = {"type": "item.added.v1", "id": "asked", "key": "c-3", "data": {"cart"
 call("publish", request, (200, 202), topic="items", reply_from="carts", wait_ms=1)
 call("waitForReply", topic="items", offset=1, id="asked", reply_from="carts", wait_ms=30_000)
 
+# A key writes an entry, and asks another key, whose handler is too slow.
+asker = {"plan": {"state_version": 1, "handlers": [{"topic": "trips"}, {"type": "tidings.answers.order.placed.v1"}]}}
+call("createTopic", {"name": "trips"}, 201)
+call("publish", {"type": "trip.planned.v1", "key": "t-1", "data": {}}, 201, topic="trips")
+leased = call("lease", asker, group="trips")
+ask = {"timeout_ms": 1, "context": 7, "requests": [{**order, "group": "billing", "topic": "orders", "key": "b"}]}
+maps = {"legs": {"version": 1, "set": {"first": {"to": "Oslo"}}}}
+outcome = {"outcome": "ack", "topic": "trips", "offset": 0, "asks": [ask], "maps": maps}
+call("report", {"outcomes": [outcome]}, lease=leased["lease"])
+(ended,) = call("lease", asker, group="trips")["events"]
+assert call("readAnswers", group="trips", ask=ended["data"]["ask"]) == ended["answers"]
+assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, group="trips")["entries"]
+assert call("showState", group="trips", key="t-1", with_asks="true")["asks"]
+
 # Credentials.
 call("createCredential", {"name": "shop", "publish": ["orders"]}, 201)
 call("setPermissions", {"consume": {"shop": ["invoices"]}, "publish": [], "publish_rate": 5}, name="shop")
