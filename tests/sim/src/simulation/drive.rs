@@ -64,6 +64,7 @@ impl Simulation {
         if self.node(at).start == start {
             self.after_inputs(at);
         }
+        self.watch_buffers();
     }
 
     /// Workers that have found the member lease expired are notified once there is a new member lease.

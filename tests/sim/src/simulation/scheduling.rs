@@ -46,6 +46,8 @@ pub(crate) struct Scheduling {
     read_from: BTreeMap<(u32, u32), u64>,
     largest_bytes: usize,
     disturbed_us: u64,
+    /// When a write buffer was last half full.
+    buffer_high_us: u64,
 }
 
 impl Simulation {
@@ -350,14 +352,16 @@ impl Simulation {
         if self.nodes.iter().all(|node| node.replica().is_none()) {
             return self.disturb();
         }
-        self.check_timers(from_us);
+        let buffer_high_us = self.scheduling.buffer_high_us;
+        self.check_timers(from_us.max(buffer_high_us));
         let is_throttled = self.is_any_buffer_high() || self.is_state_at_its_share();
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;
             let Some(model) = scheduling.groups.get_mut(&group.get()) else { continue };
-            if is_throttled && plan.has_state(group) {
-                model.throttled_us = *now_us;
+            if plan.has_state(group) {
+                let throttled_us = if is_throttled { *now_us } else { buffer_high_us };
+                model.throttled_us = model.throttled_us.max(throttled_us);
             }
             let moment = Moment {
                 model,
@@ -375,6 +379,14 @@ impl Simulation {
             }
             let result = result.map_err(|what| self.explain_wait(group, &what));
             self.report_violation(group.get(), result);
+        }
+    }
+
+    /// Notes a write buffer that is half full. It can be flushed before the next check, while the writers that it has
+    /// stopped still pause.
+    pub(crate) fn watch_buffers(&mut self) {
+        if self.is_any_buffer_high() {
+            self.scheduling.buffer_high_us = self.now_us;
         }
     }
 
