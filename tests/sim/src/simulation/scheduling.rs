@@ -25,6 +25,8 @@ use crate::simulation::{SECOND, Simulation};
 use crate::workers::{GroupEvent, HANDLER_TIMEOUT, WorkerKey};
 use crate::workload::EventType;
 
+/// The time in which the level of a follower's write buffer reaches the leader's admission: a heartbeat and a tick.
+const BUFFER_REPORT_US: u64 = 150_000;
 /// The time that the cluster has after a disturbance to remove members, resume and read its backlog.
 const RECOVERY_US: u64 = 2 * SECOND;
 
@@ -46,7 +48,7 @@ pub(crate) struct Scheduling {
     read_from: BTreeMap<(u32, u32), u64>,
     largest_bytes: usize,
     disturbed_us: u64,
-    /// When a write buffer was last half full.
+    /// The time until which the leader may take a write buffer for half full.
     buffer_high_us: u64,
 }
 
@@ -386,7 +388,7 @@ impl Simulation {
     /// stopped still pause.
     pub(crate) fn watch_buffers(&mut self) {
         if self.is_any_buffer_high() {
-            self.scheduling.buffer_high_us = self.now_us;
+            self.scheduling.buffer_high_us = self.now_us + BUFFER_REPORT_US;
         }
     }
 
