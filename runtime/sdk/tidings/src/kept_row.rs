@@ -1,4 +1,4 @@
-//! What a worker keeps from one event of a key for the next one in the same batch.
+//! The row and the decoded state that a worker keeps between the events of one key in a batch.
 //!
 //! It serves only an event that brings the very row which the event before it has left. A failed call takes the decoded
 //! state with it and records no writes, so there is nothing to roll back.

@@ -226,6 +226,16 @@ mod tests {
     use crate::layout::entries::{Entry, Revision};
     use crate::layout::row::MapTotals;
 
+    /// Checks the size, the encoding and the parsing of a section with this one transaction.
+    fn assert_golden(transaction: KeyTransaction, golden: &'static [u8]) {
+        assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
+        let group = GroupId::new(1);
+        let epoch = GroupEpoch::new(2);
+        let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
+        assert_eq!(section.encode(), golden);
+        assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+    }
+
     #[test]
     fn key_transactions_have_their_golden_bytes() {
         let old_timers = vec![RowTimer { due_ms: 6, token: 7, name: "t".to_owned() }];
@@ -243,12 +253,7 @@ mod tests {
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\
             \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\x01t\
             \x03\0\0\0row\x01\0\x02\0\0\0xy";
-        assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
-        let group = GroupId::new(1);
-        let epoch = GroupEpoch::new(2);
-        let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
-        assert_eq!(section.encode(), &golden[..]);
-        assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+        assert_golden(transaction, golden);
     }
 
     fn writes() -> EntryWrites {
@@ -288,12 +293,7 @@ mod tests {
             \x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\
             \0\x01\x01m\0\x02\0\0\0\x01\0a\x06\0\0\0\x09\0\0\0{}\x01\0b\0\0\0\0\
             \0\0";
-        assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
-        let group = GroupId::new(1);
-        let epoch = GroupEpoch::new(2);
-        let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
-        assert_eq!(section.encode(), &golden[..]);
-        assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+        assert_golden(transaction, golden);
     }
 
     #[test]

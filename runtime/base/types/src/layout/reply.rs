@@ -1,4 +1,4 @@
-//! What a handler says about a request: one more records section among the events that it has emitted.
+//! The reply of a handler, or its deferral: one more records section among the events that it has emitted.
 //!
 //! So a reply takes the way of these events, and is committed with the ack or not at all. The section has
 //! [`FLAG_REPLY`](super::records::FLAG_REPLY), the topic of the request, and the offset of the request as its
@@ -28,7 +28,7 @@ const NOW: &str = "now";
 const LATER: &str = "later";
 const TICKET: &str = "ticket";
 
-/// What a handler says about a request.
+/// The reply of a handler to a request, or the deferral of that reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The reply to the handled event.

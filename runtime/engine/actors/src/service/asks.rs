@@ -349,7 +349,7 @@ pub const fn check_cell(ticket: &Ticket, own: u16) -> Result<(), ForeignTicket> 
     if ticket.cell == own { Ok(()) } else { Err(ForeignTicket { owner: ticket.cell, own }) }
 }
 
-/// What one call says about requests.
+/// The replies and the deferral of one handler call.
 #[derive(Debug, Default)]
 pub struct Replies {
     /// The section of the reply to the handled event, or of its deferral.
@@ -378,7 +378,7 @@ impl Replies {
         Ok(())
     }
 
-    /// Whether the call has said nothing.
+    /// Whether the call has neither a reply nor a deferral.
     pub const fn is_empty(&self) -> bool {
         self.n_bytes == 0
     }
