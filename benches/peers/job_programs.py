@@ -91,8 +91,10 @@ def with_tidings(role: str, port: int, is_blocking: bool = False) -> Awaitable[N
 
     async def stay_idle() -> None:
         async with contextlib.AsyncExitStack() as stack:
-            for _ in range(int(os.environ["N_INSTANCES"])):
-                await stack.enter_async_context(tidings.Instance(service, server=server))
+            for number in range(int(os.environ["N_INSTANCES"])):
+                idle = tidings.Service(f"idle-{number}")
+                idle.on(handle_async)
+                await stack.enter_async_context(tidings.Instance(idle, server=server))
             Path("warm").touch()
             await asyncio.Event().wait()
 
