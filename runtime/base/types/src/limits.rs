@@ -435,6 +435,10 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of the pings of a member that holds no events, as long as they get replies. Pings are most of the
 /// work of a leader with many idle instances.
 pub const IDLE_PING_INTERVAL: Duration = Duration::from_millis(200);
+/// The time without events after which the member of a hosted instance becomes dormant, and lets its lease expire.
+pub const DORMANT_AFTER: Duration = Duration::from_secs(2);
+/// Interval of the pings of a dormant member. The pings of its host keep it in its groups.
+pub const DORMANT_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay of the leader's check for missing pings beyond which the leader itself was suspended. It then cannot tell
 /// which members were silent.
 pub const CHECK_DELAYED_AFTER: Duration = Duration::from_millis(300);

@@ -10,12 +10,13 @@ use tidings_core::Input;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::name::GroupName;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::process::ProcessHandle;
 use crate::status::blockage::GracePeriod;
 use crate::status::failure::OnHang;
+use crate::time::beat;
 
 /// How often the process decides whether to leave or join groups.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
     let mut graces = BTreeMap::<GroupName, GracePeriod>::new();
     let mut left = BTreeMap::<GroupName, GroupId>::new();
     while process.profile().timeout_factor.is_some() && process.is_running() {
-        sleep(BLOCKED_CHECK_INTERVAL).await;
+        beat::wait(process.now(), BLOCKED_CHECK_INTERVAL).await;
         let blockage = process.condition().blockage();
         let now = process.now();
         let running;
@@ -63,7 +64,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
 pub(crate) async fn report_hangs(process: ProcessHandle, on_hang: OnHang) {
     let mut is_reported = false;
     while process.is_running() {
-        sleep(BLOCKED_CHECK_INTERVAL).await;
+        beat::wait(process.now(), BLOCKED_CHECK_INTERVAL).await;
         let blockage = process.condition().blockage();
         let Some(hang) = blockage.hang() else {
             is_reported = false;

@@ -19,6 +19,9 @@
 //! silent member only when that lease has long expired.
 //! A removed member finishes its running events. When it has joined again, the leader decides whether they count.
 //!
+//! A hosted instance that gets no events becomes *dormant*: it hardly pings, and so has no lease. The pings of its host
+//! keep it in its groups. It pings at once when events arrive, and starts them after the reply.
+//!
 //! Invariant: a batch is kept until its worker has reported all of it and every outcome is
 //! confirmed. The leader limits how much that can be: by the number of workers, and by the
 //! events of a group that are in flight.
@@ -37,8 +40,8 @@ use std::time::Duration;
 
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
 use tidings_types::limits::{
-    IDLE_PING_INTERVAL, MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL, RESUME_BYTES_MAX,
-    RETURN_AFTER,
+    DORMANT_AFTER, DORMANT_PING_INTERVAL, IDLE_PING_INTERVAL, MEMBER_LEASE, MEMBER_RECEIVED_BYTES,
+    PING_INTERVAL, RESUME_BYTES_MAX, RETURN_AFTER,
 };
 
 use crate::declaration::Declaration;
@@ -89,6 +92,8 @@ pub struct Member {
     /// When the newest ping with a reply was sent.
     lease_start: Option<Duration>,
     next_ping_at: Duration,
+    /// From when the member may be dormant; `None` unless a node hosts this process.
+    dormant_from: Option<Duration>,
     /// Messages that the process has not taken yet.
     to_leader: VecDeque<(SessionId, ToLeader)>,
     /// The earliest wake-up that the process has not taken yet.
@@ -137,6 +142,7 @@ impl Member {
             newest_batch: BatchId::new(0),
             lease_start: None,
             next_ping_at: Duration::ZERO,
+            dormant_from: None,
             to_leader: VecDeque::new(),
             wake_at: None,
         }
@@ -147,6 +153,11 @@ impl Member {
         let mut member = Self::new(incarnation, 1);
         member.timeout_factor = None;
         member
+    }
+
+    /// Lets the member become dormant, because a node hosts its process. Comes before the first session.
+    pub const fn set_hosted(&mut self) {
+        self.dormant_from = Some(Duration::ZERO);
     }
 
     /// Until when workers may start events, by the monotonic clock of this process.
@@ -303,6 +314,7 @@ impl Member {
         for part in self.resume() {
             self.send(ToLeader::Resume(part));
         }
+        self.put_off_dormancy(now);
         if self.timeout_factor.is_some() {
             self.ping(now);
         }
@@ -346,9 +358,28 @@ impl Member {
         };
         let rests = |it: &Service| it.batches.is_empty() && it.drains_since.is_none();
         let answered = self.lease_start.filter(|_| self.groups.values().all(rests));
-        let rests_until = answered.map(|sent| sent + IDLE_PING_INTERVAL * timeout_factor);
+        let interval =
+            if self.may_be_dormant() { DORMANT_PING_INTERVAL } else { IDLE_PING_INTERVAL };
+        let rests_until = answered.map(|sent| sent + interval * timeout_factor);
         let due = self.next_ping_at.max(rests_until.unwrap_or_default());
         if due <= now { self.ping(now) } else { self.wake_before(due) }
+    }
+
+    /// Whether the leader has replied to a ping that came long after the last events, and after the start of the session.
+    fn may_be_dormant(&self) -> bool {
+        self.dormant_from.zip(self.lease_start).is_some_and(|(from, sent)| sent >= from)
+    }
+
+    fn put_off_dormancy(&mut self, now: Duration) {
+        self.dormant_from = self.dormant_from.map(|_| now + DORMANT_AFTER);
+    }
+
+    /// Makes a dormant member ping again, at once.
+    fn end_dormancy(&mut self, now: Duration) {
+        if self.may_be_dormant() {
+            self.ping(now);
+        }
+        self.put_off_dormancy(now);
     }
 
     /// Makes the next ping due now. The reply confirms that the leader has received everything sent before.
@@ -438,6 +469,7 @@ impl Member {
         n_removals: u32,
         out: &mut Vec<Output<R>>,
     ) {
+        self.end_dormancy(now);
         let service = self.groups.entry(group).or_default();
         if n_removals == 0 || service.drains_since.is_some() {
             self.void_all(now, group, |_| true, out);
@@ -502,6 +534,7 @@ impl Member {
         redriven: Vec<(u32, u64)>,
         out: &mut Vec<Output<R>>,
     ) {
+        self.end_dormancy(now);
         self.newest_batch = self.newest_batch.max(batch);
         let service = self.groups.entry(group).or_default();
         service.batches.insert(batch, HeldBatch::new(&deliveries, redriven));

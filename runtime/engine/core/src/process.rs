@@ -10,6 +10,7 @@
 //!
 //! Invariants:
 //! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - It asks to be woken for a tick only while there is something to repeat.
 //! - Publishing goes first: the next batch is output before any delivery work is done.
 //! - A change of the leader reaches all parts in the same step.
 
@@ -51,6 +52,9 @@ use crate::producer::{BatchSender, OpenBatches, Producer};
 use crate::session::{SessionId, ToMember};
 
 pub use leader::{ClusterView, Leader};
+
+/// How long a tick may wait for an input if it has nothing to repeat.
+const NEEDLESS_TICK_DELAY: Duration = Duration::from_secs(10);
 
 /// The stage that a stopping process has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,6 +162,13 @@ impl<R> Process<R> {
         }
     }
 
+    /// Makes this an instance that a node hosts. While it is idle, the pings of that node stand in for its own.
+    #[must_use]
+    pub fn hosted(mut self) -> Self {
+        self.member.set_hosted();
+        self
+    }
+
     /// The id of this process.
     pub const fn id(&self) -> ProcessId {
         ProcessId { node: self.node, incarnation: self.incarnation }
@@ -172,7 +183,17 @@ impl<R> Process<R> {
     pub fn wake_at(&self) -> Duration {
         let send_at = self.sender.send_at().filter(|_| !self.is_stopping);
         let others = [self.producer.wake_at(), send_at].into_iter().flatten();
-        others.fold(self.tick_at.min(self.wake_at), Duration::min)
+        let delay = if self.needs_ticks() { Duration::ZERO } else { NEEDLESS_TICK_DELAY };
+        others.fold(self.wake_at.min(self.tick_at + delay), Duration::min)
+    }
+
+    /// Whether [`Process::tick`] or [`Process::hand_over`] has something to repeat. Commands wait only while the leader
+    /// is unknown.
+    fn needs_ticks(&self) -> bool {
+        self.leader() == Leader::Unknown
+            || self.drain != Drain::No
+            || !self.poison_events.is_empty()
+            || self.memberships.is_changing()
     }
 
     /// Until when workers may start events, because this process has a member lease from the leader.
@@ -203,6 +224,11 @@ impl<R> Process<R> {
         }
         self.handle(now, input, out);
         self.send_batches(now, out);
+    }
+
+    /// When [`Process::tick`] is due.
+    pub const fn tick_at(&self) -> Duration {
+        self.tick_at
     }
 
     /// Whether [`Process::tick`] is due.

@@ -439,6 +439,13 @@ impl Dispatcher {
         ids.map(describe).collect()
     }
 
+    /// Whether a member has got events of a group that it has not reported.
+    pub(crate) fn awaits_report(&self, group: GroupId, member: NodeId) -> bool {
+        let Some(found) = self.groups.get(&group) else { return false };
+        let Some(idx) = found.members.find(member) else { return false };
+        found.scheduler.batches().unreported(idx).next().is_some()
+    }
+
     /// The events of a group that its running members have got and not reported.
     pub(crate) fn running_events(&self, group: GroupId) -> Vec<TopicOffset> {
         let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&group) else {

@@ -102,6 +102,13 @@ impl FailureDetector {
         self.is_leading && has_leader_lease
     }
 
+    /// Starts the timeout of a member again, although it has sent no ping. Its member lease is not renewed.
+    pub(crate) fn note_alive(&mut self, now: Duration, member: ProcessId) {
+        if let Some(heartbeat) = self.members.get_mut(&member) {
+            heartbeat.last_ping_at = now;
+        }
+    }
+
     /// When the members must be checked again, after a check at `now`.
     pub(crate) fn next_check(&self, now: Duration) -> Option<Duration> {
         self.is_leading.then(|| now + self.check_interval())

@@ -43,6 +43,8 @@ mod replica;
 
 mod requests;
 
+mod rest;
+
 mod scheduled;
 
 mod screened_batches;
@@ -94,6 +96,7 @@ use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::publish_rates::PublishRates;
 use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
+use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
 use crate::process::sweeper::Sweeper;
 use crate::process::ticker::Ticker;
@@ -133,6 +136,7 @@ pub struct NodeProcess<R> {
     instances: Instances,
     schedules: Schedules,
     delivery: Delivery,
+    rest: Rest,
 }
 
 /// The state with which the leader adds nodes and raises the cluster version.
@@ -241,6 +245,7 @@ impl<R> NodeProcess<R> {
             instances: Instances::default(),
             schedules: Schedules::default(),
             delivery,
+            rest: Rest::Busy,
         };
         node.execute_replica_outputs(now, replica_outputs, out);
         node.exchange_messages(now, out);
@@ -267,7 +272,8 @@ impl<R> NodeProcess<R> {
 
     /// When [`Input::Wake`] is needed, by the monotonic clock.
     pub fn wake_at(&self) -> Duration {
-        self.process.wake_at().min(self.replica.wake_at().unwrap_or(Duration::MAX))
+        let tick_at = self.rest.put_off(self.process.tick_at());
+        self.process.wake_at().min(tick_at).min(self.replica.wake_at().unwrap_or(Duration::MAX))
     }
 
     /// Until when workers may start events, because this process has a member lease from the leader.
@@ -302,6 +308,7 @@ impl<R> NodeProcess<R> {
     /// Then call [`NodeProcess::deliver`] until it returns `false`. Other inputs may come in between.
     pub fn step(&mut self, now: StepTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
         self.wake(now, out);
+        self.rest.note_input(&input);
         match input {
             NodeInput::Process(input) => self.process_input(now, input, out),
             NodeInput::ChangeReplicas { change, reply } => {
@@ -375,6 +382,7 @@ impl<R> NodeProcess<R> {
             self.delivery.work.extend(
                 self.delivery.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom),
             );
+            self.plan_rest(now);
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
             self.step_replica(now, ReplicaInput::Wake, out);
         }

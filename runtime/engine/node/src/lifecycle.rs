@@ -337,9 +337,11 @@ fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
 
 /// Starts the tasks that watch over the resources, the threads and the files of a real node.
 fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
-    let ServerParts { shortages, replica, storage, metrics, .. } = &*handle.parts;
+    let ServerParts { shortages, replica, storage, metrics, peers, .. } = &*handle.parts;
     threads.monitor(Arc::clone(shortages));
-    threads.pubsub().spawn(hand_over_while_stuck(Arc::clone(replica), threads.core().clone()));
+    if peers.carrier.is_some() {
+        threads.pubsub().spawn(hand_over_while_stuck(Arc::clone(replica), threads.core().clone()));
+    }
     let files = Files {
         storage: Arc::clone(storage),
         replica: Arc::clone(replica),

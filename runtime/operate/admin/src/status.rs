@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tidings_actors::error::CallError;
 use tidings_actors::telemetry::incidents::IncidentKind;
+use tidings_actors::time::beat;
 use tidings_api::{
     CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo,
     ServiceState, StatusInfo, time_text,
@@ -272,7 +273,7 @@ impl Admin {
     /// Looks for problems until the node stops.
     pub(crate) async fn watch_problems(self: Arc<Self>) {
         loop {
-            sleep(PROBLEMS_INTERVAL).await;
+            beat::wait(self.node.now(), PROBLEMS_INTERVAL).await;
             match self.overview().await {
                 Ok(_) => {}
                 Err(CallError::Stopped) => return,

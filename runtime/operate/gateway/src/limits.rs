@@ -96,8 +96,9 @@ pub const STALL_MS: RangeInclusive<u64> = 0..=86_400_000;
 pub const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=86_400_000;
 /// The emitted events of one report. They inherit headers, so they can be much larger than the request.
 pub const REPORT_EMITTED_BYTES_MAX: usize = 4 << 20;
-/// How often the credential of a waiting request is checked again.
-pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a request that waits for a lease is checked for an expired credential, and for new topics of its group. A
+/// change of its credential is noticed at once, and no events are granted without a check.
+pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a publish waits for admission before the response is "busy".
 pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);

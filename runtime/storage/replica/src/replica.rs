@@ -240,6 +240,12 @@ impl Replica {
         times.into_iter().flatten().min().filter(|_| self.is_leader)
     }
 
+    /// Whether [`Input::Tick`] must come at its interval. The only replica of a cluster sends no heartbeats and holds no
+    /// elections, so its ticks may be rare unless it wipes its files.
+    pub fn needs_ticks(&self) -> bool {
+        !self.is_leader || self.wipes.is_running() || self.members().len() > 1
+    }
+
     /// Whether an entry waits for [`Input::Gathered`], which the driver must queue behind its waiting inputs.
     pub const fn is_gathering(&self) -> bool {
         self.proposals.is_gathering()

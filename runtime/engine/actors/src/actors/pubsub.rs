@@ -20,6 +20,7 @@ use std::time::Duration;
 use ractor::{Actor, ActorProcessingErr, ActorRef, Message};
 use tidings_core::{Input, Leader, member};
 use tidings_link::LinkEvent;
+use tidings_types::limits::TICK;
 use tidings_types::seam::StepTime;
 
 use crate::actors::abort_on_panic::AbortOnPanic;
@@ -192,7 +193,11 @@ impl<R: Role> Actor for PubSubActor<R> {
         let now = role.driver().process().now();
         compare_clocks(role, now);
         role.after_message(now);
-        let wake_at = role.wake_at();
+        let mut wake_at = role.wake_at();
+        if role.driver().are_read_models_behind {
+            // No message says that they have caught up.
+            wake_at = wake_at.min(now + TICK);
+        }
         role.driver().timer.fire_at(wake_at, now, &myself, || ToPubSub::Input(Input::Wake).into());
         Ok(())
     }

@@ -30,11 +30,13 @@ pub async fn start(
     options: ProcessOptions,
     transport: Arc<dyn Transport>,
 ) -> (ProcessActors, InstanceParts) {
-    let new_role = |builder: ProcessBuilder, _: &_| {
+    let is_hosted = options.is_hosted;
+    let new_role = move |builder: ProcessBuilder, _: &_| {
         let view = Arc::new(LeaderView::new(builder.pubsub.clone(), Arc::clone(&builder.catalog)));
         let metrics = Arc::new(InstanceMetrics::new());
         let (driver, parts) = builder.build(Arc::<LeaderView>::clone(&view), transport);
         let core = Process::new(parts, driver.clocks.now());
+        let core = if is_hosted { core.hosted() } else { core };
         let role =
             InstanceRole { driver, core, outputs: Vec::new(), metrics: Arc::clone(&metrics) };
         (role, InstanceParts { view, metrics })

@@ -57,6 +57,8 @@ pub struct ProcessOptions {
     /// Stores some topics in place of the log.
     pub store: Option<Arc<dyn TopicStore>>,
     pub incidents: Arc<dyn IncidentSink>,
+    /// Whether it is an instance that a node runs for a client over HTTP.
+    pub is_hosted: bool,
 }
 
 impl ProcessOptions {
@@ -71,6 +73,7 @@ impl ProcessOptions {
             poison_events: Vec::new(),
             store: None,
             incidents: Arc::new(()),
+            is_hosted: false,
         }
     }
 }

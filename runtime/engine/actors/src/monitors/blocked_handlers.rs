@@ -20,6 +20,7 @@ use crate::service::policy::PolicyLookup;
 use crate::status::blockage::{Blockage, BlockedWorkers};
 use crate::status::registry::ServiceStatus;
 use crate::telemetry::metrics::GroupLabel;
+use crate::time::beat;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,7 +67,7 @@ impl BlockedHandlerMonitor {
             }
             let blockage = self.check(unanswered);
             self.process.condition().set_blockage(blockage);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            beat::wait(self.process.now(), POLL_INTERVAL).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! A timer of an actor, which sends one message at the earliest requested time.
+//! A timer of an actor, which sends a message at the earliest requested time.
 
 use std::time::Duration;
 
@@ -7,11 +7,14 @@ use ractor::{ActorRef, Message};
 /// Sends the actor a message when the earliest requested time has come.
 #[derive(Debug, Default)]
 pub(crate) struct Timer {
-    fires_at: Option<Duration>,
+    /// The times of the messages that are yet to be sent, the earliest last. No message is cancelled, because an extra
+    /// message costs less. So a distant message serves again when the earlier ones have been sent.
+    pending: Vec<Duration>,
 }
 
 impl Timer {
-    /// Makes sure that the actor receives `msg` at `at` or soon after.
+    /// Makes sure that the actor receives `msg` at `at` or soon after, or else earlier. The actor must ask again after
+    /// each message.
     pub(crate) fn fire_at<M: Message>(
         &mut self,
         at: Duration,
@@ -19,19 +22,36 @@ impl Timer {
         myself: &ActorRef<M>,
         msg: impl FnOnce() -> M + Send + 'static,
     ) {
-        // An earlier timer is kept, because an extra message costs less than cancelling a timer. A
-        // timer that is already due does not count: its message may be in the mailbox behind the
-        // current message, and it was sent for an earlier request.
-        if self.fires_at.is_some_and(|fires_at| now < fires_at && fires_at <= at) {
-            return;
+        if self.add(at, now) {
+            myself.send_after(at.saturating_sub(now), msg);
         }
-        self.fires_at = Some(at);
-        myself.send_after(at.saturating_sub(now), msg);
     }
 
-    /// Notes that the timer has fired. It must be called for each message of the timer. A message of a superseded timer
-    /// does not reset the current timer; otherwise each message would start another timer, for ever.
-    pub(crate) fn fired(&mut self, now: Duration) {
-        self.fires_at = self.fires_at.filter(|&fires_at| now < fires_at);
+    /// Notes a requested time, and returns whether it needs a message of its own.
+    fn add(&mut self, at: Duration, now: Duration) -> bool {
+        // A message that is due does not count: it may be the current message.
+        self.pending.retain(|&pending| now < pending);
+        let is_earliest = self.pending.last().is_none_or(|&earliest| at < earliest);
+        if is_earliest {
+            self.pending.push(at);
+        }
+        is_earliest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise each brief wait of a busy actor would leave another distant message behind.
+    #[test]
+    fn a_distant_message_serves_again_after_an_earlier_one() {
+        let mut timer = Timer::default();
+        let mut add = |at, now| timer.add(Duration::from_millis(at), Duration::from_millis(now));
+        assert!(add(1_000, 0));
+        assert!(add(20, 10));
+        assert!(!add(30, 15));
+        assert!(!add(1_020, 20));
+        assert!(add(2_000, 1_000));
     }
 }

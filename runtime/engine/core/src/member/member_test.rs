@@ -5,7 +5,9 @@ use std::time::Duration;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, ProducerId, Sequence, TopicId, WorkerId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER};
+use tidings_types::limits::{
+    DORMANT_AFTER, DORMANT_PING_INTERVAL, MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER,
+};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::member::{Input, Member};
@@ -335,4 +337,34 @@ fn large_messages_are_split() {
     let batches = harness.resume();
     assert!((4..8).contains(&batches.len()), "{}", batches.len());
     assert_eq!(batches.iter().map(|batches| batches.events.len()).sum::<usize>(), 40);
+}
+
+/// A hosted member without events must stop pinging, and so lose its lease. Events make it ping at once, and only the
+/// reply lets it start them.
+#[test]
+fn dormant_member_needs_a_new_lease_for_its_next_events() {
+    let mut harness = Harness::new();
+    harness.member.set_hosted();
+    harness.connect(START);
+    let sent = START + DORMANT_AFTER;
+    assert_eq!(harness.wake(sent).sent, [ToLeader::Ping { sent }]);
+    harness.receive(sent, ToMember::Pong { sent });
+    harness.member.take_wake_at();
+    let now = sent + DORMANT_PING_INTERVAL / 2;
+    assert_eq!(harness.wake(now).sent, []);
+    assert_eq!(harness.member.take_wake_at(), Some(sent + DORMANT_PING_INTERVAL));
+
+    let deliver = ToMember::Deliver {
+        group: GROUP,
+        batch: BatchId::new(1),
+        deliveries: vec![delivery(0)],
+        redriven: Vec::new(),
+        new_topics: Vec::new(),
+    };
+    assert_eq!(harness.receive(now, deliver).sent, [ToLeader::Ping { sent: now }]);
+    assert!(harness.member.member_lease_end() < now);
+    harness.receive(now, ToMember::Pong { sent: now });
+    assert_eq!(harness.member.member_lease_end(), now + MEMBER_LEASE);
+    let sent = now + PING_INTERVAL;
+    assert_eq!(harness.wake(sent).sent, [ToLeader::Ping { sent }]);
 }

@@ -157,6 +157,11 @@ impl<R> GroupMemberships<R> {
         self.0.retain(|_, membership| !matches!(membership.state, State::Leaving(_)));
     }
 
+    /// Whether the process has to join or to leave a group.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.0.values().any(|it| !matches!(it.state, State::Joined | State::Blocked(None)))
+    }
+
     /// The groups that the process has to leave.
     pub(crate) fn leaving(&self) -> impl Iterator<Item = GroupId> {
         let is_leaving = |membership: &Membership<R>| {

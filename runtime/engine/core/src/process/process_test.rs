@@ -8,7 +8,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::limits::CALL_TIMEOUT;
+use tidings_types::limits::{CALL_TIMEOUT, PING_INTERVAL, TICK};
 use tidings_types::seam::{SplitMix, StepTime};
 use tidings_types::version::ClusterVersion;
 
@@ -99,6 +99,19 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
     instance.step(Input::LinkDown(PEER));
     assert_eq!(instance.reply(), Some((7, Err(CommandFailure::Unknown))));
     assert_eq!(instance.process.leader(), Leader::Unknown);
+}
+
+/// A process that has found its leader must ask for no tick, until it has to repeat the attempt to join a group.
+#[test]
+fn process_ticks_only_while_it_has_something_to_repeat() {
+    let mut instance = Instance::new();
+    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
+    assert_eq!(instance.process.wake_at(), TICK);
+    instance.step(Input::Message { from: PEER, message: Message::IsLeader });
+    assert_eq!(instance.process.wake_at(), PING_INTERVAL);
+    let group = GroupId::new(1);
+    instance.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
+    assert_eq!(instance.process.wake_at(), TICK);
 }
 
 /// The leader would close the link, and so interrupt all other work of this process.

@@ -225,6 +225,7 @@ impl<R> NodeProcess<R> {
     fn reply_to_ping(&mut self, now: StepTime, member: NodeId, session: SessionId, sent: Duration) {
         let process = ProcessId { node: member, incarnation: session.incarnation };
         self.retract_crash_of(process);
+        self.share_ping(now, process);
         let has_leader_lease = self.replica.has_leader_lease(now);
         if let Some(detector) = &mut self.delivery.detector
             && detector.pinged(now.mono, process, has_leader_lease)
@@ -241,6 +242,7 @@ impl<R> NodeProcess<R> {
         for command in detector.check_members(now.mono) {
             if let Command::LeaveGroup { group, node, incarnation } = command {
                 self.report_crash_of(ProcessId { node, incarnation }, group);
+                self.suspect_host_of(node);
             }
             self.propose_command(command);
         }

@@ -32,6 +32,9 @@ pub(super) struct InstanceMonitor {
     n_silent_checks: BTreeMap<ProcessId, u32>,
     /// The instances that are members of a group which their credential no longer allows.
     barred: BTreeSet<NodeId>,
+    /// The nodes that still ping, although an instance that they host has fallen silent. The threads that run all their
+    /// instances are probably stuck.
+    stuck_hosts: BTreeSet<NodeId>,
     check_at: Duration,
 }
 
@@ -69,10 +72,28 @@ impl InstanceMonitor {
         self.barred.contains(&instance)
     }
 
+    pub(super) fn is_stuck(&self, host: NodeId) -> bool {
+        self.stuck_hosts.contains(&host)
+    }
+
+    pub(super) fn note_stuck(&mut self, host: NodeId) {
+        self.stuck_hosts.insert(host);
+    }
+
+    pub(super) fn note_running(&mut self, host: NodeId) {
+        self.stuck_hosts.remove(&host);
+    }
+
+    /// When the next [check](Self::check) is due.
+    pub(super) const fn check_at(&self) -> Duration {
+        self.check_at
+    }
+
     /// Starts a term in which this node leads. Silence under an earlier leadership of this node does not count.
     pub(super) fn start_leading(&mut self) {
         self.n_silent_checks.clear();
         self.barred.clear();
+        self.stuck_hosts.clear();
     }
 
     pub(super) fn link_down(&mut self, instance: NodeId, is_broken: bool) {

@@ -7,6 +7,11 @@
 //!   not come back, the leader reports the crash for it. Silence alone blames no event, because a partition
 //!   must not create dead letters. If the instance comes back later, the leader retracts the report.
 //! - It never restarts under its id. After a minute without a link, the leader closes it.
+//!
+//! A hosted instance needs no pings of its own while it holds no events: those of its host keep it in its groups. They
+//! only put off its removal, and renew no member lease, so they cannot let two members start the same event.
+
+use std::collections::BTreeSet;
 
 use tidings_core::session::{BadMessage, ToLeader};
 use tidings_core::{Message, Output};
@@ -125,6 +130,47 @@ impl<R> NodeProcess<R> {
         for events in self.instances.monitor.take_crash_reports(process).into_values() {
             self.propose_command(Command::RetractCrash { events });
         }
+    }
+
+    /// Takes a ping as a sign of life of the idle instances that its sender hosts, or of the threads of its host.
+    pub(super) fn share_ping(&mut self, now: StepTime, sender: ProcessId) {
+        if let Some(host) = self.host_of(sender.node) {
+            return self.instances.monitor.note_running(host.node);
+        }
+        if sender.node.is_instance() || self.instances.monitor.is_stuck(sender.node) {
+            return;
+        }
+        let mut hosted = BTreeSet::new();
+        let mut busy = BTreeSet::new();
+        for (group, member) in self.replica.state().memberships() {
+            if self.host_of(member.node) == Some(sender) && self.is_heard(member.node) {
+                hosted.insert(member);
+                if self.delivery.dispatcher.awaits_report(group, member.node) {
+                    busy.insert(member);
+                }
+            }
+        }
+        if let Some(detector) = &mut self.delivery.detector {
+            hosted.difference(&busy).for_each(|&member| detector.note_alive(now.mono, member));
+        }
+    }
+
+    /// Notes that a silent member is about to be removed. If it is hosted, the other instances of its host have to ping
+    /// for themselves. Otherwise an event could wait for the timeout of each of them in turn.
+    pub(super) fn suspect_host_of(&mut self, member: NodeId) {
+        if let Some(host) = self.host_of(member).filter(|_| self.is_heard(member)) {
+            self.instances.monitor.note_stuck(host.node);
+        }
+    }
+
+    fn host_of(&self, instance: NodeId) -> Option<ProcessId> {
+        let host = self.replica.state().instance(instance)?.host?;
+        Some(ProcessId { node: host.node, incarnation: host.incarnation })
+    }
+
+    /// Whether the pings of an instance would reach the failure detector.
+    fn is_heard(&self, instance: NodeId) -> bool {
+        self.connected_peers.is_connected(instance) && !self.instances.monitor.is_barred(instance)
     }
 
     pub(super) fn check_instances(&mut self, now: StepTime) {

@@ -4,6 +4,9 @@
 mod entries_test;
 
 #[cfg(test)]
+mod idle_test;
+
+#[cfg(test)]
 mod objections_test;
 
 use std::collections::VecDeque;
@@ -49,6 +52,11 @@ struct Node {
 impl Node {
     /// A lone node, which leads at once.
     fn lone() -> Self {
+        Self::with_timeout_factor(None)
+    }
+
+    /// A lone node, which has a failure detector if there is a factor.
+    fn with_timeout_factor(timeout_factor: Option<u32>) -> Self {
         let fresh = Identity {
             cluster: ClusterId::new([1; 16]),
             node: NODE,
@@ -67,7 +75,7 @@ impl Node {
             process: Parts {
                 node: NODE,
                 incarnation: Incarnation::new(1),
-                timeout_factor: None,
+                timeout_factor,
                 poison_events: Vec::new(),
                 batches: batches.clone(),
                 rng: SplitMix::new(3),
@@ -126,8 +134,8 @@ impl Node {
         Some((reply, result))
     }
 
-    /// A group that reads the topic, with one worker.
-    fn join(&mut self) -> GroupId {
+    /// A group that reads the topic.
+    fn create_group(&mut self) -> GroupId {
         let name = GroupName::new("g").unwrap();
         let topics = vec![TopicName::new("t").unwrap()];
         let command = Command::CreateGroup {
@@ -139,6 +147,12 @@ impl Node {
         };
         self.step(Input::Request { request: command.into(), reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
+        group
+    }
+
+    /// A group that reads the topic, with one worker.
+    fn join(&mut self) -> GroupId {
+        let group = self.create_group();
         self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
         self.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));

@@ -71,6 +71,11 @@ impl PublishRates {
         });
     }
 
+    /// Whether all buckets have leaked out.
+    pub(super) fn is_empty(&self) -> bool {
+        self.buckets.is_empty()
+    }
+
     /// Takes the groups that were throttled (`true`) or released since the last call, in order.
     pub(super) fn take_changes(&mut self) -> Vec<(GroupId, bool)> {
         mem::take(&mut self.changes)

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::time::beat;
 use tidings_link::instances::Secret;
 use tidings_state_machine::{Credentials, StateMachine};
 use tidings_types::credential::Credential;
 use tidings_types::name::CredentialName;
 use tidings_types::seam::Clock;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 /// How often a secret is checked if it can expire. A single long sleep would miss a change of the clock.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,15 +36,19 @@ impl CredentialTable {
         self.get(secret.name()).filter(|it| it.verifiers(wall_ms).any(|key| secret.matches(&key)))
     }
 
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Credentials>> {
+        self.0.subscribe()
+    }
+
     /// Resolves once the secret is not valid.
     pub(crate) async fn revoked(&self, secret: &Secret, clock: &dyn Clock) {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.subscribe();
         while let Some(credential) = self.authenticate(secret, clock.wall_ms()) {
             let is_old = credential.previous.is_some_and(|it| secret.matches(&it.verifier));
             let expires = is_old || credential.expiry.is_some();
             tokio::select! {
                 _ = changes.changed() => {}
-                () = sleep(EXPIRY_CHECK_INTERVAL), if expires => {}
+                () = beat::wait(clock.now(), EXPIRY_CHECK_INTERVAL), if expires => {}
             }
         }
     }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use tidings_actors::error::CommandError;
 use tidings_link::instances::Secret;
+use tidings_state_machine::Credentials;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
+use tokio::sync::watch;
 
 use crate::credentials::shares::Shares;
 use crate::credentials::turns::Turns;
@@ -37,6 +39,11 @@ impl NodeHandle {
     pub fn expiry_of(&self, secret: &Secret) -> Option<Expiry> {
         let credential = self.parts.credentials.get(secret.name())?;
         credential.expiry.filter(|_| secret.matches(&credential.verifier))
+    }
+
+    /// The credentials as this node knows them, for a caller that waits for their changes.
+    pub fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
+        self.parts.credentials.subscribe()
     }
 
     /// Resolves once this node knows that a secret is revoked or has expired.

@@ -1,7 +1,7 @@
 //! An instance that a node runs for a client over HTTP.
 //!
 //! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::instances::relay).
-//! So the leader routes, limits, ejects and shows a client as it does a Rust instance, without any code for clients.
+//! So the leader routes, limits, ejects and shows a client as it does a Rust instance.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
 use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::time::beat;
 use tidings_actors::time::clock::SystemClock;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
@@ -22,7 +23,6 @@ use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
 use tidings_types::seam::Clock;
 use tokio::sync::{oneshot, watch};
-use tokio::time::sleep;
 use tracing::{debug, info};
 
 use crate::handle::NodeHandle;
@@ -121,7 +121,9 @@ fn options(node: &NodeHandle, id: ProcessId) -> ProcessOptions {
     };
     let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
     // The clock of a node in a test can jump, but its clients live in real time.
-    ProcessOptions::new(profile, Runtimes::all_on(node.core()), Arc::new(SystemClock), seed)
+    let clock = Arc::new(SystemClock);
+    let runtimes = Runtimes::all_on(node.core());
+    ProcessOptions { is_hosted: true, ..ProcessOptions::new(profile, runtimes, clock, seed) }
 }
 
 async fn run(
@@ -157,7 +159,7 @@ async fn refused(node: &NodeHandle, process: ProcessId) {
         state.is_open(process) && credential.is_none_or(|name| state.credential(name).is_some())
     };
     while !matches!(node.read_state(is_valid).await, Ok(false) | Err(CallError::Stopped)) {
-        sleep(CHECK_INTERVAL).await;
+        beat::wait(SystemClock.now(), CHECK_INTERVAL).await;
     }
 }
 
@@ -176,6 +178,6 @@ async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
         if let Err(error) = heartbeat::send(instance, report).await {
             debug!(%error, "heartbeat failed");
         }
-        sleep(heartbeat::interval(is_ready)).await;
+        beat::wait(instance.now(), heartbeat::interval(is_ready)).await;
     }
 }

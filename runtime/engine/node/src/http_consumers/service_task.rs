@@ -14,6 +14,7 @@ use tidings_actors::cluster::GroupPosition;
 use tidings_actors::status::read_models::CatchUpRound;
 use tidings_actors::status::registry::{ServiceState, ServiceStatus};
 use tidings_actors::telemetry::incidents::IncidentKind;
+use tidings_actors::time::beat;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::supervision::Strategy;
 use tidings_core::{Input, member};
@@ -141,7 +142,7 @@ async fn serve(
         } else if now >= check_at {
             // While this node was suspended, it could read no heartbeat.
             service.table.extend_leases(now.saturating_sub(check_at + CHECK_INTERVAL));
-            check_at = now + CHECK_INTERVAL;
+            check_at = beat::next(now, CHECK_INTERVAL);
             service.check(now).await;
         }
         let wake_at = service.table.wake_at().map_or(check_at, |at| at.min(check_at));

@@ -177,11 +177,11 @@ fn note_tail_cut(node: &NodeHandle, replica: &Replica) {
 
 /// Starts the tasks that watch over the disk, the last crash and suspensions.
 fn start_monitors(node: &NodeHandle, poison_events: Vec<PoisonEvent>) {
-    let ServerParts { storage, replica, suspensions, .. } = &*node.parts;
+    let ServerParts { storage, suspensions, .. } = &*node.parts;
     if !poison_events.is_empty() {
         node.core().spawn(log_poison_events(node.clone(), poison_events));
     }
-    node.core().spawn(recheck_damage(Arc::clone(storage), Arc::clone(replica)));
+    node.core().spawn(recheck_damage(Arc::clone(storage), node.process().clone()));
     node.core().spawn(Arc::clone(suspensions).watch(node.process().clone()));
 }
 

@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use tidings_actors::time::beat;
+use tidings_actors::time::clock::SystemClock;
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
+use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of checks without a sign of a shortage after which it has ended.
@@ -42,7 +44,7 @@ impl Shortages {
             pools.iter_mut().for_each(BlockingPool::check);
             drop(Handle::current().spawn_blocking(check_threads));
             self.update(&mut counts);
-            sleep(CHECK_INTERVAL).await;
+            beat::wait(SystemClock.now(), CHECK_INTERVAL).await;
         }
     }
 

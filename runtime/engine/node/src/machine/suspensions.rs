@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tidings_actors::process::ProcessHandle;
-use tokio::time::sleep;
+use tidings_actors::time::beat;
 
 /// How often a process that runs says so.
 const RUNNING_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ impl Suspensions {
     pub(crate) async fn watch(self: Arc<Self>, process: ProcessHandle) {
         while process.is_running() {
             self.note_running(process.now());
-            sleep(RUNNING_INTERVAL).await;
+            beat::wait(process.now(), RUNNING_INTERVAL).await;
         }
     }
 

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
+use tidings_actors::process::ProcessHandle;
+use tidings_actors::time::beat;
 use tidings_log::{Reader, Scrubber};
 use tidings_types::id::TopicId;
 use tidings_types::limits::SCRUB_BYTES_PER_SECOND;
@@ -36,9 +38,9 @@ pub(crate) struct Files {
 }
 
 /// Repeats the reads that have found damage, until the node stops.
-pub(crate) async fn recheck_damage(storage: Arc<Storage>, replica: Arc<ReplicaClient>) {
+pub(crate) async fn recheck_damage(storage: Arc<Storage>, process: ProcessHandle) {
     let mut has_failed = false;
-    while replica.address.takes_messages() {
+    while process.pubsub().address.takes_messages() {
         let reader = storage.reader.clone();
         let recheck = move || reader.recheck_damage();
         let result = storage.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
@@ -46,7 +48,7 @@ pub(crate) async fn recheck_damage(storage: Arc<Storage>, replica: Arc<ReplicaCl
             warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
         }
         has_failed = result.is_err();
-        sleep(RECHECK_INTERVAL).await;
+        beat::wait(process.now(), RECHECK_INTERVAL).await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 use axum::http::header::USER_AGENT;
 use tidings_actors::service::asks::wants_reply;
+use tidings_actors::time::beat;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{
     AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo,
@@ -13,7 +14,6 @@ use tidings_types::layout::row::Row;
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 use tidings_types::share::Share;
-use tokio::time::sleep;
 
 use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
@@ -99,8 +99,12 @@ async fn wait(
         memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.n_events_max))?;
     }
     let refusal = async {
+        let mut credentials = api.handle().watch_credentials();
         loop {
-            sleep(CREDENTIAL_CHECK_INTERVAL).await;
+            tokio::select! {
+                Ok(()) = credentials.changed() => {}
+                () = beat::wait(api.handle().now(), CREDENTIAL_CHECK_INTERVAL) => {}
+            }
             if let Err(problem) = check().await {
                 return problem;
             }

@@ -44,7 +44,7 @@ pub struct Driver {
     /// Whether a request to continue delivery is in the mailbox.
     pub(crate) is_deliver_queued: bool,
     /// Whether read models are behind, as the group member was told last.
-    are_read_models_behind: bool,
+    pub(crate) are_read_models_behind: bool,
     /// The epoch of the last batch of each group that has workers here.
     epochs: BTreeMap<GroupId, GroupEpoch>,
 }
@@ -137,12 +137,8 @@ impl Driver {
 
     /// Looks at an input on its way to the core.
     pub(crate) fn note_input(&mut self, input: &Input<CommandPort>) {
-        match *input {
-            Input::Wake => self.timer.fired(self.process.now()),
-            Input::Member(member::Input::WorkerDown { group, worker }) => {
-                self.inboxes.remove(&(group, worker));
-            }
-            _ => {}
+        if let Input::Member(member::Input::WorkerDown { group, worker }) = *input {
+            self.inboxes.remove(&(group, worker));
         }
     }
 
