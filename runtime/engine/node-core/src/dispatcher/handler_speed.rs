@@ -2,6 +2,9 @@
 //!
 //! A batch holds about a millisecond of work. So fast handlers get many events per message, and slow
 //! handlers get one event per worker and keep no event from another member.
+//!
+//! The times of handlers overrate a member whose workers share one thread, as those of Python and Node.js do. Its
+//! prefetched batches wait for too long, and return. So each such return takes one batch off its prefetch for a while.
 
 use std::time::Duration;
 
@@ -9,18 +12,24 @@ use tidings_types::limits::{
     BATCH_WORK, DELIVERY_EVENTS_DEFAULT, PREFETCH_BATCHES_MAX, PREFETCH_WORK, RETURN_AFTER,
 };
 
+/// The batches that must end before a member gets back one prefetched batch. It bounds the part of the batches that
+/// are delivered in vain.
+const BATCHES_PER_RETURN: usize = 8;
+
 /// Moving averages over the latest batches of one member. Times are cut off at [`RETURN_AFTER`], so
 /// that one very slow event is soon forgotten.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandlerSpeed {
     event_time: Duration,
     batch_time: Duration,
+    /// The batches that must end until the member has its whole prefetch again.
+    n_batches_owed: usize,
 }
 
 impl Default for HandlerSpeed {
     /// The speed of a new member. Handlers count as slow until they have shown otherwise.
     fn default() -> Self {
-        Self { event_time: RETURN_AFTER, batch_time: RETURN_AFTER }
+        Self { event_time: RETURN_AFTER, batch_time: RETURN_AFTER, n_batches_owed: 0 }
     }
 }
 
@@ -29,14 +38,18 @@ impl HandlerSpeed {
         let Some(event_time) = duration.checked_div(n_events as u32) else { return };
         self.event_time = (self.event_time + event_time.min(RETURN_AFTER)) / 2;
         self.batch_time = (self.batch_time + duration.min(RETURN_AFTER)) / 2;
+        self.n_batches_owed = self.n_batches_owed.saturating_sub(1);
     }
 
     /// Notes that a batch has returned events. If it has not run at all, the machine may only be busy; then small
     /// batches would make that worse.
-    pub(super) fn batch_returned(&mut self, has_run: bool) {
+    pub(super) fn batch_returned(&mut self, has_run: bool, n_workers: usize) {
         self.batch_time = RETURN_AFTER;
         if has_run {
             self.event_time = RETURN_AFTER;
+        } else {
+            let n_owed_max = BATCHES_PER_RETURN * PREFETCH_BATCHES_MAX * n_workers;
+            self.n_batches_owed = (self.n_batches_owed + BATCHES_PER_RETURN).min(n_owed_max);
         }
     }
 
@@ -64,7 +77,8 @@ impl HandlerSpeed {
         }
         let work_ns = PREFETCH_WORK.as_nanos() * n_workers as u128;
         let n_batches = work_ns / self.batch_time.as_nanos().max(1);
-        n_batches.min((PREFETCH_BATCHES_MAX * n_workers) as u128) as usize
+        let n_batches = n_batches.min((PREFETCH_BATCHES_MAX * n_workers) as u128) as usize;
+        n_batches.saturating_sub(self.n_batches_owed.div_ceil(BATCHES_PER_RETURN))
     }
 }
 
@@ -84,10 +98,23 @@ mod tests {
     fn only_a_slow_handler_makes_batches_small() {
         let mut speed = HandlerSpeed::default();
         (0..40).for_each(|_| speed.batch_ended(64, Duration::from_micros(64)));
-        speed.batch_returned(false);
+        speed.batch_returned(false, 8);
         assert_eq!((speed.batch_size(), speed.n_prefetched(8)), (64, 0));
-        speed.batch_returned(true);
+        speed.batch_returned(true, 8);
         assert_eq!(speed.batch_size(), 1);
+    }
+
+    /// Fast reports alone must not bring back a prefetch that the member has just returned.
+    #[test]
+    fn a_returned_prefetch_grows_back_slowly() {
+        let mut speed = HandlerSpeed::default();
+        (0..1_000).for_each(|_| speed.batch_returned(false, 8));
+        for n_prefetched in [4, 8, 12, 16, 20, 24, 24] {
+            for _ in 0..4 * BATCHES_PER_RETURN {
+                speed.batch_ended(64, Duration::from_micros(64));
+            }
+            assert_eq!(speed.n_prefetched(8), n_prefetched);
+        }
     }
 
     #[test]

@@ -40,9 +40,10 @@ impl GroupDispatcher {
         if let Some(kind) = unused_turn {
             self.is_turn_of_first = kind == AttemptKind::First;
         }
+        let n_workers = self.members.get(member_idx).n_workers;
         let speed = &mut self.members.get_mut(member_idx).speed;
         if report.n_returned > 0 {
-            speed.batch_returned(!report.duration.is_zero());
+            speed.batch_returned(!report.duration.is_zero(), n_workers);
         } else if report.is_last {
             speed.batch_ended(ended.len(), report.duration);
         }
