@@ -26,7 +26,9 @@ use crate::identity::FORMAT;
 pub(crate) const DIR: &str = "log";
 const MAGIC: u32 = 0x4745_5354; // "TSEG"
 const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES as usize;
-const FILL_BYTES: usize = 1 << 20;
+/// Size of one write of zeros. Linux caches a write in one folio if it can, and each later write and sync in that folio
+/// visits all of its blocks. With 1 MiB, the sync of a single event takes a third more CPU time.
+const FILL_BYTES: usize = 64 << 10;
 /// Size after which a fill is synced, so that the log's own syncs never wait for the whole fill. Each such sync
 /// commits the journal of the file system and delays the log, almost as much for 256 KiB as for this size.
 const FILL_SYNC_BYTES: u64 = 2 << 20;
