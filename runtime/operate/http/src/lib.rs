@@ -23,6 +23,8 @@ pub mod routers;
 
 mod client_timeouts;
 
+mod self_wakes;
+
 mod tls;
 
 pub mod server;

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -42,6 +43,7 @@ use crate::limits::{
     READ_AHEAD_BYTES_MAX,
 };
 use crate::responder::{Audience, Client, Responder};
+use crate::self_wakes::absorb_self_wakes;
 use crate::tls::Tls;
 pub use crate::tls::TlsFiles;
 
@@ -315,9 +317,10 @@ async fn serve_client(
             Err(_) => tracing::debug!("timed out waiting for the TLS handshake"),
         }
     };
+    let serving = pin!(serving);
     let revoked = connection.revoked(|secret| async move { responder.revoked(&secret).await });
     tokio::select! {
-        () = serving => {}
+        () = absorb_self_wakes(serving) => {}
         () = revoked => tracing::debug!("connection closed with its credential"),
         () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
     }
