@@ -23,7 +23,7 @@ use crate::api::Api;
 use crate::audit::{self, RecentBackups};
 use crate::forward;
 use crate::problem::Problem;
-use crate::routes::{Matched, router};
+use crate::routes::{DirectCall, Matched, router};
 use crate::ui;
 
 /// Metrics label of all users' routes, whose patterns are not known here.
@@ -128,12 +128,14 @@ impl RequestHandler {
         let recorded = matched.route.filter(|route| {
             audit::needs_record(self.admin.node(), &self.backups, *route, &request)
         });
-        match recorded {
+        let direct = DirectCall::of(matched, request.uri().path(), self.admin.node().id());
+        match (recorded, direct) {
             // Boxed, because most requests are no changes, and their futures should stay small.
-            Some(route) => {
+            (Some(route), _) => {
                 Box::pin(audit::recorded(&self.api, route, request, answer)).await.into_response()
             }
-            None => answer(request).await,
+            (None, Some(direct)) => direct.answer(self.api.clone(), request).await,
+            (None, None) => answer(request).await,
         }
     }
 }

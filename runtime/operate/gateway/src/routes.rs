@@ -10,7 +10,9 @@ use axum::routing::on;
 use tidings_api::error_codes;
 use tidings_api::routes::{self, Route};
 use tidings_api::{Endpoint, Permission};
-use tidings_http::routers::is_reserved;
+use tidings_http::routers::{answer_guarded, is_reserved};
+use tidings_node::http_consumers::LeaseId;
+use tidings_types::id::NodeId;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
@@ -149,6 +151,43 @@ pub(crate) fn router(api: Api) -> Router {
     router.fallback(no_route).method_not_allowed_fallback(no_method).with_state(api)
 }
 
+/// A call of a handler that skips the router. A request of a single job finds the caches of the CPU cold, and the router
+/// would only find again what [`Matched`] knows.
+pub(crate) struct DirectCall {
+    handler: Handler,
+    params: Vec<(String, String)>,
+}
+
+impl DirectCall {
+    /// The call for a publish, a lease or a report that this node answers itself. `None` leaves the request to the router.
+    pub(crate) fn of(matched: Matched, path: &str, node: NodeId) -> Option<Self> {
+        let route = matched.route?;
+        let param = match route {
+            Route::Publish => "{topic}",
+            Route::Lease => "{group}",
+            Route::Report => "{lease}",
+            _ => return None,
+        };
+        let value = matched.param(path, param);
+        let needs_no_decoding = !value.is_empty() && !value.contains('%');
+        let (by, handler) = handler_of(route);
+        let is_answered_here = match by {
+            AnsweredBy::AnyNode => true,
+            AnsweredBy::NodeOfLease => value.parse::<LeaseId>().is_ok_and(|it| it.node == node),
+            AnsweredBy::UpToDateNode | AnsweredBy::Leader => false,
+        };
+        let params = vec![(param.trim_matches(['{', '}']).to_owned(), value.to_owned())];
+        (needs_no_decoding && is_answered_here).then_some(Self { handler, params })
+    }
+
+    pub(crate) async fn answer(self, api: Api, request: Request) -> Response {
+        let Self { handler, params } = self;
+        let answer =
+            |request: Request| async move { handler(api, params, request).await.into_response() };
+        answer_guarded(request, answer).await
+    }
+}
+
 async fn no_route(uri: Uri) -> Problem {
     Problem::new(error_codes::NO_ROUTE, format!("no route for {}", shown(&uri)))
 }
@@ -246,6 +285,24 @@ mod tests {
     fn an_empty_name_keeps_the_permission_of_its_route() {
         let matched = Matched::of(&Method::POST, "/v1/topics//events");
         assert_eq!(matched.permission, Permission::Publisher);
+    }
+
+    #[test]
+    fn only_the_plain_requests_of_a_job_skip_the_router() {
+        let params = |method: Method, path: &str| {
+            DirectCall::of(Matched::of(&method, path), path, NodeId::new(1)).map(|it| it.params)
+        };
+        for (path, name, value) in [
+            ("/v1/topics/orders/events", "topic", "orders"),
+            ("/v1/groups/billing/lease", "group", "billing"),
+            ("/v1/leases/1.9f2c.billing", "lease", "1.9f2c.billing"),
+        ] {
+            assert_eq!(params(Method::POST, path), Some(vec![(name.to_owned(), value.to_owned())]));
+            assert_eq!(params(Method::GET, path), None, "{path}");
+        }
+        for path in ["/v1/topics/%6f/events", "/v1/topics//events", "/v1/leases/2.9f2c.billing"] {
+            assert_eq!(params(Method::POST, path), None, "{path}");
+        }
     }
 
     /// Every route has its own label: each pattern is turned into a path and looked up.

@@ -50,16 +50,28 @@ impl Routers {
 
     /// Answers a request with the own routes, on the caller's task.
     pub async fn answer_own(&self, request: Request) -> Response {
-        let may_have_stored = request.method() == Method::POST;
-        match unless_panic(trace_parent(&request).around(pin!(self.own.call(request)))).await {
-            Some(Ok(response)) => response,
-            None if may_have_stored => {
-                let detail = "node panicked on this request; it may have been carried out";
-                ErrorResponse::new(error_codes::NO_ANSWER, detail).into_response()
-            }
-            None => ErrorResponse::new(error_codes::DEFECT, "panic while handling the request")
-                .into_response(),
+        let answer = |request: Request| async move {
+            let Ok(response) = self.own.call(request).await;
+            response
+        };
+        answer_guarded(request, answer).await
+    }
+}
+
+/// Lets a handler of the process answer a request within the trace of its caller, and responds even if it panics.
+pub async fn answer_guarded<F: Future<Output = Response>>(
+    request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Response {
+    let may_have_stored = request.method() == Method::POST;
+    match unless_panic(trace_parent(&request).around(pin!(answer(request)))).await {
+        Some(response) => response,
+        None if may_have_stored => {
+            let detail = "node panicked on this request; it may have been carried out";
+            ErrorResponse::new(error_codes::NO_ANSWER, detail).into_response()
         }
+        None => ErrorResponse::new(error_codes::DEFECT, "panic while handling the request")
+            .into_response(),
     }
 }
 
