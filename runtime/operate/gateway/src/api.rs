@@ -22,6 +22,7 @@ use crate::body::{BodyBudget, RequestBody};
 use crate::caller::Caller;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
+use crate::lease_requests::KnownRequests;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
 use crate::params::{demand_json, query};
@@ -66,6 +67,7 @@ struct Shared {
     budget: BodyBudget,
     live: Live,
     leases: Leases,
+    lease_requests: KnownRequests,
 }
 
 impl fmt::Debug for Api {
@@ -80,7 +82,8 @@ impl Api {
         let live = Live::new(Arc::clone(&admin));
         let budget = BodyBudget::default();
         let leases = Leases::new(admin.node().clone());
-        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases }) }
+        let lease_requests = KnownRequests::default();
+        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases, lease_requests }) }
     }
 
     pub(crate) fn handle(&self) -> &NodeHandle {
@@ -101,6 +104,10 @@ impl Api {
 
     pub(crate) fn leases(&self) -> &Leases {
         &self.shared.leases
+    }
+
+    fn lease_requests(&self) -> &KnownRequests {
+        &self.shared.lease_requests
     }
 
     /// Reads a body within the caller's share of the memory, unless its credential is revoked meanwhile.

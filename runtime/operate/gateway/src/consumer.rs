@@ -28,11 +28,10 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX,
 };
-use tidings_types::name::{GroupName, GroupOwner};
+use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::seam::millis;
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
-use crate::caller::Caller;
 use crate::limits::{
     BACK_OFF_MS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
     LEASE_WAIT_MS_DEFAULT, STALL_MS,
@@ -47,13 +46,13 @@ const PROPAGATED_MAX: u64 = 64;
 pub(crate) fn consumer(
     name: GroupName,
     body: &LeaseRequest,
-    caller: &Caller,
+    credential: Option<CredentialName>,
     user_agent: &str,
 ) -> Result<Consumer, Problem> {
     if name.owner().is_some() {
         return Err(LeaseError::GroupOfService { group: name }.into());
     }
-    let client = client(body.client.as_ref(), caller, user_agent)?;
+    let client = client(body.client.as_ref(), credential, user_agent)?;
     let plan = plan(&name, body)?;
     if plan.state_version.is_some() {
         name.timer_topic()
@@ -110,11 +109,10 @@ pub(crate) fn wrong(detail: impl Into<String>) -> Problem {
 
 fn client(
     body: Option<&ClientRequest>,
-    caller: &Caller,
+    credential: Option<CredentialName>,
     user_agent: &str,
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
-    let credential = caller.credential().cloned();
     let Some(ClientRequest { id, program, version, host, pid, groups }) = body else {
         let program = Program { name: cut(user_agent), ..Program::default() };
         return Ok(ClientIdentity { credential, id: None, program, services: Vec::new() });

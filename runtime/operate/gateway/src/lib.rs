@@ -34,6 +34,8 @@ mod params;
 mod consumer;
 mod emit;
 
+mod lease_requests;
+
 mod changes;
 
 mod live;

@@ -1,11 +1,13 @@
 //! Consumers in any language ask for events and stop: `POST /v1/groups/{group}/lease` and `POST /v1/clients/{client}`.
 
+use std::sync::Arc;
+
 use axum::http::header::USER_AGENT;
 use tidings_actors::service::asks::wants_reply;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{
-    AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo,
-    LeasedStateInfo, revision_text,
+    AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest,
+    LeasedEventInfo, LeasedStateInfo, revision_text,
 };
 use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
 use tidings_types::layout::reply::ticket_of;
@@ -18,12 +20,13 @@ use tokio::time::sleep;
 use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
 use crate::caller::{Action, Caller};
-use crate::consumer::{client_id, consumer, terms};
+use crate::consumer::client_id;
 use crate::forward::Forwardable;
+use crate::lease_requests::{CheckedRequest, RawRequest};
 use crate::limits::{
     BODIES_BYTES_MAX, COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, WORKER_BYTES,
 };
-use crate::params::group;
+use crate::params::{demand_json, group};
 use crate::problem::Problem;
 
 pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<LeaseInfo> {
@@ -33,20 +36,25 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let user_agent = call.request.http.headers().get(USER_AGENT);
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
     let forwardable = Forwardable::of(&call.request.http);
-    let (mut body, memory) = api.hold_json(call.request, COMMAND_BYTES_MAX).await?;
-    let check = || Ok((consumer(name, &body, &caller, &user_agent)?, terms(&body)?));
-    let (consumer, terms) = caller.parse(api.handle(), memory.bytes.len(), check).await?;
+    demand_json(call.request.http.headers())?;
+    // The request keeps its body while it waits, so that its memory still counts.
+    let memory = api.read_body(&caller, call.request.http.into_body(), COMMAND_BYTES_MAX).await?;
+    let credential = caller.credential().cloned();
+    let raw = RawRequest { group: name, credential, user_agent, body: memory.bytes.clone() };
+    let checked = check_request(&api, &caller, raw).await?;
+    let &CheckedRequest { ref body, ref consumer, terms } = &*checked;
     let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
-    let mut granted = wait(&api, &caller, &consumer, body.crash.as_ref(), terms, hosting).await?;
+    let mut granted = wait(&api, &caller, consumer, body.crash.as_ref(), terms, hosting).await?;
     if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
-        body.wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
+        let wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
+        let body = LeaseRequest { wait_ms, ..body.clone() };
         for &host in hosts {
             if let Some(response) = request.send(api.handle(), host, &body).await {
                 return cleared(clearance, response);
             }
         }
         granted =
-            wait(&api, &caller, &consumer, body.crash.as_ref(), terms, Hosting::ThisNode).await?;
+            wait(&api, &caller, consumer, body.crash.as_ref(), terms, Hosting::ThisNode).await?;
     }
     let Grant { instance, is_catching_up, lease } = granted?;
     let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
@@ -61,7 +69,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         lease: lease.as_ref().map(|lease| lease.id.to_string()),
         expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
         events: events
-            .map(|(idx, event)| describe(event, &consumer, cell, pages.take(idx)))
+            .map(|(idx, event)| describe(event, consumer, cell, pages.take(idx)))
             .collect(),
     };
     // The type in the route table cannot borrow.
@@ -80,6 +88,20 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
         }
     }
     ok(&Empty {})
+}
+
+/// Parses and checks a request for a lease, unless this node remembers it.
+async fn check_request(
+    api: &Api,
+    caller: &Caller,
+    raw: RawRequest,
+) -> Result<Arc<CheckedRequest>, Problem> {
+    if let Some(checked) = api.lease_requests().get(&raw) {
+        return Ok(checked);
+    }
+    let checked = caller.parse(api.handle(), raw.body.len(), || raw.check()).await?;
+    api.lease_requests().insert(raw, Arc::clone(&checked));
+    Ok(checked)
 }
 
 /// Waits for a lease, unless the caller loses its permission meanwhile.
