@@ -178,19 +178,13 @@ impl Caller {
     /// Checks the secret and the action against the state that this node has applied.
     pub(crate) async fn check(&self, node: &NodeHandle, action: Action) -> Result<(), Problem> {
         let Self::Service(secret) = self else { return Ok(()) };
-        let name = secret.name().clone();
-        let read_group = action.consumed_group().cloned();
-        let found = node.read_state(move |state| {
-            let group = read_group.and_then(|group| state.group_topics(state.group(&group)?.id));
-            let topics = group.into_iter().flat_map(|(_, topics)| topics);
-            let topics: Vec<_> = topics.filter_map(|it| state.topic_name(it).cloned()).collect();
-            Some((state.credential(&name)?.clone(), topics))
-        });
-        let found = found.await?;
-        let wall_ms = node.wall_ms();
-        let valid = found.filter(|(it, _)| it.verifiers(wall_ms).any(|key| secret.matches(&key)));
-        let (valid, read_topics) = valid.ok_or_else(|| invalid_secret(node, secret))?;
-        let permissions = valid.permissions;
+        let read_topics = match action.consumed_group() {
+            Some(group) => Some(node.topics_of_group(group).await?),
+            None => None,
+        };
+        let read_topics: &[TopicName] = read_topics.as_deref().unwrap_or_default();
+        let valid = node.authenticate(secret).ok_or_else(|| invalid_secret(node, secret))?;
+        let permissions = &valid.permissions;
         let credential = secret.name().clone();
         let forbidden = match action {
             Action::Publish(topic) if topic.is_internal() => {
@@ -202,9 +196,9 @@ impl Caller {
                 Some(Forbidden::Group { credential, group })
             }
             Action::Consume(group, topics) => {
-                let mut topics = topics.into_iter().chain(read_topics);
+                let mut topics = topics.iter().chain(read_topics);
                 let topic = topics.find(|topic| !permissions.may_consume(&group, topic));
-                topic.map(|topic| {
+                topic.cloned().map(|topic| {
                     if topic.is_internal() {
                         Forbidden::InternalTopic { topic }
                     } else {

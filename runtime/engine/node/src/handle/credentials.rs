@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tidings_actors::error::CommandError;
+use tidings_actors::error::{CallError, CommandError};
 use tidings_link::instances::Secret;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::name::CredentialName;
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 
 use crate::credentials::shares::Shares;
 use crate::credentials::turns::Turns;
@@ -37,6 +37,19 @@ impl NodeHandle {
     pub fn expiry_of(&self, secret: &Secret) -> Option<Expiry> {
         let credential = self.parts.credentials.get(secret.name())?;
         credential.expiry.filter(|_| secret.matches(&credential.verifier))
+    }
+
+    /// The topics that a group reads, as far as this node knows. It asks the PubSub actor only after a change.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn topics_of_group(&self, group: &GroupName) -> Result<Arc<[TopicName]>, CallError> {
+        if let Some(topics) = self.parts.group_topics.get(group) {
+            return Ok(topics);
+        }
+        let cache = Arc::clone(&self.parts.group_topics);
+        let group = group.clone();
+        self.read_state(move |state| cache.read(group, state)).await
     }
 
     /// Resolves once this node knows that a secret is revoked or has expired.

@@ -9,6 +9,7 @@ use tidings_actors::publish::TopicStore;
 use tidings_types::retention::Retention;
 
 use crate::bridges::Bridges;
+use crate::credentials::group_topics::GroupTopics;
 use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
@@ -35,6 +36,7 @@ pub(crate) struct ServerParts {
     pub(crate) instances: Arc<Instances>,
     pub(crate) bridges: Arc<Bridges>,
     pub(crate) credentials: CredentialTable,
+    pub(crate) group_topics: Arc<GroupTopics>,
     pub(crate) shares: Shares,
     pub(crate) turns: Turns,
     pub(crate) schemas: SchemaTable,
@@ -49,6 +51,12 @@ pub(crate) struct ServerParts {
 }
 
 impl ServerParts {
+    /// Forgets what the node has derived from the groups and topics of the replicated state, because these have changed.
+    pub(crate) fn invalidate_caches(&self) {
+        self.schemas.invalidate();
+        self.group_topics.clear();
+    }
+
     pub(crate) fn reader(&self) -> EventReader {
         EventReader {
             storage: Arc::clone(&self.storage),

@@ -149,6 +149,7 @@ fn server_parts(
         instances: Arc::new(Instances::new(Address::of(actor), instances_address, relay)),
         bridges: Arc::new(bridges),
         credentials: CredentialTable::default(),
+        group_topics: Arc::default(),
         shares: Shares::default(),
         turns: Turns::new(),
         schemas: SchemaTable::default(),

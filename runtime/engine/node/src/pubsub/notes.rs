@@ -72,7 +72,7 @@ impl NodeRole {
     pub(crate) fn read_names(&self) {
         let state = self.core.replica().state();
         self.node.catalog().topics.replace(state.topics().map(|topic| (topic.name, topic.id)));
-        self.node.parts.schemas.invalidate();
+        self.node.parts.invalidate_caches();
         self.node.parts.credentials.update(state);
         for group in state.groups() {
             self.node.catalog().groups.insert(group.id, &group.name);
@@ -89,23 +89,23 @@ impl NodeRole {
                 }
                 Effect::TopicRemoved { topic } => {
                     self.node.catalog().topics.remove(*topic);
-                    self.node.parts.schemas.invalidate();
+                    self.node.parts.invalidate_caches();
                 }
                 Effect::GroupChanged(group) => {
                     self.node.catalog().groups.insert(group.group, &group.name);
                     self.node.parts.schemas.note_handled(group);
-                    self.node.parts.schemas.invalidate();
+                    self.node.parts.invalidate_caches();
                 }
                 Effect::GroupRemoved { group } => {
                     let name = self.node.catalog().groups.name_of(*group);
                     self.node.metrics().remove_group(name.clone());
                     self.node.parts.metrics.remove_group(name);
                     self.node.catalog().groups.remove(*group);
-                    self.node.parts.schemas.invalidate();
+                    self.node.parts.invalidate_caches();
                 }
                 // A group that replays a topic has a seek as its effect.
                 Effect::SchemasChanged | Effect::SeekApplied(_) => {
-                    self.node.parts.schemas.invalidate()
+                    self.node.parts.invalidate_caches()
                 }
                 // Otherwise every node would report it, and again after each restart.
                 Effect::ShareExceeded(credential, exceeded)
