@@ -151,15 +151,15 @@ pub(crate) fn router(api: Api) -> Router {
     router.fallback(no_route).method_not_allowed_fallback(no_method).with_state(api)
 }
 
-/// A call of a handler that skips the router. A request of a single job finds the caches of the CPU cold, and the router
-/// would only find again what [`Matched`] knows.
+/// A call of a handler that skips the router. A request of a single job finds the caches of the CPU cold, and the
+/// router would only find again what [`Matched`] knows.
 pub(crate) struct DirectCall {
     handler: Handler,
     params: Vec<(String, String)>,
 }
 
 impl DirectCall {
-    /// The call for a publish, a lease or a report that this node answers itself. `None` leaves the request to the router.
+    /// The call for a publish, a lease or a report that this node answers itself. Other requests need the router.
     pub(crate) fn of(matched: Matched, path: &str, node: NodeId) -> Option<Self> {
         let route = matched.route?;
         let param = match route {

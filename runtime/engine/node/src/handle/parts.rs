@@ -51,7 +51,7 @@ pub(crate) struct ServerParts {
 }
 
 impl ServerParts {
-    /// Forgets what the node has derived from the groups and topics of the replicated state, because these have changed.
+    /// Forgets what the node has derived from the groups and topics of the replicated state, after a change.
     pub(crate) fn invalidate_caches(&self) {
         self.schemas.invalidate();
         self.group_topics.clear();
