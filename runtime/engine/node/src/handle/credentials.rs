@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use tidings_actors::error::CommandError;
+use tidings_actors::error::{CallError, CommandError};
 use tidings_link::instances::Secret;
 use tidings_state_machine::Credentials;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::name::CredentialName;
-use tokio::sync::watch;
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tokio::sync::{watch};
 
 use crate::credentials::shares::Shares;
 use crate::credentials::turns::Turns;
@@ -44,6 +44,19 @@ impl NodeHandle {
     /// The credentials as this node knows them, for a caller that waits for their changes.
     pub fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
         self.parts.credentials.subscribe()
+    }
+
+    /// The topics that a group reads, as far as this node knows. It asks the PubSub actor only after a change.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn topics_of_group(&self, group: &GroupName) -> Result<Arc<[TopicName]>, CallError> {
+        if let Some(topics) = self.parts.group_topics.get(group) {
+            return Ok(topics);
+        }
+        let cache = Arc::clone(&self.parts.group_topics);
+        let group = group.clone();
+        self.read_state(move |state| cache.read(group, state)).await
     }
 
     /// Resolves once this node knows that a secret is revoked or has expired.
