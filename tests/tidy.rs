@@ -86,6 +86,20 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
     ("letter", "dead letter", &["runtime/base/schema/", "tests/accept/schemas/"]),
 ];
 
+/// The words of the HTTP API and of the code that users do not meet, and the words that they meet instead.
+const INTERNAL_WORDS: [(&str, &str); 3] =
+    [("group", "service"), ("consumer", "service or handler"), ("member", "instance")];
+
+/// The parts of the book that do without those words. Only the glossary explains them.
+const PLAIN_PAGES: [&str; 5] =
+    ["docs/start/", "docs/concepts/", "docs/recipes/", "docs/operations/", HELP_PAGE];
+
+/// The page that is generated from the help of all commands.
+const HELP_PAGE: &str = "docs/reference/commands.md";
+
+/// A line with one of these texts speaks of other software, and may use its words.
+const OTHER_SENSES: [&str; 5] = ["Kafka", "NATS", "JetStream", "RabbitMQ", "process group"];
+
 /// The crates that only a program with the feature `server` may compile.
 const SERVER_CRATES: &str = "tidings-log tidings-store tidings-state-machine tidings-replica \
     tidings-node-core tidings-node tidings-admin tidings-gateway raft redb ractor_cluster rcgen \
@@ -99,12 +113,12 @@ const DESTRUCTIVE: [&str; 13] = [
     "dead discard",
     "down --wipe",
     "event cancel",
-    "group forget",
-    "group rm",
-    "group seek",
-    "group unsubscribe",
     "node continue-without",
     "node recover",
+    "service forget",
+    "service rm",
+    "service seek",
+    "service unsubscribe",
     "state rm",
     "state set",
     "topic rm",
@@ -613,6 +627,57 @@ fn retired_names_stay_out() {
         }
     }
     tell(&format!("retired names: {} looked for", RETIRED.len()), &wrong);
+}
+
+/// Users meet one word for a service and one for its process, in the book and in the help of the commands.
+#[test]
+fn users_meet_services_and_instances() {
+    let mut pages: Vec<_> = checked_files(&root(), "md").iter().map(|it| from_root(it)).collect();
+    pages.retain(|page| PLAIN_PAGES.iter().any(|part| page.starts_with(part)));
+    let mut wrong = Vec::new();
+    for page in pages.iter().filter(|page| *page != "docs/concepts/glossary.md") {
+        for (line, advice) in internal_words(&read(page), page == HELP_PAGE) {
+            wrong.push(format!("{page}:{line}: {advice}"));
+        }
+    }
+    tell(&format!("words for users: {} pages", pages.len()), &wrong);
+}
+
+#[test]
+fn internal_words_are_found_in_prose_and_in_help() {
+    let page = "Each Group waits.\n`group` is [a field](http.md#groups).\n```\nGROUP\n```\n\
+        Kafka has consumer groups.\nIt remembers [its members](a.md).";
+    let lines = |is_help| -> Vec<_> {
+        internal_words(page, is_help).into_iter().map(|(line, _)| line).collect()
+    };
+    assert_eq!(lines(false), [1, 7]);
+    assert_eq!(lines(true), [1, 2, 4, 7]);
+}
+
+/// The numbers of the lines that have one of [`INTERNAL_WORDS`], each with what to write instead. Code names fields
+/// and routes, so it counts only in the help. The targets of links never count.
+fn internal_words(page: &str, is_help: bool) -> Vec<(usize, String)> {
+    let mut found = Vec::new();
+    let mut is_fenced = false;
+    for (number, line) in (1..).zip(page.lines()) {
+        is_fenced ^= line.trim_start().starts_with("```");
+        let is_code = is_fenced || line.starts_with("    ");
+        if (is_code && !is_help) || OTHER_SENSES.iter().any(|sense| line.contains(sense)) {
+            continue;
+        }
+        let parts: Vec<_> = line.split('`').step_by(if is_help { 1 } else { 2 }).collect();
+        let mut text = parts.join(" ").to_lowercase();
+        while let Some((before, link)) = text.split_once("](") {
+            text = format!("{before} {}", link.split_once(')').map_or("", |(_, after)| after));
+        }
+        let words = words(&text);
+        for (internal, instead) in INTERNAL_WORDS {
+            if words.iter().any(|word| word.strip_suffix('s').unwrap_or(word) == internal) {
+                found.push((number, format!("write {instead} instead of {internal}")));
+            }
+        }
+    }
+    found
 }
 
 /// The words of a text in lower case, including the words inside identifiers: `DeadLetter` has two.

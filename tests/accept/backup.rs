@@ -57,7 +57,7 @@ impl System {
     }
 
     fn lag_and_dead_letters(&self) -> Value {
-        let group = self.cluster.run("group show welcome");
+        let group = self.cluster.run("service show welcome");
         json!([group["lag"], group["dead_letters"]])
     }
 
@@ -308,7 +308,7 @@ fn retention_is_set_for_each_topic_and_a_group_holds_back_only_its_own() {
     let mut stuck = node.command("consume billing --topic orders -- sleep 600");
     stuck.current_dir(node.folder.path());
     let mut stuck = Process::start(stuck, node.folder.join("consumer.log"));
-    stuck.wait_until(PATIENCE, || node.try_run("group show billing").is_ok());
+    stuck.wait_until(PATIENCE, || node.try_run("service show billing").is_ok());
     becomes(PATIENCE, 10, || {
         number(&node.run("topic set clicks --age 1s --dry-run")["expired_events"])
     });

@@ -41,7 +41,7 @@ fn bench_disk_ends_with_one_object() {
 #[test]
 #[ignore = "acceptance"]
 fn a_run_ends_with_the_last_commit_of_a_healthy_key() {
-    let result = result("--events 3 --keys 1 --handler-time 100ms --failing 2 --groups 2");
+    let result = result("--events 3 --keys 1 --handler-time 100ms --failing 2 --services 2");
     assert_eq!((figure(&result, "events"), figure(&result, "workers")), (3.0, 8.0));
     assert_eq!(result["ideal_limited_by"], "hottest key");
     assert!(figure(&result, "measured_handler_time_ms") >= 100.0, "{result}");
@@ -116,7 +116,7 @@ mod slow {
             for benchmark in [
                 "disk --for 1s",
                 "publish --events 20000",
-                "e2e --events 10000 --groups 2",
+                "e2e --events 10000 --services 2",
                 "latency --rate 500 --for 2s",
             ] {
                 let folder = Folder::new();

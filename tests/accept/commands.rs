@@ -27,7 +27,7 @@ fn help_names_every_command() {
         "tail",
         "event",
         "topic",
-        "group",
+        "service",
         "dead",
         "state",
         "status",
@@ -224,7 +224,7 @@ fn schema_check_tries_stored_events_and_names_the_affected_groups() {
     node.run(r#"publish parcels {"id":1,"grams":2} --type booked.v1"#);
     for (group, field) in [("billing", "grams"), ("mail", "id")] {
         node.printed(&format!("consume {group} --topic parcels -n 1 -- true"));
-        schema(&format!("put --group {group} parcels booked.v1"), &[field]).text();
+        schema(&format!("put --service {group} parcels booked.v1"), &[field]).text();
     }
     assert_contains(&node.printed("schema ls"), "billing, mail");
     assert_eq!(node.printed("schema check").matches("compatible").count(), 2);
@@ -233,7 +233,7 @@ fn schema_check_tries_stored_events_and_names_the_affected_groups() {
 
     let ended = schema("check", &["id", "cents"]).exits_with(1);
     assert_contains(&ended.stdout, "it refuses 1; in parcels@0, #/data/cents is required");
-    assert_contains(&ended.stderr, "3 breaking, 0 unknown; affected groups: billing\n");
+    assert_contains(&ended.stderr, "3 breaking, 0 unknown; affected services: billing\n");
 }
 
 /// Each of these schemas has the same fields as the registered schema.
@@ -255,7 +255,7 @@ fn schema_check_finds_another_version_key_or_topic() {
     ] {
         let ended = schema("check", names).end();
         assert_contains(&ended.stdout, expected);
-        assert_contains(&ended.stderr, "affected groups: billing");
+        assert_contains(&ended.stderr, "affected services: billing");
     }
     let told = schema("put parcels booked.v1", ["parcel", "booked.v1", "/a"]).error();
     assert_contains(&told, "its x-topic is \"parcel\"");

@@ -76,7 +76,7 @@ fn survives_kills(
         start().wait_until(secs(60), || welcomed(&log).len() >= n_due);
     }
     let _consumer = start();
-    becomes(secs(120), json!(0), || nodes.run(&format!("group show {group}"))["lag"].clone());
+    becomes(secs(120), json!(0), || nodes.run(&format!("service show {group}"))["lag"].clone());
     assert_complete_and_in_order(group, &welcomed(&log), n_kills * n_per_kill);
 }
 
@@ -130,7 +130,7 @@ mod slow {
         cluster.run("down");
         assert!(consumer.wait(secs(30)).success());
         cluster.run("up");
-        assert_eq!(cluster.run("group show slow")["lag"], 0);
+        assert_eq!(cluster.run("service show slow")["lag"], 0);
     }
 
     /// The first command outlives its lease. The second leaves a process behind that keeps standard error open
@@ -194,7 +194,7 @@ fn a_command_gets_events_after_its_secret_was_rotated() {
     let mut command = node.command("consume shell --topic users -n 2 -- true");
     command.env("TIDINGS_CREDENTIAL_FILE", node.folder.join("secret"));
     let mut consumer = Process::start(command, node.folder.join("consume.log"));
-    consumer.wait_until(secs(60), || node.try_run("group show shell").is_ok());
+    consumer.wait_until(secs(60), || node.try_run("service show shell").is_ok());
     // The second rotation ends the first secret at once.
     write_secret("credential rotate shell --keep-old 1h");
     node.run("credential rotate shell --keep-old 1h");

@@ -88,7 +88,7 @@ fn map_is_cheap(browser: &mut Browser, demo: &Node) {
 fn an_event_can_be_followed(browser: &mut Browser, demo: &Node) {
     browser.open(&demo.page("/topics/users"), WIDE);
     browser.click("td a", "user.signed_up.v1");
-    browser.wait_for_text("handled by all 3 groups");
+    browser.wait_for_text("handled by all 3 services");
     browser.wait_for("document.querySelectorAll('.step .result').length === 4");
     browser.wait_for_text("notifications");
     browser.click(".step a", "mail.sent.v1");
@@ -173,14 +173,14 @@ fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
     pictures_of_pages(browser, demo, "failing");
     let status = demo.printed("status");
     assert!(status.contains("notifications is failing"), "the command says the same: {status}");
-    demo.wait_for_text("group ls", "notifications failing");
+    demo.wait_for_text("service ls", "notifications failing");
     browser.open(&demo.page("/"), WIDE);
     browser.wait_for_text("notifications is failing.");
     browser.click("button", "Retry all now");
     browser.wait_for_text("retried now");
     demo.printed("demo fix notifications");
     // Otherwise it takes until the next attempt, which follows by itself.
-    demo.printed("group retry notifications --all");
+    demo.printed("service retry notifications --all");
     browser.wait_for_text("All events are handled");
     println!("a failing service is the headline after {named:.0} ms, until it is mended");
 }

@@ -254,7 +254,7 @@ impl Shop {
 
     fn pause_webhook(&self, sample: &Sample) {
         self.node.run(&sample.publish("hooks", "done"));
-        wait_until(PATIENCE, || self.node.run("group show bridge.crm")["paused_by"].is_string());
+        wait_until(PATIENCE, || self.node.run("service show bridge.crm")["paused_by"].is_string());
     }
 
     /// Whether the command of a kind shows the data of a customer to the owner of this secret, or to an operator.

@@ -69,9 +69,12 @@ impl SmallNode {
             self.problem("disk_full").ok_or("it is not full")
         });
         assert_contains(&problem, holder);
-        for words in
-            ["credential revoke hog", "group pause hoard", &format!("{command} --dry-run"), command]
-        {
+        for words in [
+            "credential revoke hog",
+            "service pause hoard",
+            &format!("{command} --dry-run"),
+            command,
+        ] {
             eventually(secs(60), || self.node.try_run(words));
         }
         eventually(secs(60), || self.visit(u64::MAX - 1));
@@ -89,7 +92,10 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     let mut node = Node::new();
     node.start(test_node("hoard", node.folder.path()));
     let group = || node.json("/v1/groups/hoard");
-    assert_eq!(node.run("group set hoard --state-bytes 1MiB")["keyed_state"]["bytes_max"], 1 << 20);
+    assert_eq!(
+        node.run("service set hoard --state-bytes 1MiB")["keyed_state"]["bytes_max"],
+        1 << 20
+    );
     node.post_events("loads", (0..20).map(|n| load(n, 0))).unwrap();
     let expected = "hoard has reached its limit of 1 MiB. 9 keys wait";
     eventually(secs(30), || {
@@ -104,7 +110,7 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     node.run(&format!("state rm hoard {key}"));
     becomes(secs(30), 8, || number(&group()["lag"]));
 
-    node.run("group set hoard --state-bytes default");
+    node.run("service set hoard --state-bytes default");
     node.wait_until_settled();
     assert_eq!(
         (number(&group()["keyed_state"]["keys"]), number(&group()["dead_letters"])),
@@ -125,7 +131,7 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
     let node = &small.node;
     let group = |name: &str| node.json(&format!("/v1/groups/{name}"));
     for name in ["indexer", "copier"] {
-        eventually(secs(60), || node.try_run(&format!("group pause {name}")));
+        eventually(secs(60), || node.try_run(&format!("service pause {name}")));
     }
     let text = noise(700_000);
     let page = |number: u64| json!({ "type": "page.scanned.v1", "key": number.to_string(), "data": { "number": number, "text": text } });
@@ -137,7 +143,7 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
     (0..1_000).find(|&number| is_refused(number)).unwrap();
     let n_pages = number(&node.json("/v1/topics/pages")["end"]);
 
-    node.run("group resume copier");
+    node.run("service resume copier");
     eventually(secs(120), || {
         let problem = small.problem("disk_share_used_up");
         let error = group("copier")["last_error"].to_string();
@@ -145,7 +151,7 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
         (is_named && error.contains("its share of the disk")).then_some(()).ok_or((problem, error))
     });
 
-    node.run("group resume indexer");
+    node.run("service resume indexer");
     becomes(secs(120), 0, || number(&group("indexer")["lag"]));
 
     // The libraries for Python and TypeScript emit like this consumer.
@@ -189,7 +195,7 @@ mod slow {
                 let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
                 // More events would not fit into one request.
                 let n_events = n_events.min(8_000);
-                small.grow("the state of the group hoard", |step| {
+                small.grow("the state of the service hoard", |step| {
                     if small.node.json("/v1/groups/hoard")["lag"] == 0 {
                         small
                             .node
@@ -200,10 +206,10 @@ mod slow {
                             .unwrap();
                     }
                 });
-                assert_eq!(small.node.run("group show hoard")["dead_letters"], 0);
+                assert_eq!(small.node.run("service show hoard")["dead_letters"], 0);
                 small.assert_way_out(
-                    "`tidings group rm hoard --delete-state --dry-run`",
-                    "group rm hoard --delete-state",
+                    "`tidings service rm hoard --delete-state --dry-run`",
+                    "service rm hoard --delete-state",
                 );
             }
         }
@@ -236,7 +242,7 @@ mod slow {
     fn dead_letters_stop_at_their_share_and_can_be_deleted() {
         for small in SmallNode::of_each_size() {
             small.node.run("topic set loads --bytes 1MiB");
-            let holder = "the dead letters of the group hoard";
+            let holder = "the dead letters of the service hoard";
             small.grow(holder, |step| drop(small.node.post_events("loads", [load(step, 900_000)])));
             small.assert_way_out(holder, "dead discard hoard --all");
         }

@@ -29,7 +29,7 @@ const READS: [&str; 8] = [
     "state ls customers",
     "state ls customers --timers --limit 1000",
     "tail tidings.timers.customers --from start --no-follow",
-    "group show customers",
+    "service show customers",
 ];
 
 struct Shop {
@@ -67,7 +67,7 @@ impl Shop {
         self.publish(others().chain([marked(1), marked(2)]).chain(others()), "done");
         self.publish([marked(1), "customer-0".to_owned()], "fatal");
         assert!(has_marker(&self.run(REQUEST)[0]));
-        wait_until(PATIENCE, || self.run("group show customers")[0]["lag"] == 0);
+        wait_until(PATIENCE, || self.run("service show customers")[0]["lag"] == 0);
     }
 
     fn places(&self, node: &str) -> BTreeSet<String> {
@@ -96,7 +96,7 @@ impl Shop {
         self.run("erase --key nobody --wait");
         self.fill(n_others);
         self.publish([marked(1), marked(1)], "fail");
-        self.cluster.wait_for_text("group show customers", "cannot reach");
+        self.cluster.wait_for_text("service show customers", "cannot reach");
         assert_eq!(self.reads_with_marker(), READS);
         assert!(self.back_up("backups").iter().any(|place| place.ends_with("zstd")));
         let found = self.places(&self.cluster.leader());

@@ -152,10 +152,10 @@ fn settle_on_three_nodes(
     let expected = (numbers.end as usize - n_poison, n_poison, 3);
     let orders = numbers.map(|n| order(n, if n % 1_000 == 499 { "abort" } else { "none" }));
     // A crash during the publish would leave its outcome unknown.
-    cluster.run("group pause payment");
+    cluster.run("service pause payment");
     cluster.publish_all("orders", orders).unwrap();
     // The node can crash before it answers.
-    let _ = cluster.try_run("group resume payment");
+    let _ = cluster.try_run("service resume payment");
     let mut n_running_min = 3;
     loop {
         let stopped = cluster.stopped();
@@ -185,7 +185,7 @@ mod alone {
         let harms: BTreeMap<_, _> = aborts.chain([(1_000, "overflow"), (3_000, "loop")]).collect();
         let mut node = node_with("payment");
         // All orders are there before the first order is handled.
-        node.run("group pause payment");
+        node.run("service pause payment");
         publish(&node, "orders", (0..N_ORDERS).map(|n| order(n, harms.get(&n).unwrap_or(&"none"))));
         // The node can crash before it answers.
         let _ = node.post("/v1/groups/payment/resume", "application/json", "{}");

@@ -94,7 +94,7 @@ impl Bus {
     /// The number that the example for KEDA reads.
     fn runnable(&self) -> Value {
         let url = line_after(SCALED_OBJECT, r#""nodes.url" . }}"#);
-        let url = url.replace("{{ .Values.keda.group }}", "welcome");
+        let url = url.replace("{{ .Values.keda.service }}", "welcome");
         let location = line_after(SCALED_OBJECT, "valueLocation: ");
         location.split('.').fold(self.node.json(&url), |mut value, field| value[field].take())
     }
@@ -119,7 +119,7 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     }
 
     becomes(PATIENCE, json!(["running", 8, ["i1"], "1.0"]), || {
-        let group = bus.node.run("group show welcome");
+        let group = bus.node.run("service show welcome");
         json!([
             group["state"],
             group["workers"],
@@ -157,7 +157,7 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     bus.instance("1.1", "lost");
     assert_eq!(bus.problem("instance_lost")["title"], "welcome has lost 1 instance");
 
-    eventually(PATIENCE, || bus.node.try_run("group rm welcome"));
+    eventually(PATIENCE, || bus.node.try_run("service rm welcome"));
     wait_until(PATIENCE, || !bus.node.text("/metrics").contains(lag));
 }
 
@@ -171,7 +171,7 @@ fn an_instance_follows_its_permissions_and_its_rotated_secret_until_it_is_revoke
     bus.write_secret(&old_secret);
     let mut instance = bus.start_welcome("1.0");
     let problem = bus.problem("cannot_start");
-    assert_eq!(bus.node.list("group ls"), Vec::<Value>::new());
+    assert_eq!(bus.node.list("service ls"), Vec::<Value>::new());
     let advice = line_after(problem["error"].as_str().unwrap(), "`tidings ").trim_end_matches('`');
     assert_eq!(advice, "credential allow welcome --consume welcome=users");
     bus.node.run(advice);

@@ -26,7 +26,7 @@ fn column(list: &Value, field: &str) -> Value {
 fn operators_see_maps_asks_and_answers() {
     let mut node = Node::new();
     node.start(relaxed(test_node("trips", node.folder.path())));
-    node.wait_for_text("group show hotels", "hotel.book.v1");
+    node.wait_for_text("service show hotels", "hotel.book.v1");
     a_dead_letter_shows_its_answers(&node);
     entries_are_listed(&node);
     a_key_shows_what_it_waits_for(&node);
@@ -86,8 +86,8 @@ fn a_key_shows_what_it_waits_for(node: &Node) {
     let rest =
         node.run(&format!("state ls trips --cursor {}", line_after(&told.stderr, "--cursor ")));
     assert_eq!(column(&rest, "key"), json!(["rome"]));
-    node.wait_for_text("group show trips", "entries in maps: 24 open asks: 1");
-    node.wait_for_text("group show hotels", "open tickets: 1");
+    node.wait_for_text("service show trips", "entries in maps: 24 open asks: 1");
+    node.wait_for_text("service show hotels", "open tickets: 1");
     for line in [
         r#"state_entries{group="trips"} 24"#,
         r#"open_asks{group="trips"} 1"#,
@@ -122,11 +122,11 @@ fn the_dashboard_shows_them(browser: &mut Browser, url: &str) {
 }
 
 fn late_answers_join_the_chain(node: &Node) {
-    node.run("group pause hotels");
+    node.run("service pause hotels");
     plan(node, "riga", &["h10"], 0, false);
     node.wait_for_text("event show riga", "answers to hotel.book.v1 (1 request, timed out)");
     node.wait_for_text("state get trips riga", "answers come late");
-    node.run("group resume hotels");
+    node.run("service resume hotels");
     node.wait_for_text("event show riga", "1 late answer to hotel.book.v1");
     node.wait_for_text("event show tidings.timers.trips@2", "replied true");
 }

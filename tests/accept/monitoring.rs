@@ -82,7 +82,7 @@ mod slow {
                 .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "group")
                 .contains("notifications")
         });
-        node.run("group pause notifications");
+        node.run("service pause notifications");
         becomes(secs(60), true, || {
             prometheus.labels(r#"ALERTS{alertname="TidingsProblem"}"#, "kind").contains("paused")
         });

@@ -23,7 +23,7 @@ fn program(name: &str) -> PathBuf {
 
 /// Both clients publish an order, and acknowledge it with an emitted invoice.
 fn assert_order_is_billed(node: &Node) {
-    becomes(secs(60), 0, || number(&node.run("group show billing")["lag"]));
+    becomes(secs(60), 0, || number(&node.run("service show billing")["lag"]));
     let invoices = node.events("invoices");
     assert_eq!(invoices.iter().map(|it| number(&it["data"]["cents"])).collect::<Vec<_>>(), [950]);
 }

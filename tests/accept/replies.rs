@@ -30,12 +30,12 @@ pub(crate) fn restart_nodes_under_a_waiting_caller(cluster: &Cluster, is_over_ht
 fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
     let folder = Folder::new();
     let node = Node::started(relaxed(test_node("orders", folder.path())));
-    node.wait_for_text("group show orders", "order.placed.v1");
+    node.wait_for_text("service show orders", "order.placed.v1");
     let order = r#"publish orders {"order_id":"7","cents":1} --key 7 --reply-from orders"#;
     let place = format!("{order} --type order.placed.v1");
     assert_contains(&node.command(&place).error(), "orders has settled it without a reply");
 
-    node.run("group pause orders");
+    node.run("service pause orders");
     let cancel = format!("{order} --type order.cancel_requested.v1 --id c-1");
     let advice = eventually(secs(60), || {
         let error = node.command(&format!("{cancel} --timeout 1s")).exits_with(4).stderr;
@@ -44,7 +44,7 @@ fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
     });
     let wait = "event reply orders@1 --id c-1 --from orders";
     assert_contains(&advice, &format!("`tidings {wait}`"));
-    node.run("group resume orders");
+    node.run("service resume orders");
     assert_eq!(node.run(wait)["reply"]["result"], "accepted");
     assert_eq!(node.run(&cancel)["reply"]["result"], "accepted");
     assert_contains(&node.printed(&cancel), r#"{"result":"accepted"}"#);
@@ -114,13 +114,13 @@ mod slow {
     #[ignore = "slow"]
     fn the_command_waits_across_restarts_without_publishing_again() {
         let cluster = Cluster::of_test_nodes("orders", &[RELAXED]);
-        cluster.wait_for_text("group show orders", "order.placed.v1");
-        cluster.run("group pause orders");
+        cluster.wait_for_text("service show orders", "order.placed.v1");
+        cluster.run("service pause orders");
         let cancel = r#"publish orders {"order_id":"7"} --key 7 --type order.cancel_requested.v1"#;
         let command = cluster.command(&format!("{cancel} --reply-from orders --timeout 5m"));
         let mut caller = Process::start(command, cluster.folder.join("caller.log"));
         restart_nodes_under_a_waiting_caller(&cluster, true);
-        cluster.run("group resume orders");
+        cluster.run("service resume orders");
         assert!(caller.wait(secs(60)).success(), "{}", text_of(cluster.folder.join("caller.log")));
         assert_eq!(cluster.events("orders").len(), 1);
     }
@@ -145,7 +145,7 @@ mod slow {
     fn double_requests_get_no_wrong_answer_while_leaders_are_killed() {
         let (n_orders, n_kills) = sized((100_u64, 2), (2_000, 10));
         let cluster = Cluster::of_test_nodes("orders", &[RELAXED]);
-        cluster.wait_for_text("group show orders", "order.placed.v1");
+        cluster.wait_for_text("service show orders", "order.placed.v1");
         let placed = |id: String| json!({ "type": "order.placed.v1", "key": id, "data": { "order_id": id, "cents": 1 } });
         cluster
             .publish_all("orders", (0..n_orders).map(|order| placed(order.to_string())))

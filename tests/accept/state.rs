@@ -10,7 +10,7 @@ use crate::harness::*;
 const IS_RETIRED: &str = "CARTS_RETIRED";
 /// Paths and queries give a meaning to these keys. They are in the order of their bytes.
 const ODD_KEYS: [&str; 4] = [".", "..", "a/../b", "a?b=c&d+e %2F#ü"];
-const SHOW: &str = "group show carts";
+const SHOW: &str = "service show carts";
 
 fn add(cluster: &Cluster, carts: &[&str]) {
     let event = |cart| json!({ "type": "item.added.v1", "key": cart, "data": { "cart": cart } });
@@ -76,10 +76,10 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
     }
     assert_refused(cluster, "state get carts nobody", "does not exist");
     assert_refused(cluster, "state get carts . --after items@99", "event items@99");
-    cluster.printed("group pause carts");
+    cluster.printed("service pause carts");
     add(cluster, &["."]);
     assert_refused(cluster, "state get carts . --after items@5", "has not settled items@5");
-    cluster.printed("group resume carts");
+    cluster.printed("service resume carts");
     assert_prints(cluster, "state get carts . --after items@5", r#"{"items":2}"#);
 }
 
@@ -109,7 +109,7 @@ fn bad_edits_are_refused(cluster: &Cluster) {
         "the key has 0 bytes",
     );
     assert_refused(cluster, &format!("state set carts {} 1", "k".repeat(1_025)), "1 to 1024");
-    assert_refused(cluster, "state set nobody k 1", "group nobody does not exist");
+    assert_refused(cluster, "state set nobody k 1", "service nobody does not exist");
     let large = cluster.folder.write("large.json", json!("x".repeat(256 * 1_024 - 1)).to_string());
     let mut set = cluster.command("state set carts k -");
     assert_contains(
@@ -134,7 +134,7 @@ fn a_credential_only_reads_keys(cluster: &Cluster) {
         "state set carts . 1",
         "state rm carts .",
         "state ls carts --timers",
-        "group seek carts --reset-state",
+        "service seek carts --reset-state",
     ] {
         assert_contains(&with(&own, line).error(), "T0218");
     }
@@ -184,22 +184,26 @@ fn unreadable_state_is_a_problem(cluster: &Cluster) {
     for key in &keys[1..] {
         cluster.command("state rm carts").arg(key).text();
     }
-    cluster.printed("group retry carts --all");
+    cluster.printed("service retry carts --all");
     cluster.wait_for_text("state get carts u1", r#"{"items":11}"#);
-    cluster.wait_for_text("group show carts -o json", r#""unreadable":null"#);
+    cluster.wait_for_text("service show carts -o json", r#""unreadable":null"#);
     assert!(!cluster.printed("status").contains("cannot read the state"));
 }
 
 fn seeks_need_a_decision(cluster: &Cluster) {
     cluster.wait_for_text(SHOW, "items 11 11 0");
-    let back = "group seek carts --topic items --to 5";
+    let back = "service seek carts --topic items --to 5";
     assert_refused(cluster, back, "redelivered events (6) would change a second time");
-    assert_refused(cluster, "group seek carts --topic tidings.timers.carts --to end", "could lose");
-    assert_prints(cluster, "group seek carts --topic items --to end", "0 settled events");
+    assert_refused(
+        cluster,
+        "service seek carts --topic tidings.timers.carts --to end",
+        "could lose",
+    );
+    assert_prints(cluster, "service seek carts --topic items --to end", "0 settled events");
     cluster.printed(&format!("{back} --keep-state"));
     cluster.wait_for_text("state get carts . --after items@5", r#"{"items":3}"#);
 
-    let reset = "group seek carts --reset-state";
+    let reset = "service seek carts --reset-state";
     assert_prints(cluster, &format!("{reset} --dry-run"), "items: 11 events would be delivered");
     assert_prints(cluster, "state get carts .", r#"{"items":3}"#);
     cluster.printed(reset);
@@ -211,14 +215,14 @@ fn seeks_need_a_decision(cluster: &Cluster) {
 }
 
 fn removal_needs_a_decision(cluster: &Cluster) {
-    assert_refused(cluster, "group rm carts --delete-state", "T0307");
+    assert_refused(cluster, "service rm carts --delete-state", "T0307");
     cluster.printed("chaos kill n1 n2 n3");
     let mut revive = cluster.command("chaos revive n1 n2 n3");
     revive.env(IS_RETIRED, "1").text();
-    cluster.wait_for_text("group rm carts", "keeps state per key (keys: 10,");
+    cluster.wait_for_text("service rm carts", "keeps state per key (keys: 10,");
     add(cluster, &["."]);
     assert!(!cluster.printed(SHOW).contains("retention can delete"));
-    assert_refused(cluster, "group forget carts --type tidings.expiry.v1", "deletes the expired");
-    assert_prints(cluster, "group rm carts --delete-state", "with the state of 10 keys");
+    assert_refused(cluster, "service forget carts --type tidings.expiry.v1", "deletes the expired");
+    assert_prints(cluster, "service rm carts --delete-state", "with the state of 10 keys");
     assert!(!cluster.printed("topic ls").contains("tidings.timers.carts"));
 }

@@ -213,6 +213,6 @@ fn a_handler_that_does_not_end_stops_the_clock_and_is_named() {
     wait_until(secs(60), || node.lease(&plan, 1_000)["lease"].is_string());
     let problem = node.post("/v1/test/advance", &json!({"ms": DAY_MS, "wait_ms": 50}));
     let detail = problem["detail"].as_str().unwrap();
-    assert_contains(detail, "advanced by 0 ms: group g waits for the outcome of t@0");
+    assert_contains(detail, "advanced by 0 ms: service g waits for the outcome of t@0");
     assert_eq!(node.post("/v1/test/advance", &json!({"ms": u64::MAX}))["status"], 422);
 }

@@ -15,8 +15,8 @@ fn event(kind: &str, key: &str) -> Value {
     json!({ "type": kind, "key": key, "data": { "parcel": key } })
 }
 
-const SHOW: &str = "group show dispatch";
-const FORGET: &str = "group forget dispatch --type parcel.rerouted.v1";
+const SHOW: &str = "service show dispatch";
+const FORGET: &str = "service forget dispatch --type parcel.rerouted.v1";
 
 /// The steps follow each other, because each needs the state that the previous step left.
 #[test]
@@ -50,12 +50,14 @@ fn deploy_and_roll_back(cluster: &Cluster) {
         .publish_all("parcels", [REROUTED, REROUTED, BOOKED].map(|kind| event(kind, ODD_KEY)))
         .unwrap();
     for node in NODES {
-        let problem = "PROBLEM No running node of dispatch handles parcel.rerouted.v1";
+        let problem = "PROBLEM No running version of dispatch handles parcel.rerouted.v1";
         let status = cluster.at(&[node]).wait_for_text("status", problem);
         assert!(status.contains(&format!("tidings {FORGET}")), "{status}");
     }
-    cluster
-        .wait_for_text("event show parcels@0", "waits for a node that handles parcel.rerouted.v1");
+    cluster.wait_for_text(
+        "event show parcels@0",
+        "waits for an instance that handles parcel.rerouted.v1",
+    );
     cluster
         .wait_for_text("event show parcels@2", "waits for an earlier event of the same key, which");
 }
@@ -63,9 +65,9 @@ fn deploy_and_roll_back(cluster: &Cluster) {
 fn keys_and_tenants_are_named(cluster: &Cluster) {
     cluster.publish_all("parcels", [event(BOOKED, "later:1"), event(BOOKED, "later:1")]).unwrap();
     cluster.publish_all("parcels", (0..50).map(|n| event(BOOKED, &format!("slow:{n}")))).unwrap();
-    cluster.wait_for_text("group retrying dispatch", "parcels@3 1 (1 not counted)");
+    cluster.wait_for_text("service retrying dispatch", "parcels@3 1 (1 not counted)");
     let shown = cluster.wait_for_text(SHOW, "RUNNING slow 30 30 20");
-    assert!(shown.contains(r"<b>odd\u{202e}:1 3 parcels@0 a node that handles"), "{shown}");
+    assert!(shown.contains(r"<b>odd\u{202e}:1 3 parcels@0 an instance that handles"), "{shown}");
     assert!(shown.contains("later:1 2 parcels@3 the next attempt"), "{shown}");
     for node in NODES {
         let lines = [
@@ -95,7 +97,7 @@ fn the_dashboard_names_them(browser: &mut Browser, url: &str) {
     browser.picture("forget");
     browser.click("dialog button", "Cancel");
     browser.click(".backlog a", "odd");
-    browser.wait_for_text("It waits for a node that handles parcel.rerouted.v1 in parcels.");
+    browser.wait_for_text("It waits for an instance that handles parcel.rerouted.v1 in parcels.");
     browser.picture("waiting-event");
     assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
 }

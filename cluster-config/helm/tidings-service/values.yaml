@@ -17,15 +17,15 @@ nodes:
   namespace: ""
 
 keda:
-  # If you name a group, KEDA 2 chooses the number of instances by its backlog.
-  group: ""
-  # The first instance creates the group. After that, 0 is possible for a service without routes or tasks.
+  # If you name a service, KEDA 2 chooses the number of instances by its backlog.
+  service: ""
+  # The first instance creates the service. After that, 0 is possible for a service without routes or tasks.
   replicasMin: 1
   replicasMax: 10
   # A value above the number of workers in an instance tolerates a short queue.
   eventsPerInstance: 100
 
-# Set no limit on CPU: a throttled instance can miss its member lease.
+# Set no limit on CPU: a throttled instance can miss its heartbeats.
 resources:
   requests: {cpu: 100m, memory: 64Mi}
 

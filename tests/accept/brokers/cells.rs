@@ -171,7 +171,7 @@ fn a_sender_that_is_moved_to_the_start_repeats_nothing() {
     // The receiver must know the stamps also after a crash.
     two.start(broker.cell_command(&two, "marks", "2/2"));
     sleep(TIME_TO_FORGET);
-    one.run("group seek bridge.broker.marks --topic marks --to start");
+    one.run("service seek bridge.broker.marks --topic marks --to start");
     publish(&one, 10..11);
     assert_both_have(&broker, [&one, &two], 0..11);
     if broker.kind == Kind::Nats {
@@ -316,8 +316,8 @@ fn ask_in_cell(broker: &Broker, shared_topic: &str) -> Node {
     let mut command = broker.cell_command(&node, "trips", "1/2");
     command.env("TIDINGS_CELL__TOPICS", shared_topic);
     node.start(command);
-    node.wait_for_text("group show hotels", "hotel.book.v1");
-    node.wait_for_text("group show trips", "trip.planned.v1");
+    node.wait_for_text("service show hotels", "hotel.book.v1");
+    node.wait_for_text("service show trips", "trip.planned.v1");
     let data = json!({ "trip": "rome", "hotels": ["ritz"], "timeout_s": 3_600, "is_noted": true });
     let planned = json!({ "type": "trip.planned.v1", "key": "rome", "data": data });
     node.post_events("trips", [planned]).unwrap();
@@ -492,6 +492,6 @@ fn a_sender_passes_a_stuck_event_only_within_its_window() {
         one.post_events("marks", (0..1_000).map(|key| event(&key.to_string()))).unwrap();
     }
     one.bridge_becomes("broker.marks", json!({ "copied": 16_383, "state": "failing" }));
-    one.run("group dead-letter bridge.broker.marks marks@0 --reason stuck");
+    one.run("service dead-letter bridge.broker.marks marks@0 --reason stuck");
     one.bridge_becomes("broker.marks", json!({ "copied": 17_000, "lag": 0 }));
 }

@@ -63,7 +63,7 @@ fn bridges_and_topics_at_the_broker_are_named_for_the_selected_topics() {
 
     assert_eq!(named("--topic copied"), json!({ "source": true, "target": false }));
     let stored = json!({ "orders": true, "orders-payment-dead": false });
-    becomes(PATIENCE, stored, || named("--group payment --dry-run"));
+    becomes(PATIENCE, stored, || named("--service payment --dry-run"));
     assert_eq!(named("").as_object().unwrap().len(), 4);
     let local = node.command("erase --key ann --topic local").exits_with(0);
     assert!(!local.stderr.contains("broker"), "{local:?}");

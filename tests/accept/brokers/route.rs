@@ -191,7 +191,7 @@ pub(super) fn n_read(nodes: &impl Cli) -> u64 {
 
 /// The number of events of the topic that the broker has confirmed, or 0 if no node answers.
 pub(super) fn n_written(nodes: &impl Cli) -> u64 {
-    let group = nodes.try_run("group show bridge.out").unwrap_or_default();
+    let group = nodes.try_run("service show bridge.out").unwrap_or_default();
     group["subscriptions"][0]["ack_floor"].as_u64().unwrap_or(0)
 }
 

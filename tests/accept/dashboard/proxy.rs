@@ -119,8 +119,8 @@ fn a_shop_is_drawn_truthfully_behind_nginx() {
     go_to(&mut browser, "services/webhook-sender");
     browser.wait_for("document.querySelector('.instances').innerText.includes('webhooks')");
     // Only the live stream tells the page of this.
-    proxy.printed("group pause webhook-sender");
-    browser.wait_for_text(&format!("tidings group resume webhook-sender --server {}", proxy.url));
+    proxy.printed("service pause webhook-sender");
+    browser.wait_for_text(&format!("tidings service resume webhook-sender --server {}", proxy.url));
     browser.open(&format!("{}/ui#/events/order%2F1", proxy.url), NARROW);
     the_chain_is_whole(&mut browser);
 

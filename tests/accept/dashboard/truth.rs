@@ -126,7 +126,7 @@ fn an_ignored_event_is_never_called_handled() {
         let id = publish(demo, "users", "user.misspelled.v1", USER, "{}");
         browser.open(&demo.page(&format!("/events/{id}")), WIDE);
         browser.wait_for("document.querySelector('h1 + span').textContent.includes('all 3')");
-        assert_eq!(field(browser, "h1 + span", "textContent"), "ignored by all 3 groups");
+        assert_eq!(field(browser, "h1 + span", "textContent"), "ignored by all 3 services");
         assert_eq!(field(browser, "h1 + span", "className"), "soft");
         browser.picture("event-ignored");
         assert!(demo.command("event show").arg(&id).text().contains("notifications: ignored"));
@@ -157,10 +157,10 @@ fn an_ignored_event_is_never_called_handled() {
 #[ignore = "acceptance"]
 fn an_event_that_an_operator_gave_up_is_never_called_handled() {
     with_demo(|browser, demo| {
-        demo.printed("group pause notifications");
+        demo.printed("service pause notifications");
         let data = json!({ "user_id": USER, "email": "ada@example.org", "name": "Ada" });
         let id = publish(demo, "users", "user.signed_up.v1", USER, &data.to_string());
-        demo.command("group dead-letter notifications users@0 --reason").arg("she left").text();
+        demo.command("service dead-letter notifications users@0 --reason").arg("she left").text();
         browser.open(&demo.page("/dead"), WIDE);
         browser.wait_for_text("notifications: given up by an operator");
         demo.printed("dead discard notifications users@0");

@@ -175,5 +175,5 @@ fn a_database_that_is_unprepared_or_down_makes_no_dead_letter() {
         [[1, 1], [1, 1], [0, 0]]
     );
     assert_eq!((it.n_effects("reaction", "given up"), it.dead_letters().len()), (1, 1));
-    assert_eq!(it.node.run("group show ledger")["unavailable"], Value::Null);
+    assert_eq!(it.node.run("service show ledger")["unavailable"], Value::Null);
 }

@@ -134,7 +134,7 @@ fn topic_source_and_id_tell_a_repeat_from_a_new_event() {
 fn a_seek_to_the_start_changes_nothing(it: &Ledger) {
     it.handle(&entry("sought"));
     for group in ["ledger", "plain", "careless"] {
-        it.node.run(&format!("group seek {group} --topic entries --to start"));
+        it.node.run(&format!("service seek {group} --topic entries --to start"));
     }
     it.assert_once("sought", 1, 2);
 }
@@ -167,17 +167,17 @@ fn an_event_that_is_stored_twice_takes_effect_once(it: &Ledger) {
 fn a_seek_upstream_emits_the_same_ids(it: &Ledger) {
     it.publish("drafts", &with(entry("derived"), "type", "draft.v1"));
     it.assert_once("derived", 1, 1);
-    it.node.run("group seek upstream --topic drafts --to start");
+    it.node.run("service seek upstream --topic drafts --to start");
     it.assert_once("derived", 1, 2);
 }
 
 /// The backup has a draft that was not handled yet. After the restore, a new entry takes the offset of its entry.
 fn a_restore_reuses_offsets_and_emits_the_same_ids(it: &mut Ledger) {
     let backups = it.node.folder.join("backups");
-    it.node.run("group pause upstream");
+    it.node.run("service pause upstream");
     it.publish("drafts", &with(entry("restored"), "type", "draft.v1"));
     it.node.command("backup").arg(&backups).text();
-    it.node.run("group resume upstream");
+    it.node.run("service resume upstream");
     it.assert_once("restored", 1, 1);
     let old = it.node.events("entries").pop().unwrap();
 
@@ -187,7 +187,7 @@ fn a_restore_reuses_offsets_and_emits_the_same_ids(it: &mut Ledger) {
     it.start();
     it.publish("entries", &entry("new"));
     assert_eq!(it.node.events("entries").pop().unwrap()["offset"], old["offset"]);
-    it.node.run("group resume upstream");
+    it.node.run("service resume upstream");
     it.assert_once("restored", 1, 2);
     it.assert_once("new", 1, 1);
 }

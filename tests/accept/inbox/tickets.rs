@@ -34,7 +34,7 @@ fn lose_the_ack(it: &mut Ledger, send: impl FnOnce(&Ledger)) {
 fn a_repeat_defers_its_request_again_and_replies_to_its_ticket_again() {
     let postgres = Postgres::started();
     let mut it = Ledger::started(postgres.session(), vec![("DATABASE_URL", postgres.url())]);
-    it.node.wait_for_text("group show ledger", "deferred.v1");
+    it.node.wait_for_text("service show ledger", "deferred.v1");
 
     lose_the_ack(&mut it, |it| assert_eq!(ask(it)["outcome"], "pending"));
     assert_eq!(ask(&it)["outcome"], "pending", "the repeat must leave the request open");

@@ -83,9 +83,9 @@ pub(super) fn a_changed_ticket_and_a_foreign_ticket_give_no_right(it: &Deploymen
     assert_contains(dead_letter["message"].as_str().unwrap(), "ticket");
 
     let foreign = it.post("/v1/topics/trips/events", &settlement("foreign", &ticket, 3));
-    assert_contains(&first_error(it, "foreign"), "does not name the group trips");
+    assert_contains(&first_error(it, "foreign"), "does not name the service trips");
     assert_eq!(outcome_so_far(it, "private"), "pending");
     // Later cases wait until the group has settled all its events.
-    let give_up = format!("group dead-letter trips trips@{} --reason foreign", foreign["offset"]);
+    let give_up = format!("service dead-letter trips trips@{} --reason foreign", foreign["offset"]);
     eventually(PATIENCE, || it.cluster.command(&give_up).try_text());
 }

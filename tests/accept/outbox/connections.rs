@@ -233,6 +233,6 @@ fn a_refused_row_and_a_removed_relay_stay_problems_until_they_are_dealt_with() {
     shop.node.folder.write("tidings.toml", "");
     shop.restart_node();
     becomes(PATIENCE, true, || is_unread(&shop.node));
-    eventually(PATIENCE, || shop.node.command("group rm bridge.shop").try_text());
+    eventually(PATIENCE, || shop.node.command("service rm bridge.shop").try_text());
     becomes(PATIENCE, false, || is_unread(&shop.node));
 }

@@ -34,7 +34,7 @@ fn the_bank_survives_all_faults_and_a_restore() {
 fn wait_until_settled(cluster: &Cluster, group: &str) {
     wait_until(secs(600), || {
         sleep(millis(500));
-        cluster.try_run(&format!("group show {group}")).is_ok_and(|group| group["lag"] == 0)
+        cluster.try_run(&format!("service show {group}")).is_ok_and(|group| group["lag"] == 0)
     });
 }
 
@@ -176,7 +176,7 @@ fn building_much_state_does_not_block_other_publishers() {
     let n_keys = by_profile(4_000, 400_000);
     let cluster = Cluster::of_test_nodes("profiles", &[]);
     cluster.run("topic create t");
-    cluster.run("group pause profiles");
+    cluster.run("service pause profiles");
     // Scattered keys make each flush copy many pages.
     let visits = (0..n_keys).map(|n: u64| n * 7_919 % n_keys).map(|key| {
         format!(r#"{{"type":"profile.visited.v1","key":"{key}","data":{{"user":{key}}}}}"#)
@@ -200,7 +200,7 @@ fn building_much_state_does_not_block_other_publishers() {
     let ports = NODES.map(|node| cluster.port(node));
     let began = Instant::now();
     let results = meanwhile(ports, publish, || {
-        cluster.run("group resume profiles");
+        cluster.run("service resume profiles");
         wait_until_settled(&cluster, "profiles");
     });
     let duration = began.elapsed();
@@ -216,7 +216,7 @@ fn building_much_state_does_not_block_other_publishers() {
         );
         (n_failed, percent)
     });
-    assert_eq!(cluster.run("group show profiles")["keyed_state"]["keys"], n_keys);
+    assert_eq!(cluster.run("service show profiles")["keyed_state"]["keys"], n_keys);
     assert!(
         figures
             .iter()

@@ -51,12 +51,12 @@ fn check(node: &Node, answers: &BTreeMap<String, Value>, secret: &str) {
         // The scheduled event and the timer were pending, and have long been due.
         becomes(secs(60), 1, || node.events(&format!("{prefix}.later")).len());
         becomes(secs(60), json!(1), || {
-            node.run(&format!("group show {prefix}-reminders"))["lag"].clone()
+            node.run(&format!("service show {prefix}-reminders"))["lag"].clone()
         });
         check_entries(node, prefix);
         check_open_requests(node, prefix);
         node.run(&format!("dead redrive {prefix} --all"));
-        assert_eq!(node.run(&format!("group show {prefix}"))["redriven"], 2);
+        assert_eq!(node.run(&format!("service show {prefix}"))["redriven"], 2);
     }
 }
 

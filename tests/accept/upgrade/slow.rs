@@ -90,7 +90,7 @@ fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
     let waits = format!("cluster version {NEXT} waits for n3.");
     let assert_unfinished = || {
         n1.wait_for_text("status", &waits);
-        n1.wait_for_text("group pause g", &format!("needs cluster version {NEXT}"));
+        n1.wait_for_text("service pause g", &format!("needs cluster version {NEXT}"));
     };
     mixed.upgrade("n1");
     mixed.upgrade("n2");
@@ -111,7 +111,7 @@ fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
 
     mixed.upgrade("n3");
     mixed.wait_for_version(NEXT);
-    assert_eq!(n1.run("group pause g")["state"], "paused");
+    assert_eq!(n1.run("service pause g")["state"], "paused");
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn verify_project(flags: &str) -> ProjectRun {
         consume = {{ nightly = ['parcels'] }}"
     );
     folder.write("project.toml", project);
-    let check = format!("check = 'test -e seen && {tidings:?} group show catalog'\n");
+    let check = format!("check = 'test -e seen && {tidings:?} service show catalog'\n");
     folder.write("verify.toml", check + &publish("parcel.booked.v1", 20, GOOD));
     folder.write_script("ignoring", &format!(r#"IGNORES_BOOKINGS=1 exec '{program}' "$@""#));
     folder.write_script("exiting", "exit 1");
@@ -174,9 +174,9 @@ mod slow {
     fn a_group_whose_handlers_never_ran_fails_unless_the_file_allows_it() {
         let file = publish("parcel.booked.v1", 20, GOOD);
         let report = verify("billing-and-refunds", &file, BRIEFLY);
-        assert_fails(&report, &["group refunds", "refund.asked.v1", "idle = true"]);
+        assert_fails(&report, &["service refunds", "refund.asked.v1", "idle = true"]);
         let report =
-            verify("billing-and-refunds", &(file + "[group.refunds]\nidle = true"), BRIEFLY);
+            verify("billing-and-refunds", &(file + "[service.refunds]\nidle = true"), BRIEFLY);
         assert_eq!(report["verdict"], "pass", "{report:#}");
     }
 
@@ -185,9 +185,9 @@ mod slow {
     fn dead_letters_fail_unless_the_file_allows_them() {
         let file =
             publish("parcel.booked.v1", 20, GOOD) + &publish("parcel.booked.v1", 20, UNDECODABLE);
-        let words = ["group billing", "undecodable", "heavy", "dead_letters = "];
+        let words = ["service billing", "undecodable", "heavy", "dead_letters = "];
         assert_fails(&verify("billing", &file, BRIEFLY), &words);
-        let report = verify("billing", &(file + "[group]\nbilling.dead_letters = 40"), BRIEFLY);
+        let report = verify("billing", &(file + "[service]\nbilling.dead_letters = 40"), BRIEFLY);
         assert_eq!(report["verdict"], "pass", "{report:#}");
         assert!(report["dead_letters"].as_u64().unwrap() > 0, "{report:#}");
     }

@@ -6,7 +6,7 @@ metadata:
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
 spec:
-  {{- if not .Values.keda.group }}
+  {{- if not .Values.keda.service }}
   replicas: {{ .Values.replicas }}
   {{- end }}
   # A program that ends at its start must not replace the old pods, even if it has no probe.

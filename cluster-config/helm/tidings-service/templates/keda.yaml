@@ -1,11 +1,11 @@
-{{- if .Values.keda.group }}
-# Scales the instances by the backlog of their group. Needs KEDA 2.
+{{- if .Values.keda.service }}
+# Scales the instances by the backlog of their service. Needs KEDA 2.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:
   name: {{ .Release.Name }}
 spec:
-  # A credential may read its own groups, so KEDA does not need the operator's token.
+  # A credential may read its own services, so KEDA does not need the operator's token.
   secretTargetRef:
     - {parameter: token, name: "{{ .Release.Name }}", key: credential}
 ---
@@ -22,7 +22,7 @@ spec:
     - type: metrics-api
       authenticationRef: {name: "{{ .Release.Name }}"}
       metadata:
-        url: {{ include "nodes.url" . }}/v1/groups/{{ .Values.keda.group }}
+        url: {{ include "nodes.url" . }}/v1/groups/{{ .Values.keda.service }}
         authMode: bearer
         valueLocation: backlog.runnable
         targetValue: {{ .Values.keda.eventsPerInstance | int | quote }}

@@ -19,7 +19,7 @@ pub struct AuditRecord {
     pub role: CredentialRole,
     /// The node that got the request.
     pub node: String,
-    /// The name of the route in words, such as `pause group`.
+    /// The name of the route in words, such as `pause service`.
     pub action: String,
     /// The names in the path, or the name of a new topic or credential.
     pub target: String,

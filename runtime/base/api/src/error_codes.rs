@@ -85,7 +85,7 @@ codes! {
     SHARE_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its share"
         "slow down, and send the same request again after the time in retry-after; nothing was done";
     SHARE_FULL = "T0151" 409 Never "credential has used up its share"
-        "an operator can remove the topics, groups or schemas that it no longer needs";
+        "an operator can remove the topics, services or schemas that it no longer needs";
 
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"
@@ -159,7 +159,7 @@ codes! {
     BAD_SCHEMA = "T0314" 422 Never "invalid schema"
         "correct the schema as the detail says; nothing was changed";
     UNHANDLED_EVENTS = "T0315" 409 SameRequest "keys have unhandled events"
-        "let the groups handle them, or erase them too with --discard-unhandled or `discard_unhandled`; \
+        "let the services handle them, or erase them too with --discard-unhandled or `discard_unhandled`; \
          nothing was erased";
     ERASURE_INTERRUPTED = "T0316" 504 Unknown "erasure was interrupted"
         "a part of the data may be left; repeat the erasure, which is harmless";

@@ -22,6 +22,7 @@ pub struct InstanceInfo {
     pub is_revoked: bool,
     /// The name of its executable.
     pub program: String,
+    pub language: Language,
     /// The version of the program.
     pub version: String,
     /// The name of its machine or pod.
@@ -52,6 +53,17 @@ open_enum! {
         Draining = "draining",
         /// It has no link to the leader. After a minute in this state it is closed.
         Lost = "lost",
+    }
+}
+
+open_enum! {
+    /// The library with which an instance is written.
+    pub enum Language {
+        Rust = "rust",
+        Python = "python",
+        TypeScript = "typescript",
+        /// No library of tidings: the program calls the HTTP API itself.
+        Http = "http",
     }
 }
 

@@ -12,7 +12,7 @@ pub const DEPTH_MAX: usize = 127;
 /// Why consumers cannot decode a text, with the line and the column in it.
 #[derive(Debug, Error)]
 #[error(
-    "{0}; consumers decode at most {DEPTH_MAX} levels of nesting, numbers up to 1.8e308, and \\u \
+    "{0}; services decode at most {DEPTH_MAX} levels of nesting, numbers up to 1.8e308, and \\u \
      escapes of whole characters"
 )]
 pub struct Undecodable(serde_json::Error);

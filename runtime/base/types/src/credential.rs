@@ -397,17 +397,17 @@ pub enum Forbidden {
     )]
     Publish { credential: CredentialName, topic: TopicName },
     #[error(
-        "credential {credential} may not read the topic {topic} in the group {group}; an operator can \
+        "credential {credential} may not read the topic {topic} as the service {group}; an operator can \
          allow it with `tidings credential allow {credential} --consume {group}={topic}`"
     )]
     Consume { credential: CredentialName, group: String, topic: TopicName },
-    #[error("credential {credential} may not join the group {group}")]
+    #[error("credential {credential} may not run the service {group}")]
     Group { credential: CredentialName, group: GroupName },
     /// Administration, or an action in the name of another process.
     #[error("an instance may not run this command")]
     Command,
     #[error(
-        "credential {credential} may not publish in the name of the group {group}; change the header `source`, \
+        "credential {credential} may not publish in the name of the service {group}; change the header `source`, \
          or leave out `causationid`"
     )]
     Emitter { credential: CredentialName, group: GroupName },
@@ -418,7 +418,7 @@ pub enum Forbidden {
     )]
     InternalTopic { topic: TopicName },
     #[error(
-        "credential {credential} may read no topic of {pattern} in the group {group}; an operator can \
+        "credential {credential} may read no topic of {pattern} as the service {group}; an operator can \
          allow it with `tidings credential allow {credential} --consume '{group}={pattern}'`"
     )]
     Pattern { credential: CredentialName, group: String, pattern: TopicPattern },

@@ -110,7 +110,7 @@ pub enum ScheduleRefused {
     #[error("schedule {name:?}: {reason}")]
     Invalid { name: String, reason: String },
     #[error(
-        "schedule limit reached: {GROUP_SCHEDULES_MAX} per group, {SCHEDULES_MAX} in all; `tidings schedule ls` \
+        "schedule limit reached: {GROUP_SCHEDULES_MAX} per service, {SCHEDULES_MAX} in all; `tidings schedule ls` \
          lists them"
     )]
     TooMany,
@@ -126,7 +126,7 @@ pub enum ScheduleRefused {
     NeedsTopic { name: ScheduleName },
     #[error(
         "a running service declares the schedule {name}, and would create it again; deploy a version without it, \
-         or hold its ticks with `tidings group pause {group}`"
+         or hold its ticks with `tidings service pause {group}`"
     )]
     Declared { name: ScheduleName, group: GroupName },
     #[error(

@@ -117,7 +117,7 @@ impl fmt::Display for Share {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Topics => "topics",
-            Self::Groups => "groups",
+            Self::Groups => "services",
             Self::Subscriptions => "subscriptions",
             Self::EventTypes => "event types",
             Self::Schedules => "schedules",

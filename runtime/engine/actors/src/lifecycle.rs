@@ -13,13 +13,13 @@ use crate::service::spec::ServiceSpec;
 #[derive(Debug, Error)]
 pub enum ServicesError {
     /// Two services have the same group.
-    #[error("two services of this process have the group {group}; rename one")]
+    #[error("two services of this process have the name {group}; rename one")]
     SameGroup { group: String },
     /// The number of workers is out of bounds.
     #[error("service {group} has {n_workers} workers; it must have 1 to {GROUP_WORKERS_MAX}")]
     Workers { group: String, n_workers: usize },
     /// The group's name is too long. The node's name is appended to it for a broadcast service.
-    #[error("group name {group} is too long: there must be room for the node's name")]
+    #[error("service name {group} is too long: there must be room for the node's name")]
     NameTooLong { group: String },
 }
 

@@ -35,7 +35,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         let running;
         (left, running) = left.into_iter().partition(|(name, _)| blockage.is_blocked(name));
         for (name, group) in running {
-            info!(group = %name, "handlers run again; joining the group");
+            info!(group = %name, "handlers run again; taking events");
             process.pubsub().tell(Input::HandlersUnblocked(group));
         }
         let mut due: BTreeSet<_> = process.registry().read(|all| all.keys().cloned().collect());
@@ -48,7 +48,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         }
         // A node that does not answer in time is asked again at the next check.
         for (id, name) in process.cluster().served_elsewhere(due).await.unwrap_or_default() {
-            warn!(group = %name, "handlers are blocked; leaving the group to other nodes");
+            warn!(group = %name, "handlers are blocked; leaving the events to other nodes and instances");
             process.pubsub().tell(Input::HandlersBlocked(id));
             graces.entry(name.clone()).or_default().left();
             left.insert(name, id);

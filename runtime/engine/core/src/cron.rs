@@ -117,7 +117,7 @@ pub fn declared<'a>(
     for (name, timing) in schedules {
         ScheduleName::of(Some(group), name)?;
         if group.tick_topic().is_err() {
-            return Err(ScheduleRefused::invalid(name, &"the name of its group is too long"));
+            return Err(ScheduleRefused::invalid(name, &"the name of its service is too long"));
         }
         if !timing.is_within_limits() {
             return Err(ScheduleRefused::invalid(name, &BadTiming::TooLong));

@@ -180,11 +180,11 @@ async fn an_event_that_blocks_every_node_is_named() {
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
     publish(&cluster.nodes[0], "k", "poison").await;
     let is_named = |_: &_, problems: &[ProblemInfo]| {
-        problems.iter().any(|it| it.detail.contains("users@0 blocks a thread on 3 nodes"))
+        problems.iter().any(|it| it.detail.contains("users@0 blocks a thread in 3 processes"))
     };
     let found = cluster.until("the event is named", is_named).await;
     let problem = found.problems.iter().find(|it| it.title == "readers is blocked on n1, n2, n3");
-    assert!(problem.unwrap().command.starts_with("tidings group dead-letter readers users@0 "));
+    assert!(problem.unwrap().command.starts_with("tidings service dead-letter readers users@0 "));
     // Long enough for two checks and a commit.
     sleep(Duration::from_millis(1_500)).await;
     assert_eq!(cluster.nodes[0].admin.group(&group()).await.unwrap().members.len(), 1);
@@ -206,6 +206,6 @@ async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     };
     let found = cluster.until("the handler is named", is_named).await;
     let [problem] = &found.problems[..] else { panic!("{:?}", found.problems) };
-    assert!(problem.command.starts_with("tidings group dead-letter readers users@0 "));
+    assert!(problem.command.starts_with("tidings service dead-letter readers users@0 "));
     assert_eq!(cluster.nodes[0].admin.group(&group()).await.unwrap().members.len(), 3);
 }

@@ -123,7 +123,7 @@ impl Admin {
         let id = view.id;
         let topic_name = topic.clone();
         let no_event =
-            || FindError::NotFound { what: format!("event {topic}@{position} of group {group}") };
+            || FindError::NotFound { what: format!("event {topic}@{position} of service {group}") };
         let topic_id = self.node.read_state(move |state| topic_of(state, id, &topic_name)).await?;
         let topic_id = topic_id.ok_or_else(no_event)?;
         let offset = self.reader.offset_at(id, topic_id, position).await?.ok_or_else(no_event)?;
@@ -215,5 +215,5 @@ impl Admin {
 }
 
 fn no_dead_letter(group: &GroupName, topic: &TopicName, position: EventPosition) -> FindError {
-    FindError::NotFound { what: format!("dead letter {topic}@{position} of group {group}") }
+    FindError::NotFound { what: format!("dead letter {topic}@{position} of service {group}") }
 }

@@ -122,31 +122,31 @@ pub enum SeekError {
     },
     /// Handlers of the group did not finish in time. The group's position is unchanged.
     #[error(
-        "group {group} was not moved: its handlers were still running after {waited_max:?}; \
-         try again, or end the leases of its HTTP clients with `tidings service restart {group}`"
+        "service {group} was not moved: its handlers were still running after {waited_max:?}; \
+         try again, or take the events from them with `tidings service restart {group}`"
     )]
     HandlersRunning { group: String, waited_max: Duration },
     /// The seek would apply events to the state a second time, and the operator has not allowed that.
     #[error(
-        "group {group} keeps state per key, which the redelivered events ({n_events}) would change a second time; \
+        "service {group} keeps state per key, which the redelivered events ({n_events}) would change a second time; \
          allow that with --keep-state, or see what building the state anew would do: \
-         `tidings group seek {group} --reset-state --dry-run`"
+         `tidings service seek {group} --reset-state --dry-run`"
     )]
     AppliesTwice { group: String, n_events: u64 },
     /// A reset would emit events again that the group also finds in the log.
     #[error(
-        "group {group} handles events that it has emitted itself, so after a reset they would change its state \
+        "service {group} handles events that it has emitted itself, so after a reset they would change its state \
          twice: as they are in the log, and as they are emitted again; repair single keys instead: \
          `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
-        "{topic} has the fired timers of group {group}, which a seek could lose; move its other topics"
+        "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
     )]
     TimerTopic { group: String, topic: String },
     /// Only a stateful group can be reset.
-    #[error("group {group} keeps no state per key; move it with --topic and --to")]
+    #[error("service {group} keeps no state per key; move it with --topic and --to")]
     NotStateful { group: String },
     /// The group or topic does not exist, or a command failed.
     #[error(transparent)]
@@ -172,7 +172,7 @@ impl SeekError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StateError {
     /// The group exists, and its service is not stateful.
-    #[error("group {group} keeps no state per key")]
+    #[error("service {group} keeps no state per key")]
     NotStateful { group: String },
     /// Another cell has the state of the key.
     #[error(transparent)]
@@ -188,7 +188,7 @@ pub enum StateError {
     BadJson { reason: String },
     /// The event that the read has waited for is still open.
     #[error(
-        "group {group} has not settled {event} within {waited_max:?}; `tidings event show {event}` says why"
+        "service {group} has not settled {event} within {waited_max:?}; `tidings event show {event}` says why"
     )]
     NotSettled { group: String, event: String, waited_max: Duration },
     /// The group, the event or the key does not exist, or a read or command failed.
@@ -222,7 +222,7 @@ impl From<ReadError> for StateError {
 pub enum RemoveError {
     /// The group is stateful, and the operator has not allowed the deletion of its state.
     #[error(
-        "group {group} keeps state per key (keys: {n_keys}, timers: {n_timers}); to delete it for good, add \
+        "service {group} keeps state per key (keys: {n_keys}, timers: {n_timers}); to delete it for good, add \
          --delete-state"
     )]
     HasState { group: String, n_keys: u64, n_timers: u64 },
@@ -245,7 +245,7 @@ impl RemoveError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ForgetError {
     /// The group does not remember the type, so its events do not wait for a handler.
-    #[error("group {group} does not remember the type {kind}; it remembers [{}]", known.join(", "))]
+    #[error("service {group} does not remember the type {kind}; it remembers [{}]", known.join(", "))]
     NoSuchType { group: String, kind: String, known: Vec<String> },
     /// Other nodes would acknowledge the events that these nodes can handle.
     #[error(

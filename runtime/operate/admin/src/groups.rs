@@ -202,8 +202,8 @@ impl Admin {
         }
         let names: Vec<_> = found.iter().map(|group| group.name.as_str()).collect();
         let what = match names.as_slice() {
-            [] => format!("group {name}"),
-            names => format!("group {name} (did you mean one of {}?)", names.join(", ")),
+            [] => format!("service {name}"),
+            names => format!("service {name} (did you mean one of {}?)", names.join(", ")),
         };
         Err(FindError::NotFound { what })
     }
@@ -400,7 +400,7 @@ impl Admin {
         let from =
             time_text(since_ms.checked_add(millis(self.idle_group_retention))? / 1_000 * 1_000);
         Some(format!(
-            "no node runs it; from {from} on, retention can delete its events, unless the group is paused"
+            "no instance runs it; from {from} on, retention can delete its events, unless the service is paused"
         ))
     }
 }

@@ -230,7 +230,7 @@ impl Admin {
             topic.is_some_and(|topic| state.event_state(id, topic, offset) != EventState::Unknown)
         });
         if !exists.await.map_err(FindError::from)? {
-            let what = format!("event {event} in the topics of group {name}");
+            let what = format!("event {event} in the topics of service {name}");
             return Err(FindError::NotFound { what }.into());
         }
         let waited_max = SETTLE_TIMEOUT;
@@ -282,7 +282,7 @@ fn checked_key(key: &str) -> Result<Bytes, StateError> {
 }
 
 fn no_state(group: &GroupName, key: &str) -> StateError {
-    FindError::NotFound { what: format!("state of key {key:?} in group {group}") }.into()
+    FindError::NotFound { what: format!("state of key {key:?} in service {group}") }.into()
 }
 
 /// The first key after all keys that start with the prefix, if there is one.

@@ -14,10 +14,12 @@ use tidings_api::{
     InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
 };
 
+use crate::problems::advice::Advice;
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
 use crate::problems::text::{count, problem};
 
+mod advice;
 pub(crate) mod cell;
 pub(crate) mod credentials;
 pub(crate) mod cycle;
@@ -61,7 +63,7 @@ pub(crate) fn problems(
     for (service, groups) in services {
         let is_here = |group: &&&GroupInfo| !group.node.as_deref().is_some_and(is_down);
         let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();
-        problems.extend(of_service(service, &groups));
+        problems.extend(of_service(service, &groups, instances));
     }
     // The problem of a node whose threads are all blocked names the handlers.
     let blocked = problems.iter().filter(|problem| problem.kind == ProblemKind::HandlersBlocked);
@@ -104,10 +106,12 @@ pub(crate) fn is_failing(group: &GroupInfo) -> bool {
     let unknown = BacklogInfo::default();
     let backlog = group.backlog.as_ref().unwrap_or(&unknown);
     group.state == GroupState::Running
-        && GroupProblems { group, backlog, lag: group.lag }.failing().is_some()
+        && GroupProblems { group, backlog, lag: group.lag, advice: Advice::of(group, &[]) }
+            .failing()
+            .is_some()
 }
 
-/// Drops the problem that a group has no consumer if another problem says why its service handles nothing.
+/// Drops the problem that a group is not running if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
     let causes = problems.iter().filter(|problem| problem.severity == 4);
     let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
@@ -236,14 +240,19 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
 }
 
 /// The problems of a service, including its events that are retried or wait for an operator.
-fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
+fn of_service(
+    service: &str,
+    groups: &[&GroupInfo],
+    instances: &[InstanceInfo],
+) -> Vec<ProblemInfo> {
     let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
     let lag = sum(|group| group.lag);
     let mut problems = Vec::<ProblemInfo>::new();
     let unknown = BacklogInfo::default();
     for group in groups {
         let backlog = group.backlog.as_ref().unwrap_or(&unknown);
-        for problem in (GroupProblems { group, backlog, lag }).all() {
+        let advice = Advice::of(group, instances);
+        for problem in (GroupProblems { group, backlog, lag, advice }).all() {
             // The groups of a broadcast service often have the same problem.
             if problems.iter().all(|known| known.title != problem.title) {
                 problems.push(problem);
@@ -261,7 +270,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         error: group.last_error.clone(),
         service: Some(service.to_owned()),
         group: Some(group.name.clone()),
-        command: format!("tidings group retrying {}", group.name),
+        command: format!("tidings service retrying {}", group.name),
         ..ProblemInfo::default()
     };
     if n_paused > 0 {
@@ -353,7 +362,7 @@ pub(crate) fn unread_sources(
         (!is_read).then(|| ProblemInfo {
             detail: format!(
                 "The leader {leader} has no [outbox.{name}] or [bridge.{name}] in its settings, so events wait at their \
-                 source. Give every node that table. If it is not needed, see `tidings group rm {} --dry-run`.",
+                 source. Give every node that table. If it is not needed, see `tidings service rm {} --dry-run`.",
                 group.name
             ),
             service: Some(group.name.clone()),

@@ -2,7 +2,7 @@
 
 use tidings_api::{
     BridgeDirection, CircuitBreakerInfo, DrainState, GroupState, InstanceServiceInfo,
-    InstanceState, KeyedStateInfo, LargeStateInfo, Membership, NodeRole, NodeWorkersInfo,
+    InstanceState, KeyedStateInfo, Language, LargeStateInfo, Membership, NodeRole, NodeWorkersInfo,
     ProblemKind, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
     WorkersState,
 };
@@ -118,7 +118,7 @@ fn each_state_of_a_group_has_its_problem() {
         ),
         (paused("read_error"), 3, "mail is paused"),
         (paused("operator"), 2, "mail is paused"),
-        (GroupInfo { state: GroupState::NotRunning, ..behind.clone() }, 2, "No node runs mail"),
+        (GroupInfo { state: GroupState::NotRunning, ..behind.clone() }, 2, "mail is not running"),
         (behind, 3, "mail is falling behind"),
         (GroupInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
         (
@@ -159,7 +159,7 @@ fn lag_is_explained_by_its_bottleneck() {
         (waiting_for(Retry), "blocked_key", "the failed event users@7"),
         (waiting_for(GroupLimit), "limited", "raise the limit"),
         (waiting_for(TenantLimit), "limited", r#"600 for "acme""#),
-        (waiting_for(NoHandler), "no_handler", r"tidings group forget mail --type 'a'\''.v1'"),
+        (waiting_for(NoHandler), "no_handler", r"tidings service forget mail --type 'a'\''.v1'"),
         (
             waiting_for(DeadLetterQuota),
             "dead_letters_full",
@@ -182,6 +182,53 @@ fn lag_is_explained_by_its_bottleneck() {
         let all: String = found.iter().map(text).collect();
         assert_eq!(all.contains("Add workers"), words == "Add workers", "{all}");
         assert!(!all.contains('\u{1b}'), "{all}");
+    }
+}
+
+/// The problems of a service that is late, as text. `node` stands for a node, and any other word for an instance.
+fn advice_for(places: &[&str], backlog: BacklogInfo) -> String {
+    let mut mail = GroupInfo { lag: 600, oldest_unsettled_ms: 60_000, ..group("mail") };
+    mail.backlog = Some(backlog);
+    let mut instances = Vec::new();
+    for (idx, &word) in places.iter().enumerate() {
+        let node = format!("p{idx}");
+        let version = (word != "node").then(String::new);
+        if version.is_some() {
+            let language = Language::from(word);
+            instances.push(InstanceInfo { id: node.clone(), language, ..InstanceInfo::default() });
+        }
+        mail.workers_by_node.push(NodeWorkersInfo { node, version, ..NodeWorkersInfo::default() });
+    }
+    problems(&nodes(ALL_UP), &instances, &[mail], &[]).into_iter().map(|it| it.detail).collect()
+}
+
+#[test]
+fn advice_fits_the_language_of_the_service() {
+    use WaitReason::*;
+    let cases: [(&[&str], &str, &str); 8] = [
+        (&["node"], "`Plan::NAME`", "limit_per_key_prefix"),
+        (&["rust"], "`Plan::NAME`", "limit_per_key_prefix"),
+        (&["python", "python"], "`Service(NAME=…)`", "limit_per_key_prefix"),
+        (&["", "python"], "`Service(NAME=…)`", "limit_per_key_prefix"),
+        (&["typescript"], "`service(name, { NAME })`", "limitPerKeyPrefix"),
+        (&["http"], "`plan.NAME`", "limit_per_key_prefix"),
+        (&["python", "typescript"], "its option `NAME`", ""),
+        (&[], "its option `NAME`", ""),
+    ];
+    for (places, form, tenant_limit) in cases {
+        let busy = BacklogInfo { busy_workers: 8, ..waiting_for(FreeWorker) };
+        let scale = if places == ["node"] { "more nodes" } else { "`tidings scale`" };
+        assert!(advice_for(places, busy.clone()).contains(scale), "{places:?}");
+        let settings = [
+            (busy, "workers"),
+            (waiting_for(GroupLimit), "limit"),
+            (waiting_for(TenantLimit), tenant_limit),
+            (waiting_for(NoHandler), "ignore"),
+        ];
+        for (backlog, name) in settings.into_iter().filter(|(_, name)| !name.is_empty()) {
+            let advice = advice_for(places, backlog);
+            assert!(advice.contains(&form.replace("NAME", name)), "{places:?}: {advice}");
+        }
     }
 }
 
@@ -304,7 +351,7 @@ fn instances_with_the_same_cause_share_one_problem() {
 
 /// A nightly job has one event. A removed group would start again with all its history.
 #[test]
-fn one_old_event_without_a_consumer_is_a_problem() {
+fn one_old_event_of_a_service_that_does_not_run_is_a_problem() {
     let idle = |state: &str, oldest_unsettled_ms| GroupInfo {
         state: state.into(),
         lag: 1,
@@ -318,7 +365,7 @@ fn one_old_event_without_a_consumer_is_a_problem() {
         let found = problems(&nodes(ALL_UP), &[], &[group], &[]);
         let found: Vec<_> =
             found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.command)).collect();
-        assert_eq!(found, [(2, "not_running", "tidings group show carts")]);
+        assert_eq!(found, [(2, "not_running", "tidings service show carts")]);
     }
     for group in [idle("not_running", 9_000), idle("starting", 30_000), idle("running", 99_000)] {
         assert_eq!(titles(&nodes(ALL_UP), &[group]), []);
@@ -347,7 +394,7 @@ fn with_large_state(key: &str) -> GroupInfo {
 #[test]
 fn a_large_state_names_its_key() {
     for (key, command) in
-        [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings group show sellers")]
+        [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings service show sellers")]
     {
         let [found]: [ProblemInfo; 1] =
             problems(&nodes(ALL_UP), &[], &[with_large_state(key)], &[]).try_into().unwrap();

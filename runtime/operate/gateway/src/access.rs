@@ -143,7 +143,7 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
                 return Ok(None);
             }
             let role = if needed == Permission::Member { Role::Viewer } else { Role::Reader };
-            format!("the role {role} or admin, or a credential with the group {group}")
+            format!("the role {role} or admin, or a credential with the service {group}")
         }
         (needed @ (Permission::GroupReader | Permission::GroupOwner), role) => {
             let group = group(param("{group}"))?;
@@ -151,7 +151,7 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
                 return consume(group);
             }
             let roles = if needed == Permission::GroupReader { "reader or admin" } else { "admin" };
-            format!("the role {roles}, or a team that has the group {group}")
+            format!("the role {roles}, or a team that has the service {group}")
         }
         (Permission::TopicReader, _) => {
             return identity.clear_topic(&topic(param("{topic}"))?).map(|_| None);

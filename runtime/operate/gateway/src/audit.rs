@@ -253,10 +253,10 @@ fn depth(value: &Value) -> usize {
     1 + items.chain(fields).map(depth).max().unwrap_or(0)
 }
 
-/// The name of a route in words: `pause group` for `PauseGroup`.
+/// The name of a route in words: `pause service` for `PauseGroup`, because users know a group as a service.
 fn in_words(route: Route) -> String {
     let spaced = |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
-    format!("{route:?}").chars().flat_map(spaced).skip(1).collect()
+    format!("{route:?}").replace("Group", "Service").chars().flat_map(spaced).skip(1).collect()
 }
 
 fn to_json(record: &AuditRecord) -> String {

@@ -8,8 +8,8 @@ use tidings_actors::instance::question::Program;
 use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_api::error_codes;
 use tidings_api::{
-    ClientRequest, HandlerRequest, LastResort, LeaseRequest, PlanRequest, RetryPolicyRequest,
-    StartPosition,
+    ClientRequest, HandlerRequest, Language, LastResort, LeaseRequest, PlanRequest,
+    RetryPolicyRequest, StartPosition,
 };
 use tidings_core::cron;
 use tidings_core::declaration::{Batching, Limit, TenantLimit};
@@ -57,7 +57,7 @@ pub(crate) fn consumer(
     let plan = plan(&name, body)?;
     if plan.state_version.is_some() {
         name.timer_topic()
-            .map_err(|error| wrong(format!("the group cannot have timers: {error}")))?;
+            .map_err(|error| wrong(format!("the service cannot have timers: {error}")))?;
     }
     if plan.workers.is_some() && client.id.is_none() {
         return Err(wrong(
@@ -68,7 +68,7 @@ pub(crate) fn consumer(
         _ if !plan.is_broadcast => name,
         // The group follows its client from node to node, as it would follow a data directory.
         Some(id) => name.owned_by(GroupOwner::Directory(id)).map_err(|it| wrong(it.to_string()))?,
-        None => return Err(wrong("plan.broadcast needs client.id, which names the group")),
+        None => return Err(wrong("plan.broadcast needs client.id, which names the service")),
     };
     Ok(Consumer { client, group, plan })
 }
@@ -115,17 +115,34 @@ fn client(
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
     let credential = caller.credential().cloned();
+    let language = language(user_agent);
     let Some(ClientRequest { id, program, version, host, pid, groups }) = body else {
-        let program = Program { name: cut(user_agent), ..Program::default() };
+        let program = Program { name: cut(user_agent), language, ..Program::default() };
         return Ok(ClientIdentity { credential, id: None, program, services: Vec::new() });
     };
     within("the length of client.groups", groups.len() as u64, 0..=PERMISSIONS_MAX as u64)?;
     Ok(ClientIdentity {
         credential,
         id: Some(client_id(id)?),
-        program: Program { name: cut(program), version: cut(version), host: cut(host), pid: *pid },
+        program: Program {
+            name: cut(program),
+            language,
+            version: cut(version),
+            host: cut(host),
+            pid: *pid,
+        },
         services: groups.iter().cloned().map(group).collect::<Result<_, _>>()?,
     })
+}
+
+/// The libraries name themselves in the user agent, as in `catalog tidings-python/0.1.0`.
+fn language(user_agent: &str) -> Language {
+    let mut libraries = user_agent.split(' ').filter_map(|product| product.split_once('/'));
+    match libraries.next_back() {
+        Some(("tidings-python", _)) => Language::Python,
+        Some(("tidings-typescript", _)) => Language::TypeScript,
+        _ => Language::Http,
+    }
 }
 
 fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
@@ -307,7 +324,7 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
     let mistakes = [
         (
             is_stateful && plan.is_broadcast,
-            "a stateful service cannot broadcast, because all clients share its state",
+            "a stateful service cannot broadcast, because all instances share its state",
         ),
         (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
         (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
@@ -316,4 +333,18 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         (may_stall && plan.workers.is_none(), "stall_ms needs plan.workers"),
     ];
     check_mistakes(&mistakes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_user_agent_tells_the_language() {
+        assert_eq!(language("catalog tidings-python/0.1.0"), Language::Python);
+        assert_eq!(language("shop tidings-typescript/0.1.0"), Language::TypeScript);
+        for other in ["curl/8.5.0", "tidings-python", ""] {
+            assert_eq!(language(other), Language::Http, "{other}");
+        }
+    }
 }

@@ -73,7 +73,7 @@ impl Identity {
     /// The clearance for the state and the error texts of a group, and for the events that are delivered to it.
     pub(crate) fn clear_group(&self, group: &GroupName) -> Result<Clearance, Problem> {
         self.clear(self.can_read_all() || self.permissions.may_join(group), || {
-            format!("the role reader or admin, or a credential with the group {group}")
+            format!("the role reader or admin, or a credential with the service {group}")
         })
     }
 

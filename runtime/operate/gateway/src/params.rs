@@ -51,7 +51,7 @@ pub(crate) fn topic(name: String) -> Result<TopicName, Problem> {
 }
 
 pub(crate) fn group(name: String) -> Result<GroupName, Problem> {
-    GroupName::new(name).map_err(|error| bad_name("group", &error))
+    GroupName::new(name).map_err(|error| bad_name("service", &error))
 }
 
 pub(crate) fn schedule(name: String) -> Result<ScheduleName, Problem> {

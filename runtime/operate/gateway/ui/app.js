@@ -88,7 +88,7 @@ const ROLES = {
     'You can look at the whole cluster, and change nothing. Payloads, state and error texts are hidden.',
   reader:
     'You can look at the whole cluster, with payloads, state and error texts, and change nothing.',
-  team: 'You can look at the whole cluster. You can read and operate only your groups and the topics that you own, and your changes are recorded.',
+  team: 'You can look at the whole cluster. You can read and operate only your services and the topics that you own, and your changes are recorded.',
   admin: 'You can see and change everything. Your changes are recorded.',
 };
 
@@ -100,7 +100,7 @@ function openCaller() {
       'div',
       h('h2', `${name ?? 'The token of the nodes'} has the role ${role}`),
       h('p', ROLES[role]),
-      line('Your groups', Object.keys(consume)),
+      line('Your services', Object.keys(consume)),
       line('You own the topics', own),
       line(own.length ? 'You can also publish to' : 'You can publish to', publish),
       expiresAt

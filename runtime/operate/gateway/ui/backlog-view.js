@@ -80,7 +80,7 @@ export function typesView({ main: { name, types, state } }) {
       h('td.code', type === '*' ? 'every type' : type, h('span.soft', ` in ${topic}`)),
       h(
         'td',
-        handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no process'),
+        handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no instance'),
         ignored.length ? h('span.soft', `; ignored by ${ignored.join(', ')}`) : null,
       ),
       h(

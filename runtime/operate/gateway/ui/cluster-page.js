@@ -83,7 +83,7 @@ export function clusterPage() {
               'p.soft',
               state.tick.instances.length
                 ? 'All services run in instances.'
-                : 'No node runs a service.',
+                : 'No service runs inside a node.',
             ),
       ),
       h(

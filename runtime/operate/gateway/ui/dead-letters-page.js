@@ -61,7 +61,7 @@ export function deadLettersPage(group, topic, offset) {
     value.more
       ? h(
           'p.notice',
-          `The first ${number(letters.length)} are shown. Redrive all of a group slowly: `,
+          `The first ${number(letters.length)} are shown. Redrive all of a service slowly: `,
           h('code', command(`tidings dead redrive ${letters[0].group} --all --rate 100`)),
         )
       : null,

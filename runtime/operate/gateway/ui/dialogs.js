@@ -125,8 +125,8 @@ function confirm({ title, text, line, label, isBad, action }) {
 export const openPause = (group) =>
   confirm({
     title: `Pause ${group}?`,
-    text: 'Events in flight are finished, and no others are delivered until you resume the group, even after a restart. New events stay pending.',
-    line: `tidings group pause ${group}`,
+    text: 'Events in flight are finished, and no others are delivered until you resume the service, even after a restart. New events stay pending.',
+    line: `tidings service pause ${group}`,
     label: 'Pause',
     action: () => run(post(`/v1/groups/${group}/pause`), () => `${group} is paused.`),
   });
@@ -254,7 +254,7 @@ export function openForget(group, topic, type) {
   countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type} in ${topic}?`,
     text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, also later ones, will be acknowledged unhandled. Other events will be delivered.`,
-    line: `tidings group forget ${group} --type ${quote(type)} --topic ${quote(topic)}`,
+    line: `tidings service forget ${group} --type ${quote(type)} --topic ${quote(topic)}`,
     label: 'Forget',
     isBad: true,
     action: () => run(post(path, { topic, type }), () => `${group} has forgotten ${type}.`),
@@ -273,7 +273,7 @@ function openReset(group) {
       sum(topics, (it) => it.delivers),
       'event',
     )}, which can emit again.${topics.map(ofTopic).join('')} This cannot be undone.`,
-    line: `tidings group seek ${group} --reset-state`,
+    line: `tidings service seek ${group} --reset-state`,
     label: 'Reset',
     isBad: true,
     action: () =>
@@ -318,7 +318,7 @@ export function openSeek(group) {
       ? `Redelivers ${count(redelivers, 'event')}.`
       : skips
         ? `Skips ${count(skips, 'pending event')}.`
-        : 'The group is there already.');
+        : 'The service is there already.');
   const onsubmit = onSubmit(() =>
     run(
       post(path, { ...body(), keep_state: appliesTwice() }),
@@ -368,7 +368,7 @@ export function openSeek(group) {
       h(
         'code.command',
         command(
-          `tidings group seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}`,
+          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}`,
         ),
       ),
       buttons(appliesTwice() ? 'Keep the state and move' : 'Move', {

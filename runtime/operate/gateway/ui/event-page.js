@@ -136,7 +136,7 @@ function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
   const describe = (alike) => {
     const areAll = alike.length === groups.length && groups.length > 2;
-    const who = areAll ? `all ${groups.length} groups` : list(alike.map((group) => group.group));
+    const who = areAll ? `all ${groups.length} services` : list(alike.map((group) => group.group));
     const { name, text } = resultOf(alike[0]);
     return `${text} ${alike[0].state === 'settled' ? 'by' : 'in'} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
   };

@@ -37,7 +37,7 @@ export function instancesView(instances) {
           h('th.wide-only', 'Version'),
           h('th.wide-only', 'Host'),
           h('th.wide-only', 'Uptime'),
-          h('th.wide-only', 'Groups'),
+          h('th.wide-only', 'Services'),
           h('th.fill', 'Last error'),
         ),
       ),

@@ -73,7 +73,7 @@ export function servicesPage() {
       : h(
           'div.empty',
           h('b', 'No services yet.'),
-          'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or a client asks for events over HTTP.',
+          'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or any other program asks for its events over HTTP.',
         ),
     schedulesView(),
   );
@@ -304,7 +304,7 @@ function subscriptionsView(service) {
         h(
           'tr',
           h('th', 'Topic'),
-          service.isEverywhere ? h('th', 'Group') : null,
+          service.isEverywhere ? h('th', 'Copy') : null,
           h('th.number.wide-only', 'Next offset'),
           h('th.number', 'Lag'),
           h('th.number', 'Retrying'),

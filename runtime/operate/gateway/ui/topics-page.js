@@ -195,7 +195,7 @@ export function topicPage(name) {
     groups.length
       ? h(
           'section',
-          h('h2', 'Position of each group'),
+          h('h2', 'Position of each service'),
           groups.map((group) => positionView(group, topic)),
         )
       : null,

@@ -40,7 +40,7 @@ function typeView(topic, { type, consumers, schemas }) {
       h(
         'span',
         { class: consumers.length ? 'soft' : 'warn' },
-        consumers.length ? `for ${consumers.join(', ')}` : 'no group handles it',
+        consumers.length ? `for ${consumers.join(', ')}` : 'no service handles it',
       ),
       h(
         'span.soft',
@@ -51,7 +51,10 @@ function typeView(topic, { type, consumers, schemas }) {
     schemas.length
       ? h('div.schemas', schemas.map(schemaView))
       : [
-          h('p.soft', 'It has no schema. Derive JsonSchema for its Rust type, or register one:'),
+          h(
+            'p.soft',
+            'It has no schema. The libraries register the schemas of their event types (in Rust, derive JsonSchema). To register one yourself:',
+          ),
           h('code.command', command(`tidings schema put ${topic.name} ${quote(type)} FILE`)),
         ],
   );

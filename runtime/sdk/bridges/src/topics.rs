@@ -150,7 +150,7 @@ fn check_patterns(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
 }
 
 fn too_long(topic: &TopicName, group: &GroupName) -> Error {
-    Error::Broker { reason: format!("names are too long together: topic {topic}, group {group}") }
+    Error::Broker { reason: format!("names are too long together: topic {topic}, service {group}") }
 }
 
 fn bridge_name(topic: &str) -> String {

@@ -12,7 +12,7 @@ use tidings_actors::instance::uplink::SecretSource;
 use tidings_actors::instance::{self, InstanceOptions, RunningInstance};
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::service::ServiceSpec;
-use tidings_api::CheckInfo;
+use tidings_api::{CheckInfo, Language};
 use tidings_config::config::Config;
 use tidings_http::server::{BindError, RunningServer, ServerOptions};
 
@@ -92,6 +92,7 @@ fn program(config: &Config) -> Program {
     let version = Some(config.program_version.clone()).filter(|it| !it.is_empty()).or_else(build);
     Program {
         name: executable.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        language: Language::Rust,
         version: version.unwrap_or_default(),
         host: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
         pid: process::id(),

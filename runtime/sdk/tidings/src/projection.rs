@@ -56,7 +56,7 @@
 //!
 //! A rebuilt projection has only the retained events, and its handlers run again with all their effects. To rebuild
 //! it, stop the node, move the file away, start the node, and move the group to
-//! the start of its topics: `tidings group seek GROUP --topic TOPIC --to start`.
+//! the start of its topics: `tidings service seek SERVICE --topic TOPIC --to start`.
 
 use std::fmt;
 use std::fs::create_dir_all;

@@ -206,7 +206,7 @@ fn unreadable(
     let result = unreadable_state(delivery, &error.to_string());
     // The error text may quote the state.
     let shown = matches!(error, UnreadableState::Undecodable { .. }).then_some(
-        "the state of the key cannot be decoded; see `tidings group show` for the reason",
+        "the state of the key cannot be decoded; see `tidings service show` for the reason",
     );
     worker_context.log(delivery, &result, shown);
     result
@@ -219,7 +219,7 @@ fn unreadable_entry(
 ) -> DeliveryResult {
     let result = unreadable_state(delivery, &error.to_string());
     // The error text has the name of the entry, and may quote its value.
-    let shown = "an entry of the key cannot be read; see `tidings group show` for the reason";
+    let shown = "an entry of the key cannot be read; see `tidings service show` for the reason";
     worker_context.log(delivery, &result, Some(shown));
     result
 }

@@ -98,7 +98,7 @@ pub trait Service: Sized + Send + 'static {
 #[non_exhaustive]
 pub enum PlanError {
     /// The name of the group is invalid.
-    #[error("group {group:?}: {source}")]
+    #[error("service {group:?}: {source}")]
     Group {
         /// The invalid name.
         group: &'static str,
@@ -106,7 +106,7 @@ pub enum PlanError {
         source: BadName,
     },
     /// The name of a topic is invalid.
-    #[error("group {group}: topic {topic:?}: {source}")]
+    #[error("service {group}: topic {topic:?}: {source}")]
     Topic {
         /// Name of the group.
         group: &'static str,
@@ -116,13 +116,13 @@ pub enum PlanError {
         source: BadName,
     },
     /// The plan has no event type.
-    #[error("group {group}: plan has no event type; add a handler with `.on(Self::method)`")]
+    #[error("service {group}: plan has no event type; add a handler with `.on(Self::method)`")]
     NoEvents {
         /// Name of the group.
         group: &'static str,
     },
     /// An event type has two handlers, or two reactions to its dead letters.
-    #[error("group {group}: plan names {event_type} twice")]
+    #[error("service {group}: plan names {event_type} twice")]
     Twice {
         /// Name of the group.
         group: &'static str,
@@ -131,7 +131,7 @@ pub enum PlanError {
     },
     /// The plan reacts to dead letters of a type that it does not handle.
     #[error(
-        "group {group}: plan reacts to dead letters of {event_type}, but has no handler for it"
+        "service {group}: plan reacts to dead letters of {event_type}, but has no handler for it"
     )]
     ReactionWithoutHandler {
         /// Name of the group.
@@ -140,13 +140,13 @@ pub enum PlanError {
         event_type: &'static str,
     },
     /// The plan has more than one hook.
-    #[error("group {group}: plan has `.around(…)` twice; do the work of both hooks in one")]
+    #[error("service {group}: plan has `.around(…)` twice; do the work of both hooks in one")]
     TwoHooks {
         /// Name of the group.
         group: &'static str,
     },
     /// The plan propagates a header that tidings sets.
-    #[error("group {group}: the header {header} is set by tidings and cannot be propagated")]
+    #[error("service {group}: the header {header} is set by tidings and cannot be propagated")]
     ReservedHeader {
         /// Name of the group.
         group: &'static str,
@@ -154,7 +154,7 @@ pub enum PlanError {
         header: &'static str,
     },
     /// Two tasks have the same name.
-    #[error("group {group}: plan names task {task:?} twice")]
+    #[error("service {group}: plan names task {task:?} twice")]
     TaskTwice {
         /// Name of the group.
         group: &'static str,
@@ -162,7 +162,7 @@ pub enum PlanError {
         task: &'static str,
     },
     /// The plan has too many tasks.
-    #[error("group {group}: {n_tasks} tasks exceed the limit of {SERVICE_TASKS_MAX}")]
+    #[error("service {group}: {n_tasks} tasks exceed the limit of {SERVICE_TASKS_MAX}")]
     TooManyTasks {
         /// Name of the group.
         group: &'static str,
@@ -170,7 +170,7 @@ pub enum PlanError {
         n_tasks: usize,
     },
     /// The number of workers is out of bounds.
-    #[error("group {group}: {workers} workers; allowed are 1 to {GROUP_WORKERS_MAX}")]
+    #[error("service {group}: {workers} workers; allowed are 1 to {GROUP_WORKERS_MAX}")]
     Workers {
         /// Name of the group.
         group: &'static str,
@@ -178,7 +178,7 @@ pub enum PlanError {
         workers: usize,
     },
     /// An event type has a handler and is also ignored.
-    #[error("group {group}: plan handles and ignores {event_type}; remove one of the two")]
+    #[error("service {group}: plan handles and ignores {event_type}; remove one of the two")]
     HandledAndIgnored {
         /// Name of the group.
         group: &'static str,
@@ -187,7 +187,7 @@ pub enum PlanError {
     },
     /// No event can have the type that the plan ignores.
     #[error(
-        "group {group}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
+        "service {group}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
     )]
     IgnoredType {
         /// Name of the group.
@@ -196,7 +196,7 @@ pub enum PlanError {
         event_type: &'static str,
     },
     /// The plan handles and ignores too many event types.
-    #[error("group {group}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
+    #[error("service {group}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
     TooManyTypes {
         /// Name of the group.
         group: &'static str,
@@ -204,7 +204,7 @@ pub enum PlanError {
         n_types: usize,
     },
     /// A limit is zero, so no event could start.
-    #[error("group {group}: {method} has {setting}(0), so no event could start; the least is 1")]
+    #[error("service {group}: {method} has {setting}(0), so no event could start; the least is 1")]
     ZeroLimit {
         /// Name of the group.
         group: &'static str,
@@ -214,7 +214,7 @@ pub enum PlanError {
         setting: &'static str,
     },
     /// The limits per key prefix do not agree on where a prefix ends.
-    #[error("group {group}: key prefixes end at {first:?} and at {second:?}; use one separator")]
+    #[error("service {group}: key prefixes end at {first:?} and at {second:?}; use one separator")]
     TwoSeparators {
         /// Name of the group.
         group: &'static str,
@@ -224,7 +224,7 @@ pub enum PlanError {
         second: char,
     },
     /// The size of batches is out of bounds.
-    #[error("group {group}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
+    #[error("service {group}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
     BatchSize {
         /// Name of the group.
         group: &'static str,
@@ -232,7 +232,7 @@ pub enum PlanError {
         size: usize,
     },
     /// Batches wait too long.
-    #[error("group {group}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
+    #[error("service {group}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
     BatchWait {
         /// Name of the group.
         group: &'static str,
@@ -241,7 +241,7 @@ pub enum PlanError {
     },
     /// The plan sets the size of batches, but no handler takes them.
     #[error(
-        "group {group}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
+        "service {group}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
     )]
     NoBatchHandler {
         /// Name of the group.
@@ -249,7 +249,7 @@ pub enum PlanError {
     },
     /// A handler takes no state, although another handler does.
     #[error(
-        "group {group}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
+        "service {group}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
          event: E, cx: &mut StateCx)`, because the service is stateful"
     )]
     HandlerWithoutState {
@@ -259,7 +259,7 @@ pub enum PlanError {
         event_type: &'static str,
     },
     /// The service has a database, and something that does not fit one transaction for each event.
-    #[error("group {group}: a service with a database cannot have {conflict}")]
+    #[error("service {group}: a service with a database cannot have {conflict}")]
     BesideDatabase {
         /// Name of the group.
         group: &'static str,
@@ -268,14 +268,14 @@ pub enum PlanError {
     },
     /// A stateful service has `broadcast` or `replay_on_start` in its plan.
     #[error(
-        "group {group}: a stateful service cannot broadcast, because all processes share its state"
+        "service {group}: a stateful service cannot broadcast, because all processes share its state"
     )]
     StatefulBroadcast {
         /// Name of the group.
         group: &'static str,
     },
     /// A schedule has an invalid name, expression or zone, or the service cannot have it.
-    #[error("group {group}: {reason}")]
+    #[error("service {group}: {reason}")]
     Schedule {
         /// Name of the group.
         group: &'static str,

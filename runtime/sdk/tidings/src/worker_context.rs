@@ -297,13 +297,13 @@ impl WorkerContext {
         let unless = match result {
             DeliveryResult::GiveUp { reason: DeadReason::AttemptsExhausted, .. }
             | DeliveryResult::Retry { class: FailureClass::Error, .. } => {
-                ", unless the circuit breaker is open or another member is tried"
+                ", unless the circuit breaker is open or another instance is tried"
             }
             _ => "",
         };
         let (next, error) = match result {
             DeliveryResult::Retry { after: Duration::MAX, message, .. } => {
-                (format!("key paused{unless}; run `tidings group retry`"), message)
+                (format!("key paused{unless}; run `tidings service retry`"), message)
             }
             DeliveryResult::Retry { after, message, .. } => {
                 (format!("retry in {after:.1?}"), message)

@@ -24,25 +24,25 @@ pub enum Objection {
     Malformed,
     #[error("only the handlers of a stateful service can ask")]
     NotStateful,
-    #[error("the asked group {group} does not exist; start its service")]
+    #[error("the asked service {group} does not exist; start it")]
     NoSuchGroup { group: String },
-    #[error("the asked group {group} does not read the topic {topic}")]
+    #[error("the asked service {group} does not read the topic {topic}")]
     NotSubscribed { group: String, topic: String },
     #[error("asks do not cross cells yet, and {topic} is shared; a topic of this cell alone works")]
     SharedTopic { topic: String },
     #[error(
-        "the ticket of the group {asked} does not name the group {group}, which has answered it"
+        "the ticket of the service {asked} does not name the service {group}, which has answered it"
     )]
     NotNamed { group: String, asked: String },
-    #[error("the group {asked} has not committed the answered ticket yet")]
+    #[error("the service {asked} has not committed the answered ticket yet")]
     Unsettled { asked: String },
     #[error(
-        "the open asks of the group have used up its share of {} KiB of memory; room returns when they are answered",
+        "the open asks of the service have used up its share of {} KiB of memory; room returns when they are answered",
         .share_bytes >> 10
     )]
     TooManyAsks { share_bytes: usize },
     #[error(
-        "the state of the group has no room for an ask; `tidings status` says how to free space"
+        "the state of the service has no room for an ask; `tidings status` says how to free space"
     )]
     StateFull,
 }

@@ -90,7 +90,7 @@ pub struct VersionSummary {
     pub n_succeeded: u64,
 }
 
-/// The allowances of a `[group.NAME]` section of the publish file.
+/// The allowances of a `[service.NAME]` section of the publish file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Allowance {
@@ -148,7 +148,7 @@ impl ProgramSummary {
             !self.allowance(name).idle && group.new_version.is_some_and(|it| it.n_delivered == 0)
         });
         untried
-            .map(|(name, _)| format!("the deployed version got no event of group {name}"))
+            .map(|(name, _)| format!("the deployed version got no event of service {name}"))
             .collect()
     }
 
@@ -214,8 +214,10 @@ impl ProgramSummary {
         let names: Vec<_> = self.groups.keys().map(String::as_str).collect();
         let unknown = self.allowed.keys().filter(|name| !self.groups.contains_key(*name));
         let unknown = unknown.map(|name| ProgramFailure {
-            what: format!("the publish file has [group.{name}], but the program has no such group"),
-            help: format!("correct the name; the program has the groups {}", names.join(", ")),
+            what: format!(
+                "the publish file has [service.{name}], but the program has no such service"
+            ),
+            help: format!("correct the name; the program has the services {}", names.join(", ")),
         });
         unread.chain(unknown).collect()
     }
@@ -227,7 +229,7 @@ impl ProgramSummary {
         let noun = if n_dead == 1 { "dead letter" } else { "dead letters" };
         (n_dead > n_allowed).then(|| ProgramFailure {
             what: format!(
-                "group {name} has {n_dead} {noun}, and the publish file allows {n_allowed}; the \
+                "service {name} has {n_dead} {noun}, and the publish file allows {n_allowed}; the \
                  first is {first}"
             ),
             help: format!(
@@ -258,7 +260,7 @@ impl ProgramSummary {
 
     fn idle_group(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
         (group.n_started == 0 && !group.is_unobserved && !self.allowance(name).idle).then(|| ProgramFailure {
-            what: format!("no handler of group {name} ran"),
+            what: format!("no handler of service {name} ran"),
             help: format!(
                 "publish one of its types ({}), or write `idle = true` under {} in the publish file",
                 list(group.handlers.iter()),
@@ -278,7 +280,7 @@ impl ProgramSummary {
             _ => return None,
         };
         Some(ProgramFailure {
-            what: format!("no handler of group {name} succeeded{version}"),
+            what: format!("no handler of service {name} succeeded{version}"),
             help: "it has failed or ignored all its events; its log is beside the history"
                 .to_owned(),
         })
@@ -309,7 +311,7 @@ fn unsettled(name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
     let n_left = group.n_unsettled;
     let state = group.last_state.as_deref().unwrap_or_default();
     (n_left > 0).then(|| ProgramFailure {
-        what: format!("group {name} made no more progress, with {n_left} events left: {state}"),
+        what: format!("service {name} made no more progress, with {n_left} events left: {state}"),
         help: "correct the cause of its error; the run waits for a retry as long as --for, and at \
                least a minute"
             .to_owned(),
@@ -325,7 +327,7 @@ fn list<'a>(handlers: impl Iterator<Item = &'a (String, String)>) -> String {
 
 /// The header of a group's section. In TOML, a name with a dot needs quotes.
 fn section(group: &str) -> String {
-    if group.contains('.') { format!("[group.\"{group}\"]") } else { format!("[group.{group}]") }
+    if group.contains('.') { format!("[group.\"{group}\"]") } else { format!("[service.{group}]") }
 }
 
 #[cfg(test)]
@@ -361,7 +363,7 @@ mod tests {
         assert_eq!(failures(|group| group.n_dead_letters = 3, "billing", 3), [""; 0]);
         let too_many = failures(|group| group.n_dead_letters = 4, "billing", 3);
         assert!(too_many[0].contains("has 4 dead letters, and the publish file allows 3"));
-        assert!(failures(|_| {}, "biling", 3)[0].contains("no such group"));
+        assert!(failures(|_| {}, "biling", 3)[0].contains("no such service"));
     }
 
     /// A service that decodes nothing must fail, however many dead letters it may have.
@@ -371,7 +373,7 @@ mod tests {
             group.n_started = 0;
             group.n_dead_letters = 9;
         };
-        assert_eq!(failures(all_dead, "billing", 9), ["no handler of group billing ran"]);
+        assert_eq!(failures(all_dead, "billing", 9), ["no handler of service billing ran"]);
     }
 
     #[test]
@@ -387,7 +389,7 @@ mod tests {
             group.n_succeeded = 0;
             group.n_dead_letters = 9;
         };
-        assert_eq!(failures(all_dead, "billing", 9), ["no handler of group billing succeeded"]);
+        assert_eq!(failures(all_dead, "billing", 9), ["no handler of service billing succeeded"]);
     }
 
     #[test]

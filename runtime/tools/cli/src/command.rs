@@ -190,10 +190,7 @@ pub(crate) enum Command {
     /// Schemas of event types: list, show, register, check a change, print AsyncAPI
     #[command(subcommand)]
     Schema(schema::Command),
-    /// Consumer groups: list, show, pause, seek
-    #[command(subcommand, visible_alias = "g")]
-    Group(group::Command),
-    /// Services: show their workers and tasks, list their instances, restart
+    /// Services: list, show, pause, seek, retry, restart, list their instances
     #[command(subcommand, visible_alias = "s")]
     Service(service::Command),
     /// Nodes: list, add, replace, drain, remove, check, recover, certificates
@@ -205,7 +202,7 @@ pub(crate) enum Command {
     /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume, set up
     #[command(subcommand)]
     Bridge(bridge::Command),
-    /// Dead letters: events a group could not handle
+    /// Dead letters: events a service could not handle
     #[command(subcommand, visible_alias = "dlq")]
     Dead(dead::Command),
     /// State and timers of the keys of a stateful service: get, list, set, remove
@@ -256,7 +253,6 @@ impl Command {
             Self::Event(command) => wait_for(event::run(context, command)),
             Self::Topic(command) => wait_for(topic::run(context, command)),
             Self::Schema(command) => wait_for(schema::run(context, command)),
-            Self::Group(command) => wait_for(group::run(context, command)),
             Self::Service(command) => wait_for(service::run(context, command)),
             Self::Node(command) => wait_for(node::run(context, command)),
             Self::Credential(command) => wait_for(credential::run(context, command)),
@@ -319,7 +315,7 @@ mod tests {
 
     #[test]
     fn list_stands_for_ls() {
-        for line in ["tidings group ls", "tidings schema ls", "tidings backup ls dir"] {
+        for line in ["tidings service ls", "tidings schema ls", "tidings backup ls dir"] {
             let short = parse(line);
             let long = parse(&line.replace(" ls", " list"));
             assert_eq!(format!("{short:?}"), format!("{long:?}"));
@@ -332,6 +328,6 @@ mod tests {
         let root = definition();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let names: Vec<_> = visible.map(clap::Command::get_name).collect();
-        assert!(names.len() <= 31, "{names:?}");
+        assert!(names.len() <= 30, "{names:?}");
     }
 }

@@ -44,7 +44,7 @@ fn wrong_commands_and_flags_are_found() {
     for (text, unknown) in [
         ("Type `tidings kill n1` now.", Some("kill")),
         (r"'Type this:\ntidings revive n1'", Some("revive")),
-        ("    tidings group frobnicate mail   # a comment", Some("frobnicate")),
+        ("    tidings service frobnicate mail   # a comment", Some("frobnicate")),
         ("\"tidings verify cluster --for 1m --deploy a=b\"", Some("--deploy")),
         ("`tidings consume mail --topic {topic} -o json -- sh --norc`", None),
         ("`tidings backup backups --keep=3 | tail --lines 1`", None),

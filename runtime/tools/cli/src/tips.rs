@@ -33,6 +33,10 @@ fn tips(error: &clap::Error, root: &Command, words: &[String]) -> Vec<String> {
     if let Some(flag) = wrong.strip_prefix("--") {
         return flag_tips(command, &path, flag);
     }
+    // Brokers and the HTTP API have this word for a service.
+    if wrong == "group" && path == "tidings" {
+        return vec!["try `tidings service`".to_owned()];
+    }
     let is_meant = |it: &Command| it.get_name() == wrong.as_str();
     let places = paths_below(command, &path, &is_meant);
     if !places.is_empty() {
@@ -90,7 +94,8 @@ mod tests {
     #[test]
     fn a_command_without_its_noun_or_verb_is_completed() {
         assert_tip("kill n1", "`tidings chaos kill`");
-        assert_tip("pause mail", "`tidings group pause`");
+        assert_tip("pause mail", "`tidings service pause`");
+        assert_tip("group", "`tidings service`");
         assert_tip("restore", "`tidings backup restore`");
         assert_tip("event 12", "`tidings event show 12`");
     }

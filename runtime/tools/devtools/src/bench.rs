@@ -135,7 +135,7 @@ struct Delivery {
 impl Delivery {
     /// The result as indented lines.
     fn text(&self) -> String {
-        let mut text = format!("  {} in each group", count_noun(self.workers, "worker"));
+        let mut text = format!("  {} in each service", count_noun(self.workers, "worker"));
         if self.stateful {
             text += "; the counters of all keys add up to the events";
         }

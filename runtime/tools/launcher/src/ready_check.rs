@@ -140,7 +140,7 @@ async fn joined(credential: &str, process: Started, cluster: &NodeClient) -> Res
         (Some(reason), _) => reason,
         (None, InstanceState::Draining) => format!("{id} is stopping"),
         (None, InstanceState::Lost) => format!("{id} has no link to the leader"),
-        (None, _) => format!("{id} has not joined all its groups, or is catching up"),
+        (None, _) => format!("{id} has not started all its services, or is catching up"),
     })
 }
 

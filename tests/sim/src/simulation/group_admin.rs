@@ -58,7 +58,7 @@ impl Simulation {
         self.node(leader?).replica()
     }
 
-    /// Gives up an event, like `tidings group dead-letter`.
+    /// Gives up an event, like `tidings service dead-letter`.
     pub(crate) fn force_dead_letter(
         &mut self,
         group: GroupId,

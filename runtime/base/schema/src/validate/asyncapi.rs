@@ -19,7 +19,7 @@ pub fn asyncapi(topics: &[TopicTypesInfo]) -> Value {
         "info": {
             "title": "Events of a tidings cluster",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The topics, event types and consumer groups that the cluster knows.",
+            "description": "The topics, event types and services that the cluster knows.",
         },
         "defaultContentType": "application/json",
         "channels": document.channels,
@@ -59,7 +59,7 @@ impl Document {
             let handled: Vec<_> = handled
                 .map(|(id, _)| json!({ "$ref": format!("#/channels/{topic}/messages/{id}") }))
                 .collect();
-            let summary = format!("The group {group} consumes {topic}.");
+            let summary = format!("The service {group} consumes {topic}.");
             let operation = json!({ "action": "send", "channel": channel, "summary": summary, "messages": handled });
             let id = self.new_id(&format!("deliver.{topic}.{group}"));
             self.operations.insert(id, operation);

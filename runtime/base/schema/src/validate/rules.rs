@@ -337,7 +337,7 @@ impl fmt::Display for Refusal {
 
 impl fmt::Display for UnhandledType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no group handles the type {}", self.event_type)?;
+        write!(f, "no service handles the type {}", self.event_type)?;
         self.nearest
             .iter()
             .try_for_each(|nearest| write!(f, "; the nearest known type is {nearest}"))

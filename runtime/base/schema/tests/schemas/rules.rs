@@ -241,7 +241,7 @@ fn a_type_without_a_handler_names_the_nearest_known_type() {
     let warning = |groups: &[_], kind| check(&rules(&[], groups), kind, "", "1").unhandled.pop();
     let misspelled = warning(&[billing], "parcel.boked.v1").unwrap();
     let expected =
-        "no group handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1";
+        "no service handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1";
     assert_eq!((misspelled.to_string().as_str(), misspelled.is_likely_mistake), (expected, true));
     assert!(!warning(&[billing], "parcel.delivered.v1").unwrap().is_likely_mistake);
     assert_eq!(warning(&[billing], BOOKED), None);

@@ -31,13 +31,13 @@ pub enum OutcomeRefused {
     #[error("event is already settled")]
     AlreadySettled,
     /// The group's members changed after the delivery, or an operator moved the group.
-    #[error("the group's epoch changed after the delivery")]
+    #[error("the service's epoch changed after the delivery")]
     StaleEpoch,
     /// The group has no such subscription, or the topic has no such event.
-    #[error("event does not exist in any subscription of the group")]
+    #[error("event does not exist in any subscription of the service")]
     NoSuchEvent,
     /// The quota for dead letters is used up. Nothing is dropped, so the event blocks its key.
-    #[error("the group has used up its quota for dead letters; fix their cause and redrive them")]
+    #[error("the service has used up its quota for dead letters; fix their cause and redrive them")]
     DeadLettersFull,
 }
 
@@ -64,15 +64,15 @@ pub enum Refused {
     NoSuchGroup { group: GroupId },
     #[error("limit of {TOPICS_MAX} topics reached")]
     TooManyTopics,
-    #[error("limit of {GROUPS_MAX} groups reached")]
+    #[error("limit of {GROUPS_MAX} services reached")]
     TooManyGroups,
     #[error(
-        "subscription limit reached: {GROUP_SUBSCRIPTIONS_MAX} topics per group, \
-         {ALL_SUBSCRIPTIONS_MAX} subscriptions over all groups"
+        "subscription limit reached: {GROUP_SUBSCRIPTIONS_MAX} topics per service, \
+         {ALL_SUBSCRIPTIONS_MAX} subscriptions over all services"
     )]
     TooManySubscriptions,
     /// The command comes from an earlier start of the node.
-    #[error("a newer incarnation of this node has already joined a group")]
+    #[error("a newer incarnation of this node has already joined a service")]
     StaleIncarnation,
     /// The bytes of the section do not follow its layout.
     #[error("malformed section of a log entry")]
@@ -81,15 +81,15 @@ pub enum Refused {
     #[error("cannot purge up to entry {index}: there is no checkpoint of it")]
     NotACheckpoint { index: LogIndex },
     /// The process does not know of its latest removal from the group.
-    #[error("outdated join: the group has since removed this node ({n_removals} removals)")]
+    #[error("outdated join: the service has since removed this node ({n_removals} removals)")]
     OutdatedJoin { n_removals: u32 },
-    #[error("group has no dead letter at offset {offset} of {topic}")]
+    #[error("service has no dead letter at offset {offset} of {topic}")]
     NoSuchDeadLetter { topic: TopicId, offset: Offset },
     /// An edit changed more than the payload.
     #[error("only the payload of a dead letter can be edited")]
     NotOnlyPayload,
     /// The quota has no room for the edited payload beside the original payload.
-    #[error("the group has used up its quota for dead letters; fix their cause and redrive them")]
+    #[error("the service has used up its quota for dead letters; fix their cause and redrive them")]
     DeadLettersFull,
     /// A seek must go to an existing event or to the end of the topic.
     #[error("offset {to} is out of range: {topic} has offsets {start} to {end}")]
@@ -104,10 +104,10 @@ pub enum Refused {
     /// An operator's outcome of an event was refused.
     #[error(transparent)]
     Outcome(OutcomeRefused),
-    #[error("the group has members; stop its service and try again after 10 s")]
+    #[error("the service is running; stop it and try again after 10 s")]
     GroupInUse { group: GroupId },
     #[error(
-        "cannot remove the topic: groups read it by its name, or have not handled all of its events; \
+        "cannot remove the topic: services read it by its name, or have not handled all of its events; \
          `tidings topic show` lists them"
     )]
     TopicInUse { topic: TopicId, group: GroupId },
@@ -119,12 +119,12 @@ pub enum Refused {
     #[error("scheduled events were removed after they were read")]
     ScheduleChanged,
     #[error(
-        "event type limit reached: {GROUP_TYPES_MAX} types and {GROUP_PATTERNS_MAX} patterns per group, and \
-         {ALL_TYPES_MAX} types over all groups, where a type counts for each of its topics; \
-         `tidings group forget --help` says how to give up types that are no longer used"
+        "event type limit reached: {GROUP_TYPES_MAX} types and {GROUP_PATTERNS_MAX} patterns per service, and \
+         {ALL_TYPES_MAX} types over all services, where a type counts for each of its topics; \
+         `tidings service forget --help` says how to give up types that are no longer used"
     )]
     TooManyTypes,
-    #[error("group does not remember the event type")]
+    #[error("service does not remember the event type")]
     NoSuchType,
     #[error("credential {name} does not exist")]
     NoSuchCredential { name: CredentialName },
@@ -133,7 +133,7 @@ pub enum Refused {
     #[error("limit of {CREDENTIALS_MAX} credentials reached")]
     TooManyCredentials,
     #[error(
-        "a credential can name {PERMISSIONS_MAX} groups and topics; a pattern such as `orders.*` covers \
+        "a credential can name {PERMISSIONS_MAX} services and topics; a pattern such as `orders.*` covers \
          many topics"
     )]
     TooManyPermissions,
@@ -143,8 +143,8 @@ pub enum Refused {
     )]
     TooManyInstances,
     #[error(
-        "a broadcast service can have {CREDENTIAL_INSTANCES_MAX} groups; `tidings group rm --help` says how \
-         to remove the groups of data directories that no longer exist"
+        "a broadcast service can have {CREDENTIAL_INSTANCES_MAX} copies; `tidings service rm --help` says how \
+         to remove the copies of data directories that no longer exist"
     )]
     TooManyBroadcastGroups,
     #[error("the instance is closed")]
@@ -154,24 +154,23 @@ pub enum Refused {
     Forbidden(Box<Forbidden>),
     #[error(
         "the topic {topic} was purged up to offset {start}, so a new read model would be incomplete; \
-         start the instance on the data directory that it had before, or accept the gap with \
-         `replay_on_start()` or `from_now()` in the plan"
+         start the instance on the data directory that it had before, or accept the gap: in Rust with \
+         `replay_on_start()` or `from_now()` in the plan, and in other languages with the start `latest`"
     )]
     HistoryPurged { topic: TopicName, start: Offset },
-    #[error("the group has dead letters of this topic; redrive or discard them first")]
+    #[error("the service has dead letters of this topic; redrive or discard them first")]
     HasDeadLetters,
     #[error(
-        "the group keeps no state per key, and an existing group cannot begin to; a stateful service needs \
-         a group with a new name"
+        "the service keeps no state per key, and cannot begin to; give the stateful service a new name"
     )]
     NotStateful,
     #[error(
-        "the group keeps state per key, so only a stateful service can consume its events, and it must keep \
-         its timer topic; give a service without state another group name"
+        "the service keeps state per key, so each of its versions must be stateful and keep \
+         its timer topic; give a service without state another name"
     )]
     Stateful,
     /// The proposer has to read the dead letters again.
-    #[error("the dead letters of the group keep changing; try again")]
+    #[error("the dead letters of the service keep changing; try again")]
     DeadLettersChanged,
     #[error(
         "the edited event and its original would take {n_bytes} bytes together, which exceeds \
@@ -205,11 +204,11 @@ pub enum Refused {
     #[error(transparent)]
     ShareExceeded(#[from] ShareExceeded),
     #[error(
-        "the group would read the topic again through its pattern {pattern}; unsubscribe from that pattern"
+        "the service would read the topic again through its pattern {pattern}; unsubscribe from that pattern"
     )]
     MatchesPattern { pattern: TopicPattern },
     #[error(
-        "the group no longer reads the topic {topic}; discard its dead letters of that topic, or let it read \
+        "the service no longer reads the topic {topic}; discard its dead letters of that topic, or let it read \
          the topic again"
     )]
     TopicLeft { topic: TopicName },
@@ -236,8 +235,8 @@ pub enum Refused {
     NeedsUpgrade { needed: ClusterVersion },
     /// It concerns one request. The other events of its batch are stored.
     #[error(
-        "the caller has used up its share of open requests to this group, which is at most a quarter of {} MiB; \
-         try again when the group has answered some of them",
+        "the caller has used up its share of open requests to this service, which is at most a quarter of {} MiB; \
+         try again when the service has answered some of them",
         OPEN_REQUESTS_BYTES_MAX >> 20
     )]
     TooManyOpenRequests,

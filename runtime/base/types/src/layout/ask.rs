@@ -161,7 +161,7 @@ impl QueuedRequests {
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
         let topic = TopicId::new(reader.u32()?);
         let group = GroupName::new(read_name(reader)?);
-        let group = group.map_err(|_| reader.malformed("a group has an invalid name"))?;
+        let group = group.map_err(|_| reader.malformed("a service has an invalid name"))?;
         let kind = read_name(reader)?;
         let mut requests = Vec::new();
         for _ in 0..reader.u32()? {

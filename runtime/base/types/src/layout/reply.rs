@@ -45,7 +45,7 @@ pub enum Reply {
 pub enum BadReply {
     #[error("reply of {n_bytes} bytes exceeds {REPLY_BYTES_MAX} bytes")]
     TooLarge { n_bytes: usize },
-    #[error("a ticket names {n_groups} groups; the limit is {TICKET_GROUPS_MAX}")]
+    #[error("a ticket names {n_groups} services; the limit is {TICKET_GROUPS_MAX}")]
     TooManyGroups { n_groups: usize },
 }
 

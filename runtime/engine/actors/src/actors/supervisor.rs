@@ -215,7 +215,7 @@ impl SupervisorActor {
         }
         if !is_refused || self.process().condition().note_error(format!("{}: {error}", state.name))
         {
-            warn!(group = %state.name, %error, "joining the group failed; retrying");
+            warn!(group = %state.name, %error, "joining the service failed; retrying");
         }
         myself.send_after(if is_refused { REFUSED_RETRY_DELAY } else { JOIN_RETRY_DELAY }, || {
             Msg::Join

@@ -136,10 +136,10 @@ pub enum StoreReading {
 #[non_exhaustive]
 pub enum ReadStateError {
     /// The service has never started in this cluster, or is not stateful.
-    #[error("the cluster has no stateful group with this name")]
+    #[error("the cluster has no stateful service with this name")]
     NotStateful,
     /// An instance can read only the groups that its credential names.
-    #[error("the credential of this instance does not name the group")]
+    #[error("the credential of this instance does not name the service")]
     Forbidden,
     /// Another cell has the state of the key.
     #[error(transparent)]
@@ -155,7 +155,7 @@ pub enum ReadStateError {
     StaleRevision,
     /// The ask has not ended, or its answers were handled, erased or reset.
     #[error(
-        "the group has no ended ask with this id; the ask is still open, or its answers were handled, erased or reset"
+        "the service has no ended ask with this id; the ask is still open, or its answers were handled, erased or reset"
     )]
     AskGone,
     /// The query breaks a limit, so it always fails.

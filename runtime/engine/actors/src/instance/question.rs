@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tidings_api::Language;
 use tidings_types::cell::CellSettings;
 use tidings_types::disk_share::DiskShares;
 use tidings_types::erasure::ERASED_TEXT;
@@ -101,6 +102,7 @@ pub struct ReportAnswer {
 pub struct Program {
     /// The name of its executable.
     pub name: String,
+    pub language: Language,
     /// Tells its builds apart during a deploy.
     pub version: String,
     /// The name of its machine or pod.

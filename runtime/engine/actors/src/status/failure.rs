@@ -20,7 +20,7 @@ pub enum ServiceFailure {
         reason: String,
     },
     /// The group of an instance was deleted while the instance was out of reach.
-    #[error("the group {group} was deleted; the next start creates it again")]
+    #[error("the service {group} was deleted; the next start creates it again")]
     GroupDeleted {
         /// The group of the service.
         group: String,

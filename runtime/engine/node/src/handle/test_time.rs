@@ -125,11 +125,11 @@ impl NodeHandle {
         } else if !named.is_empty() {
             format!("waits for the outcome of {}", named.join(", "))
         } else if backlog.members.iter().all(|member| member.n_workers == 0) {
-            "waits for a member to ask for events".to_owned()
+            "waits for an instance to ask for events".to_owned()
         } else {
             "gets one event or timer after another".to_owned()
         };
-        Ok(format!("group {name} {cause} (unsettled events: {n_events})"))
+        Ok(format!("service {name} {cause} (unsettled events: {n_events})"))
     }
 }
 

@@ -89,7 +89,7 @@ impl HostedInstance {
             move |event| own.tell(ToPubSub::Link(event)),
             move |link, event| of_node.tell(FromInstance::Hosted(link, event)),
         );
-        info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
+        info!(%instance, program = client.program.name, "hosting an instance that connects over HTTP");
 
         let (is_needed, dropped) = oneshot::channel();
         node.core().spawn(run(node.clone(), actors, client, dropped));

@@ -155,12 +155,12 @@ pub enum LeaseError {
     NoSuchTopic { topic: TopicName },
     #[error("a broker stores the topic {topic}; consume it with a client of that broker")]
     AtBroker { topic: TopicName },
-    #[error("the group {group} belongs to a Rust service or a bridge; choose another name")]
+    #[error("the name {group} belongs to a Rust service or a bridge; choose another name")]
     GroupOfService { group: GroupName },
     /// The request should be sent to the first of these nodes that answers.
     #[error("another node hosts the instance of this client")]
     HostedBy(Vec<NodeId>),
-    #[error("{WAITING_REQUESTS_MAX} requests of the group {group} already wait at this node")]
+    #[error("{WAITING_REQUESTS_MAX} requests of the service {group} already wait at this node")]
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
     Draining,

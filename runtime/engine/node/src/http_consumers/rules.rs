@@ -74,8 +74,9 @@ impl Rules<'_> {
         let Some(Row { version, .. }) = row.filter(|row| row.version > known) else {
             return Ok(());
         };
-        let error =
-            format!("the state has version {version}, and this client knows only version {known}");
+        let error = format!(
+            "the state has version {version}, and this instance knows only version {known}"
+        );
         Err(unreadable_state(delivery, &error))
     }
 

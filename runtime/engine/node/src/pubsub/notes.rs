@@ -143,7 +143,7 @@ impl NodeRole {
                 &Effect::MissedCompacted { group, topic } => {
                     let group = self.node.catalog().groups.name_of(group);
                     let topic = self.node.catalog().topic_text(topic);
-                    warn!(group, topic, "the group skips events that compaction has removed");
+                    warn!(group, topic, "the service skips events that compaction has removed");
                     let message =
                         format!("{group} skips the events of {topic} that compaction has removed");
                     self.node.note_incident(IncidentKind::EventsMissed, Some(&group), message);
@@ -169,7 +169,7 @@ impl NodeRole {
         }
         let group = self.node.catalog().groups.name_of(group);
         let topic = self.node.catalog().topic_text(topic);
-        warn!(group, topic, n_events, "the group starts after events that retention has deleted");
+        warn!(group, topic, n_events, "the service starts after events that retention has deleted");
         let message = format!(
             "{group} starts at offset {n_events} of {topic}: retention has deleted the earlier events"
         );

@@ -78,7 +78,7 @@ fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<To
         matches(pattern, topic.name.shown())
     })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
-    let mut groups = select("group", group_patterns, state.groups(), |pattern, group| {
+    let mut groups = select("service", group_patterns, state.groups(), |pattern, group| {
         matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
     })?;
     if request.topics.is_none() {

@@ -211,7 +211,7 @@ impl Admin {
             view.subscriptions.iter().find(|subscription| subscription.topic == topic.id)
         });
         let (Some(found), Some(subscription)) = (&found, subscription) else {
-            let what = format!("subscription of group {group} to topic {topic}");
+            let what = format!("subscription of service {group} to topic {topic}");
             return Err(FindError::NotFound { what }.into());
         };
         let group = view.id;

@@ -44,7 +44,7 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
                  cell where it is published, whichever cell owns its key."
             ),
             group: Some(group.to_string()),
-            command: format!("tidings group show {group}"),
+            command: format!("tidings service show {group}"),
             ..problem(2, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };

@@ -12,7 +12,7 @@ pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
             "One event has led {name} to emit {} at least {n_rounds} times, each time as a consequence of the time \
-             before, and last with {key}. Nothing is dropped. If that is a mistake, `tidings group pause {name}` \
+             before, and last with {key}. Nothing is dropped. If that is a mistake, `tidings service pause {name}` \
              holds the cycle until the handler is corrected. Work that repeats with a timer or a delay is not reported.",
             quoted(kind)
         ),

@@ -54,8 +54,8 @@ impl Holding {
         let data = match self.holder {
             Holder::Events(_) => "events of the topic",
             Holder::Scheduled(_) => "scheduled events of the topic",
-            Holder::State(_) => "state of the group",
-            Holder::DeadLetters(_) => "dead letters of the group",
+            Holder::State(_) => "state of the service",
+            Holder::DeadLetters(_) => "dead letters of the service",
         };
         format!("the {data} {}", self.name)
     }
@@ -64,7 +64,7 @@ impl Holding {
         let command = match self.holder {
             Holder::Events(_) => "topic show",
             Holder::Scheduled(_) => "event scheduled --topic",
-            Holder::State(_) => "group show",
+            Holder::State(_) => "service show",
             Holder::DeadLetters(_) => "dead ls",
         };
         format!("tidings {command} {}", self.name)
@@ -74,16 +74,15 @@ impl Holding {
         let name = &self.name;
         let deletions = match self.holder {
             Holder::Events(_) => format!(
-                "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all groups have settled, and \
-                 with `--overrun drop` also events that a group has not handled"
+                "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all services have settled, and \
+                 with `--overrun drop` also events that a service has not handled"
             ),
             Holder::Scheduled(_) => format!(
                 "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for single events, see \
                  `tidings event cancel --help`"
             ),
             Holder::State(_) => format!(
-                "`tidings group rm {name} --delete-state --dry-run`. It then deletes the group with all its state, once its \
-                 service is stopped; for single keys, see `tidings state rm --help`"
+                "`tidings service rm {name} --delete-state --dry-run`. It then deletes the service with all its state, once it is stopped; for single keys, see `tidings state rm --help`"
             ),
             Holder::DeadLetters(_) => {
                 format!(
@@ -153,7 +152,7 @@ fn overdrawn_groups(state: &StateMachine) -> String {
     }
     let names: Vec<_> = overdrafts.keys().take(HOLDERS_MAX).map(|name| name.as_str()).collect();
     format!(
-        " Handlers of these groups wait, because they have emitted too much to full topics: {}{}.",
+        " Handlers of these services wait, because they have emitted too much to full topics: {}{}.",
         names.join(", "),
         if overdrafts.len() > names.len() { ", and others" } else { "" }
     )
@@ -162,7 +161,7 @@ fn overdrawn_groups(state: &StateMachine) -> String {
 fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
     let (consequence, group) = match holding.holder {
         Holder::Events(_) | Holder::Scheduled(_) => (
-            "Publishers of such events get an error, and handlers emit them within the overdraft of their group",
+            "Publishers of such events get an error, and handlers emit them within the overdraft of their service",
             None,
         ),
         Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
@@ -172,7 +171,7 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
     };
     ProblemInfo {
         detail: format!(
-            "The size is {}, and the free space allows a share of {}. {consequence}; other topics and groups go on. {}",
+            "The size is {}, and the free space allows a share of {}. {consequence}; other topics and services go on. {}",
             show_rounded_size(holding.n_bytes),
             show_rounded_size(share_bytes),
             holding.remedy()

@@ -40,7 +40,7 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
              {window_s} s instead of {whole_s} s. A request that is repeated after that time does not get its \
              first answer. Smaller replies are kept longer."
         ),
-        command: format!("tidings group show {group}"),
+        command: format!("tidings service show {group}"),
         ..problem(
             1,
             ProblemKind::ReplyWindow,

@@ -1,5 +1,6 @@
 //! The problems of one group: why its events wait, and which command helps.
 
+use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{
     BacklogInfo, EventTypeInfo, GroupInfo, GroupState, LargeStateInfo, NodeWorkersInfo, PausedBy,
     ProblemInfo, ProblemKind, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason, WorkersState,
@@ -11,6 +12,7 @@ use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 
+use crate::problems::advice::Advice;
 use crate::problems::requests::is_nearly_full;
 use crate::problems::text::{count, quoted};
 
@@ -32,6 +34,7 @@ pub(crate) struct GroupProblems<'a> {
     pub(crate) backlog: &'a BacklogInfo,
     /// The lag of its whole service.
     pub(crate) lag: u64,
+    pub(crate) advice: &'static Advice,
 }
 
 impl GroupProblems<'_> {
@@ -78,7 +81,7 @@ impl GroupProblems<'_> {
             detail,
             service: Some(self.group.service.clone()),
             group: Some(self.group.name.clone()),
-            command: format!("tidings group show {}", self.group.name),
+            command: format!("tidings service show {}", self.group.name),
             ..ProblemInfo::default()
         }
     }
@@ -101,44 +104,44 @@ impl GroupProblems<'_> {
                 let detail = format!(
                     "Paused by an operator, whom `tidings credential audit` names. {pending}"
                 );
-                (self.problem(2, ProblemKind::Paused, paused, detail), "group resume")
+                (self.problem(2, ProblemKind::Paused, paused, detail), "service resume")
             }
             (_, Some(_)) => (
                 self.problem(3, ProblemKind::Paused, paused, reason.clone().unwrap_or_default()),
-                "group show",
+                "service show",
             ),
             (GroupState::Blocked, _) => return Some(self.blocked()),
-            _ => (self.without_consumer()?, "group show"),
+            _ => (self.not_running()?, "service show"),
         };
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
     }
 
     /// The problem of events that wait for a service that is not running. A single event is enough: a nightly job has
     /// no more.
-    fn without_consumer(&self) -> Option<ProblemInfo> {
+    fn not_running(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
             self.group;
         let advice = match state {
             GroupState::Running => return None,
             GroupState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
-                "Start its service: it resumes where it stopped.".to_owned()
+                "Start it: it resumes where it stopped.".to_owned()
             }
             _ if *oldest_unsettled_ms > CHANGING_MS => {
-                format!("Its service is still {state}: see its log.")
+                format!("It is still {state}: see its log.")
             }
             _ => return None,
         };
         let mut detail = format!(
-            "{} for a consumer. {advice}",
+            "{} for the service. {advice}",
             count(lag + redriven, "event waits", "events wait")
         );
         if let Some(owner) = node {
             detail += &format!(
-                " The group serves only {owner}. If that is gone for good, see `tidings group rm {name} --dry-run`."
+                " This copy serves only {owner}. If that is gone for good, see `tidings service rm {name} --dry-run`."
             );
         }
         let problem =
-            self.problem(2, ProblemKind::NotRunning, format!("No node runs {name}"), detail);
+            self.problem(2, ProblemKind::NotRunning, format!("{name} is not running"), detail);
         Some(ProblemInfo { error: reason.clone(), ..problem })
     }
 
@@ -148,15 +151,15 @@ impl GroupProblems<'_> {
         let places = || workers_by_node.iter().filter(|place| place.state == WorkersState::Blocked);
         let nodes = places().map(|place| place.node.as_str()).collect::<Vec<_>>().join(", ");
         let title = format!("{name} is blocked on {nodes}");
-        let detail = format!("{} No node can run its handlers.", self.pending());
+        let detail = format!("{} None of its handlers can run.", self.pending());
         let mut problem = self.problem(4, ProblemKind::Blocked, title, detail);
         let events = || places().filter_map(|place| Some(&place.blocked_by.as_ref()?.event));
         let n_nodes = |event: &&String| events().filter(|other| other == event).count();
         if let Some(event) = events().max_by_key(n_nodes) {
             problem.detail += &format!(
-                " The handler of {event} blocks a thread on {}. If that event is the cause, make it \
+                " The handler of {event} blocks a thread in {}. If that event is the cause, make it \
                  a dead letter. Then restart {nodes}.",
-                count(n_nodes(&event) as u64, "node", "nodes")
+                count(n_nodes(&event) as u64, "process", "processes")
             );
             problem.command = dead_letter_command(name, event);
         }
@@ -192,7 +195,7 @@ impl GroupProblems<'_> {
                 dead_letter_command(name, &handler.event),
             )
         } else {
-            ("Other nodes have taken over the group", format!("tidings group show {name}"))
+            ("The other events are handled elsewhere", format!("tidings service show {name}"))
         };
         let detail = format!(
             "The handler of {} in {} does not yield, so its timeout cannot stop it. {consequence}. \
@@ -230,7 +233,7 @@ impl GroupProblems<'_> {
             return Some(ProblemInfo {
                 error: Some(error.clone()),
                 since: self.group.state_since.clone(),
-                command: format!("tidings group retrying {name}"),
+                command: format!("tidings service retrying {name}"),
                 ..self.problem(4, ProblemKind::Failing, title, detail)
             });
         }
@@ -243,7 +246,7 @@ impl GroupProblems<'_> {
             return is_failing.then(|| ProblemInfo {
                 error: self.group.last_error.clone(),
                 since: self.group.state_since.clone(),
-                command: format!("tidings group retrying {name}"),
+                command: format!("tidings service retrying {name}"),
                 ..self.problem(4, ProblemKind::Failing, title, detail)
             });
         };
@@ -251,7 +254,7 @@ impl GroupProblems<'_> {
         let detail = format!(
             "{} The circuit breaker of {} is open: retries wait and failures use no attempts, while \
              new events still get their first attempt. Fix the cause; the first success closes the \
-             breaker. If only these events are bad, `tidings group resume {name}` lets their \
+             breaker. If only these events are bad, `tidings service resume {name}` lets their \
              attempts count again, so that they become dead letters.",
             self.pending(),
             kinds.join(", ")
@@ -259,7 +262,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo {
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
-            command: format!("tidings group retrying {name}"),
+            command: format!("tidings service retrying {name}"),
             ..self.problem(4, ProblemKind::Failing, title, detail)
         })
     }
@@ -269,7 +272,7 @@ impl GroupProblems<'_> {
         let first = member.failing.first()?;
         let kinds: Vec<_> = member.failing.iter().map(|it| printable(&it.kind)).collect();
         let detail = format!(
-            "Events of {} fail on {node} and have succeeded elsewhere. While other members take \
+            "Events of {} fail on {node} and have succeeded elsewhere. While other instances take \
              them, {node} gets only probes. Its failures use no attempts. Check its settings and \
              its connections; it gets its share again after its first success.",
             kinds.join(", ")
@@ -287,7 +290,7 @@ impl GroupProblems<'_> {
         let UnhealthyMemberInfo { node, removals, .. } = member;
         let detail = format!(
             "{node} was removed {removals} times, because the leader did not hear from it. Each \
-             time, other members may repeat its running events. Check whether it is suspended, \
+             time, other instances may repeat its running events. Check whether it is suspended, \
              lacks CPU or memory, or loses its network."
         );
         let title = format!("{node} is removed from {} again and again", self.group.name);
@@ -321,19 +324,20 @@ impl GroupProblems<'_> {
             let topic = waiting.waits_for.topic.as_deref().unwrap_or("*");
             let detail = format!(
                 "A version of the service has handled such events, so {} in {}. Nothing is lost, and all other \
-                 keys go on. Deploy a version that handles them, or one that drops them with `ignore`. If the \
+                 keys go on. Deploy a version that handles them, or one that drops them with {}. If the \
                  handler is gone for good, give it up; the command below only counts the events that would \
                  stay unhandled.",
                 count(waiting.events, "event waits", "events wait"),
                 count(waiting.keys, "key", "keys"),
+                self.advice.ignore,
             );
             let shown = if kind == ANY_TYPE { "every type" } else { &kind };
-            let title = format!("No running node of {service} handles {shown} in {topic}");
+            let title = format!("No running version of {service} handles {shown} in {topic}");
             let is_read = |it: &EventTypeInfo| {
                 !it.handled_by.is_empty() && TopicPattern::text_includes(&it.topic, topic)
             };
             let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} --type {}", shell_quote(&kind)) } else { format!("unsubscribe {name}") };
-            let command = format!("tidings group {command} --topic {} --dry-run", shell_quote(topic));
+            let command = format!("tidings service {command} --topic {} --dry-run", shell_quote(topic));
             ProblemInfo { command, ..self.problem(3, ProblemKind::NoHandler, title, detail) }
         })
     }
@@ -345,19 +349,19 @@ impl GroupProblems<'_> {
         let credentials = scope.credentials.join(", ");
         let cause = if scope.topics_without_room > 0 {
             format!(
-                "It has no room for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a group reads only those of creators with few topics, and a \
-                 credential has a share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
+                "It has no room for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a service reads only those of creators with few topics, and a \
+                 credential has a share of all subscriptions. Divide the patterns among several services, or remove unused topics.",
                 count(scope.topics_without_room, "topic", "topics")
             )
         } else if scope.topics_disputed > 0 && scope.credentials.len() < 2 {
             format!(
                 "A credential that has started the service keeps it from {}. Allow that credential these topics, or \
-                 take the group from it and restart the service.",
+                 take the service from it and restart the instances.",
                 count(scope.topics_disputed, "topic", "topics")
             )
         } else if scope.topics_disputed > 0 {
             format!(
-                "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the group \
+                "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the service \
                  from a credential that no longer runs it.",
                 count(scope.topics_disputed, "topic", "topics")
             )
@@ -370,7 +374,7 @@ impl GroupProblems<'_> {
         };
         let title = format!("{name} does not read all topics of {}", patterns.join(", "));
         let detail =
-            format!("{cause} The group then gets the events that these topics still retain.");
+            format!("{cause} The service then gets the events that these topics still retain.");
         Some(self.problem(3, ProblemKind::TopicsUnread, title, detail))
     }
 
@@ -418,7 +422,7 @@ impl GroupProblems<'_> {
         let (limit, remedy) = match self.reached_state_limit() {
             Some(n_bytes) => (
                 format!("its limit of {}", show_size(n_bytes)),
-                format!("Raise the limit with `tidings group set {name} --state-bytes SIZE`"),
+                format!("Raise the limit with `tidings service set {name} --state-bytes SIZE`"),
             ),
             None => (
                 "its share of the disk".to_owned(),
@@ -454,8 +458,8 @@ impl GroupProblems<'_> {
              and uses no attempt. An ask keeps its room until each request has an answer, also after its timeout. So look \
              for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
              itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \
-             give up these events with `tidings group dead-letter` and redrive them later, or let the asked group \
-             skip the requests with a seek, which answers them with no reply; see `tidings group seek --help`.",
+             give up these events with `tidings service dead-letter` and redrive them later, or let the asked service \
+             skip the requests with a seek, which answers them with no reply; see `tidings service seek --help`.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),
@@ -463,7 +467,7 @@ impl GroupProblems<'_> {
         let title = format!("{service} has too many asks");
         Some(ProblemInfo {
             error: unavailable.clone(),
-            command: "tidings group ls".to_owned(),
+            command: "tidings service ls".to_owned(),
             ..self.problem(3, ProblemKind::AsksFull, title, detail)
         })
     }
@@ -515,7 +519,7 @@ impl GroupProblems<'_> {
             let detail = format!(
                 "The last {} events of this type there became dead letters. Deploy a version that \
                  reads them, or correct the publisher; then redrive them. Until then, `tidings \
-                 group pause {name}` keeps further events pending.",
+                 service pause {name}` keeps further events pending.",
                 of_type.iter().map(|(_, found)| found.events).sum::<u64>()
             );
             let title = format!("{service} cannot decode {kind} on {}", nodes.join(", "));
@@ -572,14 +576,24 @@ impl GroupProblems<'_> {
             }
             // The author has asked for this delay.
             Some(WaitReason::FullBatch) => return None,
+            // Users cannot change the code of a bridge.
+            _ if workers > 0
+                && busy_workers == workers
+                && bridge_name(&self.group.name).is_some() =>
+            {
+                behind(format!(
+                    " All {workers} workers are busy, so its destination sets the pace."
+                ))
+            }
             _ if workers > 0 && busy_workers == workers => behind(format!(
-                " All {workers} workers are busy. Add workers or nodes, or make the handler faster."
+                " All {workers} workers are busy. Add workers with {}, {}, or make the handler faster.",
+                self.advice.workers, self.advice.scale
             )),
             // The next event does not fit, so the limit is seldom reached exactly.
             _ if payload_bytes > 0 && payload_bytes >= payload_bytes_max / 10 * 9 => {
                 behind(format!(
                     " Only {busy_workers} of {workers} workers are busy, because their events fill the \
-                 {} MiB of memory that the group may use. Raise `delivery.bytes`, or publish \
+                 {} MiB of memory that the service may use. Raise `delivery.bytes`, or publish \
                  smaller events.",
                     payload_bytes_max >> 20
                 ))
@@ -609,7 +623,9 @@ impl GroupProblems<'_> {
     fn limited(&self, reason: &WaitReason) -> ProblemInfo {
         let service = &self.group.service;
         let pending = self.pending();
-        let advice = "More workers do not help; raise the limit in the plan of the service.";
+        let Advice { limit, tenant_limit, .. } = self.advice;
+        let setting = if *reason == WaitReason::GroupLimit { limit } else { tenant_limit };
+        let advice = format!("More workers do not help; raise the limit with {setting}.");
         if *reason == WaitReason::GroupLimit {
             let title = format!("{service} is at the limit that its author set");
             return self.problem(2, ProblemKind::Limited, title, format!("{pending} {advice}"));
@@ -637,7 +653,7 @@ impl GroupProblems<'_> {
             self.largest_keys(Some(&key.waits_for.reason))
         );
         let title = format!("{} has a blocked key", self.group.service);
-        let command = format!("tidings group retrying {}", self.group.name);
+        let command = format!("tidings service retrying {}", self.group.name);
         Some(ProblemInfo { command, ..self.problem(2, ProblemKind::BlockedKey, title, detail) })
     }
 
@@ -660,5 +676,5 @@ fn state_command(group: &str, key: &str) -> Option<String> {
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {
-    format!("tidings group dead-letter {group} {event} --reason 'blocks its thread'")
+    format!("tidings service dead-letter {group} {event} --reason 'blocks its thread'")
 }

@@ -41,7 +41,7 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
     let deleted = losses().find(|it| matches!(it.cause, LossCause::Overrun | LossCause::IdleGroup));
     let (severity, command) = match deleted {
         Some(loss) => (3, format!("tidings topic show {}", loss.source)),
-        None => (2, "tidings group ls".to_owned()),
+        None => (2, "tidings service ls".to_owned()),
     };
     let described: Vec<_> = losses()
         .take(DESCRIBED_MAX)
@@ -87,7 +87,7 @@ const fn advice(cause: LossCause) -> &'static str {
             "The topic has `--overrun drop`: change that, keep its events for longer, or make the service faster."
         }
         LossCause::IdleGroup => {
-            "They had waited for a consumer for `retention.idle_group`: run the service more often, or raise that time."
+            "The service had not run for `retention.idle_group`: run it more often, or raise that time."
         }
         LossCause::Seek
         | LossCause::Unsubscribed

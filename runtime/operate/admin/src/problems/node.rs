@@ -95,12 +95,12 @@ pub(crate) fn node_problems(
 fn handlers_blocked(name: &str, blocked: &BlockedThreads) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
-            "All threads of its services are blocked by {}. {name} leaves the groups that another \
+            "All threads of its services are blocked by {}. {name} leaves the services that another \
              node can serve, and joins them again when its handlers run. If this lasts, restart \
              {name}. Move blocking calls into `spawn_blocking`.",
             blocked.handlers
         ),
-        command: "tidings group ls".to_owned(),
+        command: "tidings service ls".to_owned(),
         ..problem(3, ProblemKind::HandlersBlocked, format!("The handlers of {name} are blocked"))
     }
 }
@@ -164,7 +164,7 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
             "No other node has a copy. Keep this node running, because it may not start again, and try a backup \
              now: it still reads a store whose file was deleted. Keep the data directory and check the disk. \
              docs/operations/node-gone.md says how to go on, with a backup or without the damaged events.",
-            "tidings group ls".to_owned(),
+            "tidings service ls".to_owned(),
         ),
     };
     Some(ProblemInfo {

@@ -25,13 +25,13 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
     Some(ProblemInfo {
         detail: format!(
             "{} for an answer of {group}, and the share has room for {n_open_max}. Further requests are refused with \
-             T0150 and are not stored; other callers and other groups go on. Room returns when {group} handles these \
+             T0150 and are not stored; other callers and other services go on. Room returns when {group} handles these \
              requests, and when their tickets are answered or expire.",
             count(*n_open, "request waits", "requests wait"),
         ),
         service: Some(service_of(group.as_str()).0.to_owned()),
         group: Some(group.to_string()),
-        command: format!("tidings group show {group}"),
+        command: format!("tidings service show {group}"),
         ..problem(
             3,
             ProblemKind::RequestsFull,
@@ -52,7 +52,7 @@ pub(crate) fn missed_tickets(group: &GroupInfo, counts: MissedCounts) -> Problem
             counts.n_unknown,
             "found no request, which was answered long before, erased, or undone by a restore",
         ),
-        (counts.n_not_named, "had no right, because the ticket does not name this group"),
+        (counts.n_not_named, "had no right, because the ticket does not name this service"),
     ];
     let reasons = reasons.into_iter().filter(|&(n_answers, _)| n_answers > 0);
     let sentences: Vec<_> = reasons
@@ -62,7 +62,7 @@ pub(crate) fn missed_tickets(group: &GroupInfo, counts: MissedCounts) -> Problem
         detail: format!("{} The other work of these handlers is committed.", sentences.join(" ")),
         service: Some(group.service.clone()),
         group: Some(name.clone()),
-        command: format!("tidings group show {name}"),
+        command: format!("tidings service show {name}"),
         ..problem(
             1,
             ProblemKind::MissedTickets,
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(requests_full(&load), None);
         let found = requests_full(&CallerLoad { n_open: 900, ..load }).unwrap();
         assert_eq!(found.title, "carts has too many open requests of credential web");
-        assert_eq!(found.command, "tidings group show carts");
+        assert_eq!(found.command, "tidings service show carts");
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub(crate) fn schema_problems(report: &SchemaReport) -> impl Iterator<Item = Pro
              {mistake}. Correct the publisher, or deploy a handler."
         ),
         command: format!("tidings schema ls {}", shell_quote(topic)),
-        ..problem(1, ProblemKind::UnhandledType, format!("No group handles {}", mistake.event_type))
+        ..problem(1, ProblemKind::UnhandledType, format!("No service handles {}", mistake.event_type))
     });
     let unusable = report.unusable_schemas.iter().map(|reason| ProblemInfo {
         detail: "Wrong events of its type may be accepted until it is corrected or removed."

@@ -11,7 +11,7 @@ pub(crate) fn share_exceeded(name: &CredentialName, exceeded: &ShareExceeded) ->
     let (remedy, listed) = match share {
         Share::Topics => ("Look for topics that it no longer needs.", "topic"),
         Share::Groups | Share::Subscriptions | Share::EventTypes => {
-            ("Look for groups and event types that it no longer needs.", "group")
+            ("Look for services and event types that it no longer needs.", "service")
         }
         Share::Schedules => ("Look for schedules that it no longer needs.", "schedule"),
         Share::SchemaBytes | Share::CompiledSchemaBytes => {

@@ -63,7 +63,7 @@ pub(crate) fn operator_pause(group: &str) -> String {
     if let Some(bridge) = bridge_name(group) {
         return format!("it copies nothing; resume with `tidings bridge resume {bridge}`");
     }
-    format!("paused by an operator; resume with `tidings group resume {group}`")
+    format!("paused by an operator; resume with `tidings service resume {group}`")
 }
 
 /// A summary of the newest attempts of a group's handler.

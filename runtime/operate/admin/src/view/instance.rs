@@ -124,6 +124,7 @@ impl OpenInstance {
             credential: credential.as_ref().map_or("(operator)", CredentialName::as_str).to_owned(),
             is_revoked,
             program: name(&program.name),
+            language: name(program.language.as_str()).into(),
             version: name(&program.version),
             host: name(&program.host),
             pid: program.pid,

@@ -54,7 +54,7 @@ async fn list_page(
     let DeadLetterQuery { topic, kind, reason, error, since, until, after, limit, .. } = query;
     // Otherwise a caller could guess a hidden text piece by piece.
     if error.is_some() && !identity.can_read_group(name.as_ref().map_or("", GroupName::as_str)) {
-        let needed = "the role reader or admin, or a group of the credential, because it searches error texts";
+        let needed = "the role reader or admin, or a service of the credential, because it searches error texts";
         return Err(identity.refusal(needed));
     }
     let after = after.as_deref().map(parse_after).transpose()?;

@@ -29,8 +29,8 @@ use crate::problem::Problem;
 /// The shortest wait for an answer. A repeat with `wait_ms=0` needs a moment to find the answer that exists already.
 const WAIT_MIN: Duration = Duration::from_millis(50);
 
-const UNAVAILABLE: &str = "the answer is no longer kept, the group has left the topic, or the first event with \
-                           this id was no request of this caller to this group";
+const UNAVAILABLE: &str = "the answer is no longer kept, the service has left the topic, or the first event with \
+                           this id was no request of this caller to this service";
 
 /// Waits for the answer to a request that is stored already.
 pub(crate) async fn wait(api: Api, call: Call<WaitForReply>) -> ApiResult<PublishedInfo> {
@@ -117,7 +117,7 @@ impl ReplyWait {
         // Boxed, because most publishes ask nobody, and their futures should stay small.
         let is_subscribed = Box::pin(node.is_subscribed(group, topic)).await;
         if !is_subscribed.map_err(|_| PublishError::Unavailable)? {
-            let detail = format!("no group {group} reads the topic {topic}; nothing was stored");
+            let detail = format!("no service {group} reads the topic {topic}; nothing was stored");
             return Err(Problem::new(error_codes::NOT_FOUND, detail));
         }
         // The deadline of a ticket counts from this time, so a wrong clock of a new node must not set it.

@@ -187,7 +187,7 @@ fn check_fields(
 
 fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outcome {
     let error = body.error.take();
-    let error = || error.unwrap_or_else(|| "the consumer gave no reason".to_owned());
+    let error = || error.unwrap_or_else(|| "the handler gave no reason".to_owned());
     match (body.outcome, body.delay_ms) {
         (OutcomeKind::Ack, _) => Outcome::Ack(ack(body, emitted, now_ms)),
         (OutcomeKind::Skip, _) => Outcome::Skip(error()),

@@ -66,7 +66,7 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
         assert_eq!(bob.ask(&nodes[1], request, body).status, status, "{request} {body}");
     }
     let brief = |it: Value| json!([it["action"], it["target"], it["arguments"]]);
-    let paused = json!(["pause group", "mail", {}]);
+    let paused = json!(["pause service", "mail", {}]);
     let expected = json!([
         paused,
         paused,
@@ -79,7 +79,7 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
         records(&nodes[2], "bob", false).into_iter().map(brief).collect::<Value>(),
         expected
     );
-    let is_named = || nodes[2].get("/v1/incidents").text().contains("bob: pause group mail");
+    let is_named = || nodes[2].get("/v1/incidents").text().contains("bob: pause service mail");
     assert!((0..3_000).any(|_| is_named() || pause()));
 }
 

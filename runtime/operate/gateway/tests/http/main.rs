@@ -485,7 +485,7 @@ fn paused_group_waits() {
         let paused = served.post("/v1/groups/readers/pause", "{}").json();
         assert_eq!(paused["state"], "paused");
         let why = paused["reason"].as_str().unwrap();
-        assert!(why.contains("`tidings group resume readers`"), "{why}");
+        assert!(why.contains("`tidings service resume readers`"), "{why}");
     }
     (0..5).for_each(|n| post(&format!("later {n}")));
     let shown = served.get("/v1/groups/readers").json();

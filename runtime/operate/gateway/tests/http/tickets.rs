@@ -86,7 +86,7 @@ fn a_wrong_ticket_is_refused_and_changes_nothing() {
         (reply_to(&text[..text.len() - 1], ""), "T0321", "is not a ticket"),
         (reply_to(&foreign, ""), "T0321", "belongs to cell 2"),
         (reply_to(text, &"a".repeat(REPLY_BYTES_MAX)), "T0205", "ticket reply 1 of users@0"),
-        (later_for(too_many), "T0321", "names 9 groups"),
+        (later_for(too_many), "T0321", "names 9 services"),
         (later_for(vec!["No Name".to_owned()]), "T0321", "reply_later of users@0"),
         (
             json!({"reply": 1, "reply_later": {"within_ms": 1}}),

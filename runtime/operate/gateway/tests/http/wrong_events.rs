@@ -124,14 +124,14 @@ fn a_wrong_emit_leaves_the_lease_open_and_a_misspelled_type_is_a_warning() {
 
     let misspelled = with(booked(1), "type", "parcel.boked.v1");
     let warnings = json!([
-        "no group handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1"
+        "no service handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1"
     ]);
     assert_eq!(ack(&[booked(2), misspelled.clone()]).json()["warnings"], warnings);
     assert!((0..6_000).any(|_| keys(&node).len() == 3 || crate::pause()));
     assert_eq!(keys(&node), [json!("p-1"), json!("p-1"), Value::Null]);
     assert_eq!(node.post(EVENTS, &misspelled.to_string()).json()["warnings"], warnings);
     assert_eq!(node.ask("PUT", "/v1/topics/other/schemas/a.v1", JSON, "true").status, 200);
-    assert!(node.get("/v1/status").text().contains("No group handles parcel.boked.v1"));
+    assert!(node.get("/v1/status").text().contains("No service handles parcel.boked.v1"));
 
     let shown = node.get("/v1/topics/users/schemas").json();
     assert_eq!(

@@ -366,8 +366,8 @@ impl<P: Rebalancing> Feed<P> {
         let has_lasted = full_since.is_some_and(|since| since.elapsed() >= WINDOW_WARNING_AFTER);
         let warning = used.filter(|_| has_lasted).map(|limit| {
             format!(
-                "The group {0} has reached its window of {limit}. Later events stay at the broker, \
-                 even if their keys are free. `tidings group show {0}` says what the events wait for.",
+                "The service {0} has reached its window of {limit}. Later events stay at the broker, \
+                 even if their keys are free. `tidings service show {0}` says what the events wait for.",
                 self.group
             )
         });

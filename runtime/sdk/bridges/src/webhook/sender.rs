@@ -193,7 +193,7 @@ impl<R: Receiver> Sender<R> {
         let node = &self.node;
         let name = self.group.clone();
         let group = node.read_state(move |state| state.group(&name)).await?;
-        let group = group.ok_or("this node does not know its group")?.id;
+        let group = group.ok_or("this node does not know its service")?.id;
         node.run(Command::SetPaused { group, is_paused: true }).await?;
         warn!(group = %self.group, "the webhook is paused, because its receiver is gone");
         Ok(())

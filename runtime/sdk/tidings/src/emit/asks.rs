@@ -61,7 +61,7 @@ impl Emitted {
                     "the ask also has {first_type}, so one handler must take both, as in `Answers<(A, B)>`"
                 ));
             }
-            let group = GroupName::new(group).map_err(|it| format!("group {group:?}: {it}"))?;
+            let group = GroupName::new(group).map_err(|it| format!("service {group:?}: {it}"))?;
             let topic = TopicName::new(R::TOPIC).map_err(|error| error.to_string())?;
             let call = asking_call(cause, context);
             for request in requests {

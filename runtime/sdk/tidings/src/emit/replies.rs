@@ -51,7 +51,7 @@ impl Emitted {
             match GroupName::new(name) {
                 Ok(group) if self.conversation().ticket_groups.contains(&group) => {}
                 Ok(group) => self.conversation().ticket_groups.push(group),
-                Err(error) => self.refuse(format!("the group {name:?} of a ticket: {error}")),
+                Err(error) => self.refuse(format!("the service {name:?} of a ticket: {error}")),
             }
         }
         let n_groups = self.conversation.as_ref().map_or(0, |it| it.ticket_groups.len());

@@ -74,7 +74,7 @@ pub enum AskError {
         group: String,
     },
     /// The group does not exist, or does not read the topic. Nothing was published.
-    #[error("no group {group} reads the topic {topic}; nothing was stored")]
+    #[error("no service {group} reads the topic {topic}; nothing was stored")]
     NotSubscribed {
         /// The group that was asked.
         group: String,
@@ -145,7 +145,7 @@ pub enum AskError {
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
         "the event {id} is stored, but its answer is no longer kept, {group} has left the topic, or the first \
-         event with this id was no request of this caller to that group"
+         event with this id was no request of this caller to that service"
     )]
     Unavailable {
         /// The group that was asked.

@@ -53,7 +53,7 @@ pub enum WaitError {
         timeout: Duration,
     },
     /// No group of this name reads the topic from the log of this cluster.
-    #[error("no group {group} reads the topic {topic} from the log of this cluster")]
+    #[error("no service {group} reads the topic {topic} from the log of this cluster")]
     NotSubscribed {
         /// The group of the service.
         group: String,

@@ -213,7 +213,7 @@ impl TestNode {
             if found.is_none() && waited >= JOIN_TIMEOUT {
                 self.assert_group_exists(group).await;
             }
-            assert!(waited < SETTLE_TIMEOUT, "group {group} is not settled: {found:?}");
+            assert!(waited < SETTLE_TIMEOUT, "service {group} is not settled: {found:?}");
             let poll = backoff.next_delay();
             sleep(poll).await;
             waited += poll;
@@ -258,7 +258,7 @@ impl TestNode {
         if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
             assert!(
                 names.iter().any(|name| name == group),
-                "there is no group {group}; the groups are {names:?}"
+                "there is no service {group}; the services are {names:?}"
             );
         }
     }
@@ -269,7 +269,7 @@ impl TestNode {
         match self.admin.group(&name).await {
             Ok(found) => Some(found),
             Err(FindError::NotFound { .. }) => None,
-            Err(error) => panic!("group {group}: {error}"),
+            Err(error) => panic!("service {group}: {error}"),
         }
     }
 

@@ -209,7 +209,7 @@ impl TestServer {
             if is_settled(&found) {
                 return;
             }
-            assert!(skipped < SETTLE_TIMEOUT, "group {group} is not settled: {found:?}");
+            assert!(skipped < SETTLE_TIMEOUT, "service {group} is not settled: {found:?}");
             self.advance(SETTLE_STEP).await;
             skipped += SETTLE_STEP;
         }

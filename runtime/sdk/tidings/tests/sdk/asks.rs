@@ -308,7 +308,7 @@ async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
         (Script::ChosenId, "cannot have a chosen id"),
         (Script::WithoutHandler, "Weigh>` with `plan.on`"),
         (Script::AlsoWeigh, "stock.weigh.v1: the ask also has stock.reserve.v1"),
-        (Script::ManyGroups, "a ticket names 9 groups; the limit is 8"),
+        (Script::ManyGroups, "a ticket names 9 services; the limit is 8"),
         (Script::LargeContext, "context of 70002 bytes exceeds 65536 bytes"),
     ] {
         let asked = node.publisher().ask("orders", &place(&["tea"], script), TIMEOUT).await;
@@ -326,7 +326,7 @@ async fn an_ask_of_an_unknown_group_waits_and_the_status_names_that_group() {
     assert!(matches!(asked, Err(AskError::Timeout { .. })), "{asked:?}");
     assert!(node.published::<Reserve>().await.is_empty());
     let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
-    assert!(problems.contains("the asked group stokc does not exist"), "{problems}");
+    assert!(problems.contains("the asked service stokc does not exist"), "{problems}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -500,10 +500,10 @@ async fn invalid_plans_are_refused() {
     let idle = start_error(node(&data).0.service(|| Idle)).await;
     assert_eq!(
         idle,
-        "group \"Idle\": name has the character 'I'; allowed are a-z, 0-9, '.', '_' and '-'"
+        "service \"Idle\": name has the character 'I'; allowed are a-z, 0-9, '.', '_' and '-'"
     );
     let busy = start_error(node(&data).0.service(|| Busy)).await;
-    assert_eq!(busy, "group busy: plan names greeting.sent.v1 twice");
+    assert_eq!(busy, "service busy: plan names greeting.sent.v1 twice");
     assert!(!data.exists());
 }
 

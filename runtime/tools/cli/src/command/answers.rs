@@ -19,7 +19,8 @@ use crate::command::event_text::{excerpt, on_one_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the group that has asked
+    /// Name of the service that has asked
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// Id of the ask, which the event with its answers has in the field `ask`
     ask: u64,
@@ -46,7 +47,7 @@ pub(super) struct FirstAnswers {
     command: String,
 }
 
-const HEADER: [&str; 7] = ["INDEX", "GROUP", "TYPE", "KEY", "REQUEST", "OUTCOME", "ANSWER"];
+const HEADER: [&str; 7] = ["INDEX", "SERVICE", "TYPE", "KEY", "REQUEST", "OUTCOME", "ANSWER"];
 /// The answers that are printed with their event.
 const FIRST_ANSWERS_MAX: u32 = 20;
 

@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Copy a running cluster into a directory; list, check and restore backups
 ///
-/// A backup has every event that was acknowledged before it began, with the positions of groups, dead letters,
+/// A backup has every event that was acknowledged before it began, with the positions of services, dead letters,
 /// scheduled events, keyed state and credentials. It copies only the events that the directory does not have yet.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]

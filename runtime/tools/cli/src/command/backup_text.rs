@@ -17,7 +17,7 @@ pub(crate) fn summary_text(summary: &Summary) -> String {
         count_noun(summary.events, "event"),
         count_noun(summary.topics, "topic"),
         show_rounded_size(summary.bytes),
-        count_noun(summary.groups, "group"),
+        count_noun(summary.groups, "service"),
         count_noun(summary.dead_letters, "dead letter"),
         count_noun(summary.scheduled_events, "scheduled event"),
         count_noun(summary.credentials, "credential"),

@@ -1,4 +1,4 @@
-//! `tidings consume`: runs a command for each event of a consumer group, through the two routes for leases.
+//! `tidings consume`: runs a command for each event, as an instance of a service, through the two routes for leases.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Write};
@@ -42,25 +42,26 @@ const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 /// The number of heartbeats that fit into one lease.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 
-/// Run a command for each event of a consumer group
+/// Run a command for each event, as an instance of a service
 ///
 /// The command gets the event as one line of JSON on standard input. Exit code 0 acknowledges the event, and 65
 /// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
-/// error. Start several consumers to handle several keys at once. After SIGTERM or Ctrl-C the running command
+/// error. Start several instances to handle several keys at once. After SIGTERM or Ctrl-C the running command
 /// finishes; a second signal ends it.
 ///
 /// It sends the credential in TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the consumer group; it is created if it does not exist
+    /// Name of the service; it is created if it does not exist
+    #[arg(value_name = "SERVICE")]
     group: String,
-    /// Topic that the group reads, or a pattern such as 'orders.*' that also takes later topics; can be repeated
+    /// Topic that the service reads, or a pattern such as 'orders.*' that also takes later topics; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
     /// Event type that the command gets; can be repeated. Without it, the command gets every type
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Time after which the event of a consumer that has crashed is retried
+    /// Time after which the event of an instance that has crashed is retried
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_duration)]
     lease: Duration,
     /// Stop after this many events

@@ -32,7 +32,7 @@ pub(crate) enum Command {
     Create {
         #[command(flatten)]
         grants: Grants,
-        /// What it may do besides using its groups and topics
+        /// What it may do besides using its services and topics
         #[arg(long, default_value = "service", value_parser = role_parser())]
         role: Role,
         /// Events per second that it may publish and emit in the whole cluster
@@ -51,7 +51,7 @@ pub(crate) enum Command {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
         name: CredentialName,
-        /// What it may do besides using its groups and topics
+        /// What it may do besides using its services and topics
         #[arg(value_parser = role_parser())]
         role: Role,
     },
@@ -125,9 +125,9 @@ pub(crate) struct Grants {
     /// Name of the credential, usually the name of its program or person
     #[arg(value_parser = parse_name)]
     name: CredentialName,
-    /// A group and the topics that it reads; repeat the flag for more groups. A group that has only cron schedules
+    /// A service and the topics that it reads; repeat the flag for more services. A service that has only cron schedules
     /// reads tidings.schedules
-    #[arg(long, value_name = "GROUP=TOPIC,...")]
+    #[arg(long, value_name = "SERVICE=TOPIC,...")]
     consume: Vec<Consume>,
     /// Topics to publish to. In all flags, a topic can be a prefix such as 'orders.*'
     #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
@@ -171,7 +171,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let credentials = client.call(ListCredentials::request()).await?;
             output.list(&credentials, &HEADER, cells)?;
             output.next(&[if credentials.is_empty() {
-                "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC"
+                "tidings credential create NAME --consume SERVICE=TOPIC --publish TOPIC"
             } else {
                 "tidings service instances"
             }]);
@@ -232,7 +232,7 @@ fn explain_use(output: &Output, name: &CredentialName, permissions: &Permissions
         output.next(&["tidings credential ls"]);
     } else if permissions.n_names() == 0 {
         output.hint("it allows nothing yet");
-        output.next(&[&format!("tidings credential allow {name} --consume GROUP=TOPIC")]);
+        output.next(&[&format!("tidings credential allow {name} --consume SERVICE=TOPIC")]);
     } else {
         output
             .hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
@@ -278,7 +278,7 @@ impl Grants {
             let what = "no permission is named".to_owned();
             return Err(CliError::Usage {
                 what,
-                help: "add --consume GROUP=TOPIC, --publish TOPIC or --own TOPIC",
+                help: "add --consume SERVICE=TOPIC, --publish TOPIC or --own TOPIC",
             });
         }
         Ok(&self.name)
@@ -358,16 +358,17 @@ impl FromStr for Consume {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (group, topics) =
-            text.split_once('=').ok_or("expected GROUP=TOPIC, such as billing=orders,payments")?;
+        let (group, topics) = text
+            .split_once('=')
+            .ok_or("expected SERVICE=TOPIC, such as billing=orders,payments")?;
         if let (service, Some(_)) = service_of(group) {
             return Err(format!(
-                "name the service {service}, which covers the groups of all its processes"
+                "name the service {service}, which covers the copies in all its instances"
             ));
         }
         let topics: Result<_, _> = topics.split(',').map(str::parse).collect();
         Ok(Self {
-            group: GroupName::new(group).map_err(|error| format!("group {error}"))?,
+            group: GroupName::new(group).map_err(|error| format!("service {error}"))?,
             topics: topics.map_err(|error| format!("topic {error}"))?,
         })
     }
@@ -412,7 +413,7 @@ fn role_parser() -> impl TypedValueParser<Value = Role> {
             Role::Viewer => "Look at the cluster, without payloads, state and error texts",
             Role::Reader => "Look at the cluster, with payloads, state and error texts",
             Role::Team => {
-                "Look like a viewer, and read and operate its groups and the topics that it owns"
+                "Look like a viewer, and read and operate its services and the topics that it owns"
             }
             Role::Admin => "Do everything",
         })

@@ -28,7 +28,8 @@ use crate::command::publish::{content, given};
 pub(crate) enum Command {
     /// List dead letters
     Ls {
-        /// Only dead letters of this group
+        /// Only dead letters of this service
+        #[arg(value_name = "SERVICE")]
         group: Option<String>,
         #[command(flatten)]
         filter: DeadLetterFilterArgs,
@@ -38,14 +39,16 @@ pub(crate) enum Command {
     },
     /// Show one dead letter with its event and attempts
     Show {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         /// The event, as TOPIC@OFFSET
         event: EventRef,
     },
     /// Replace the payload for the next redrive; the original is kept
     Edit {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         /// The event, as TOPIC@OFFSET
         event: EventRef,
@@ -57,7 +60,8 @@ pub(crate) enum Command {
     },
     /// Deliver dead letters again, ahead of queued events of the same key
     Redrive {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         #[command(flatten)]
         selection: DeadLetterArgs,
@@ -68,9 +72,10 @@ pub(crate) enum Command {
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "dry_run")]
         rate: Option<u32>,
     },
-    /// Delete dead letters permanently; the group never handles these events
+    /// Delete dead letters permanently; the service never handles these events
     Discard {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         #[command(flatten)]
         selection: DeadLetterArgs,
@@ -80,7 +85,8 @@ pub(crate) enum Command {
     },
     /// Write dead letters to standard output, one JSON object per line
     Export {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         #[command(flatten)]
         filter: DeadLetterFilterArgs,
@@ -96,7 +102,7 @@ struct Found {
     answers: Option<FirstAnswers>,
 }
 
-const HEADER: [&str; 7] = ["GROUP", "EVENT", "TYPE", "REASON", "ATTEMPTS", "SINCE", "MESSAGE"];
+const HEADER: [&str; 7] = ["SERVICE", "EVENT", "TYPE", "REASON", "ATTEMPTS", "SINCE", "MESSAGE"];
 const MESSAGE_CHARS_SHOWN: usize = 60;
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
@@ -138,7 +144,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     format!("{} redriven to {group}", done.redriven)
                 }
             })?;
-            output.next(&[&format!("tidings group show {group}"), "tidings dead ls"]);
+            output.next(&[&format!("tidings service show {group}"), "tidings dead ls"]);
         }
         Command::Discard { group, selection, dry_run } => {
             let discarded =

@@ -13,7 +13,8 @@ use crate::command::state::get_command;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// The key
     key: String,

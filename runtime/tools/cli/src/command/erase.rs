@@ -33,7 +33,7 @@ const EXPORT: &str = "tidings backup export DIR";
 /// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
 /// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data;
 /// after `tidings backup export`, their restore leaves it out.
-/// Without --topic and --group, the keys are erased everywhere.
+/// Without --topic and --service, the keys are erased everywhere.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// A key to erase; can be repeated
@@ -42,13 +42,13 @@ pub(crate) struct Args {
     /// A file with one key in each line, which keeps the keys out of the history of your shell
     #[arg(long, value_name = "FILE")]
     keys_from: Option<PathBuf>,
-    /// A topic or a pattern such as 'orders.*'; can be repeated [default: the topics that the groups read]
+    /// A topic or a pattern such as 'orders.*'; can be repeated [default: the topics that the services read]
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
-    /// A group or a pattern whose state is erased; can be repeated [default: the groups that read the topics]
-    #[arg(long = "group", value_name = "GROUP")]
+    /// A service or a pattern whose state is erased; can be repeated [default: the services that read the topics]
+    #[arg(long = "service", value_name = "SERVICE")]
     groups: Vec<String>,
-    /// Also erase events that a group has not handled yet; it will never get them
+    /// Also erase events that a service has not handled yet; it will never get them
     #[arg(long)]
     discard_unhandled: bool,
     /// Only count the data; this reads all events of the topics
@@ -280,7 +280,7 @@ fn describe(erased: &EraseInfo) -> String {
     let mut text =
         format!("{verb} {} in {}", count_noun(erased.keys, "key"), names(&erased.topics, "topic"));
     if !erased.groups.is_empty() {
-        text += &format!(", and in the state of {}", names(&erased.groups, "group"));
+        text += &format!(", and in the state of {}", names(&erased.groups, "service"));
     }
     if erased.events_counted && erased.found.is_empty() {
         return text + "\nnothing was found";
@@ -298,7 +298,7 @@ fn describe(erased: &EraseInfo) -> String {
     });
     format!(
         "{text}\n{}",
-        table(&["KIND", "TOPIC", "GROUP", "COUNT"], uncounted.into_iter().chain(rows))
+        table(&["KIND", "TOPIC", "SERVICE", "COUNT"], uncounted.into_iter().chain(rows))
     )
 }
 

@@ -20,7 +20,7 @@ use crate::command::{event_tree, reply, scheduled};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show how each group handled an event, and the chain of an event or a key
+    /// Show how each service handled an event, and the chain of an event or a key
     Show(Args),
     /// Wait for the reply to a request that is stored already
     Reply(reply::Args),
@@ -107,7 +107,7 @@ fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
         .find(|event| event.groups.iter().any(|it| it.state != DeliveryState::Settled));
     match open.or_else(|| others.next_back()) {
         Some(event) => output.next(&[&format!("tidings event show {}", shell_quote(&event.id))]),
-        None => output.next(&["tidings group ls"]),
+        None => output.next(&["tidings service ls"]),
     }
 }
 
@@ -144,7 +144,7 @@ fn show(Found { history, chain, answers }: &Found) -> String {
         text.push_str(&format!("\npublished by {publisher}"));
     }
     if history.groups.is_empty() {
-        text.push_str("\nno group subscribes to this topic");
+        text.push_str("\nno service subscribes to this topic");
     }
     for group in &history.groups {
         text.push_str(&format!("\n{}", status_line(group)));

@@ -1,4 +1,4 @@
-//! `tidings group`: list, show, pause, resume and seek groups, and retry or give up events.
+//! The commands of `tidings service` that concern its group: list, show, pause, seek, retry and give up events.
 
 use clap::Subcommand;
 use tidings::api::routes::{
@@ -19,45 +19,50 @@ use crate::command::{group_forget, group_seek, group_set, group_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List groups
+    /// List services, including bridges and the copies of broadcast services
     Ls,
-    /// Show one group: its subscriptions, the keys and tenants that wait, and its event types
+    /// Show one service: its subscriptions, the keys and tenants that wait, and its event types
     Show {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
     },
-    /// Change how much state and how many dead letters a group may keep; a lower limit deletes nothing
+    /// Change how much state and how many dead letters a service may keep; a lower limit deletes nothing
     Set(group_set::Args),
-    /// Stop delivery to a group until it is resumed; new events queue up
+    /// Stop delivery to a service until it is resumed; new events queue up
     Pause {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
     },
-    /// Resume delivery to a paused group, and close its circuit breakers
+    /// Resume delivery to a paused service, and close its circuit breakers
     Resume {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
     },
-    /// Move a group's position: skip earlier events, redeliver later ones
+    /// Move a service's position: skip earlier events, redeliver later ones
     Seek(group_seek::Args),
-    /// Forget an event type that no running node handles; its events are acknowledged unhandled
+    /// Forget an event type that no running instance handles; its events are acknowledged unhandled
     Forget(group_forget::Args),
     /// Stop reading a topic or a pattern, for example after a rollback
     Unsubscribe {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
-        /// A topic, or a pattern such as 'orders.*', that no running member handles
+        /// A topic, or a pattern such as 'orders.*', that no running instance handles
         #[arg(long)]
         topic: String,
         /// Only show how many events would never be delivered
         #[arg(long)]
         dry_run: bool,
     },
-    /// Remove a group that no node runs, with its positions and dead letters
+    /// Remove a service that is not running, with its positions and dead letters
     Rm {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
-        /// Also remove a stateful group, with the state and the timers of all its keys
+        /// Also remove a stateful service, with the state and the timers of all its keys
         #[arg(long)]
         delete_state: bool,
         /// Only show what would be removed
@@ -66,24 +71,27 @@ pub(crate) enum Command {
     },
     /// List retrying events; each one blocks later events of its key
     Retrying {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
     },
     /// Retry events now, including the events of paused keys; one more attempt each
     Retry {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         /// The events, each as TOPIC@OFFSET
         #[arg(required_unless_present = "all")]
         events: Vec<EventRef>,
-        /// All events of the group
+        /// All events of the service
         #[arg(long, conflicts_with = "events")]
         all: bool,
     },
     /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Later
     /// events of its key wait only until a running attempt has ended
     DeadLetter {
-        /// Name of the group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
         /// The event, as TOPIC@OFFSET
         event: EventRef,
@@ -94,7 +102,7 @@ pub(crate) enum Command {
 }
 
 const HEADER: [&str; 8] =
-    ["GROUP", "STATE", "WORKERS", "RESTARTS", "LAG", "RETRYING", "DEAD-LETTERS", "TOPICS"];
+    ["SERVICE", "STATE", "WORKERS", "RESTARTS", "LAG", "RETRYING", "DEAD-LETTERS", "TOPICS"];
 const RETRYING_HEADER: [&str; 4] = ["EVENT", "ATTEMPTS", "NEXT-ATTEMPT", "MESSAGE"];
 const SUBSCRIPTION_HEADER: [&str; 5] = ["TOPIC", "ACK-FLOOR", "END", "LAG", "RETRYING"];
 
@@ -108,9 +116,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             match groups.iter().find(|group| group.dead_letters > 0) {
                 Some(group) => output.next(&[&format!("tidings dead ls {}", group.name)]),
                 None if groups.is_empty() => {
-                    output.hint("no groups yet: starting a service creates its group")
+                    output.hint("no services yet: a service appears here when it first starts")
                 }
-                None => output.next(&["tidings group show NAME"]),
+                None => output.next(&["tidings service show NAME"]),
             }
         }
         Command::Show { group } => {
@@ -118,8 +126,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&group, show)?;
             if group.paused_events > 0 {
                 output.next(&[
-                    &format!("tidings group retrying {}", group.name),
-                    &format!("tidings group retry {} --all", group.name),
+                    &format!("tidings service retrying {}", group.name),
+                    &format!("tidings service retry {} --all", group.name),
                 ]);
             } else if group.dead_letters > 0 {
                 output.next(&[&format!("tidings dead ls {}", group.name)]);
@@ -132,12 +140,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Pause { group } => {
             let paused = client.call(PauseGroup::request(&group, &Empty {})).await?;
             output.one(&paused, show)?;
-            output.next(&[&format!("tidings group resume {group}")]);
+            output.next(&[&format!("tidings service resume {group}")]);
         }
         Command::Resume { group } => {
             let resumed = client.call(ResumeGroup::request(&group, &Empty {})).await?;
             output.one(&resumed, show)?;
-            output.next(&[&format!("tidings group show {group}")]);
+            output.next(&[&format!("tidings service show {group}")]);
         }
         Command::Set(args) => group_set::run(&client, output, args).await?,
         Command::Forget(args) => group_forget::run(&client, output, args).await?,
@@ -157,7 +165,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&done, |done| {
                 format!("retrying {} of {group} now", count_noun(done.retried.into(), "event"))
             })?;
-            output.next(&[&format!("tidings group retrying {group}")]);
+            output.next(&[&format!("tidings service retrying {group}")]);
         }
     }
     Ok(())
@@ -178,12 +186,10 @@ async fn remove(
         let dead_letters = count_noun(group.dead_letters, "dead letter");
         let keys = group.keyed_state.as_ref().map(|state| count_noun(state.keys, "key"));
         let state = keys.map(|keys| format!("the state of {keys}, ")).unwrap_or_default();
-        format!("group {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
+        format!("service {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
     })?;
-    output.hint(
-        "a service that starts with the name of a removed group gets all retained events again",
-    );
-    output.next(&["tidings group ls"]);
+    output.hint("a service that starts again under this name gets all retained events again");
+    output.next(&["tidings service ls"]);
     Ok(())
 }
 
@@ -200,7 +206,7 @@ async fn unsubscribe(
         let lag = count_noun(subscription.lag, "unsettled event");
         format!("subscription of {group} to {topic} with {lag} {}", removed(dry_run))
     })?;
-    output.next(&[&format!("tidings group show {group}")]);
+    output.next(&[&format!("tidings service show {group}")]);
     Ok(())
 }
 
@@ -232,8 +238,8 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
         Some(event) => {
             let event_ref = EventRef::new(&event.topic, event.partition, event.offset);
             output.next(&[
-                &format!("tidings group retry {group} {event_ref}"),
-                &format!("tidings group retry {group} --all"),
+                &format!("tidings service retry {group} {event_ref}"),
+                &format!("tidings service retry {group} --all"),
             ]);
         }
     }
@@ -257,7 +263,7 @@ fn show(group: &GroupInfo) -> String {
         if *missing > 0 {
             let events = count_noun(*missing, "event");
             text.push_str(&format!(
-                "\n{topic}: retention, compaction or erasure removed {events} before the group got there"
+                "\n{topic}: retention, compaction or erasure removed {events} before the service got there"
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! `tidings group forget`: lets the events of a type that is gone for good pass unhandled.
+//! `tidings service forget`: lets the events of a type that is gone for good pass unhandled.
 
 use tidings::api::routes::ForgetType;
 use tidings::api::{ForgetInfo, ForgetRequest};
@@ -10,12 +10,13 @@ use crate::command::confirmation::{can_ask, confirm};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// The event type with its version, such as order.placed.v2, or '*' for a catch-all
     #[arg(long = "type", value_name = "TYPE")]
     kind: String,
-    /// Forget the type only for this topic or pattern, as `tidings group show` lists it
+    /// Forget the type only for this topic or pattern, as `tidings service show` lists it
     #[arg(long)]
     topic: Option<String>,
     /// Only show how many events wait for the type
@@ -36,7 +37,7 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     }
     let forgotten = forget(args.dry_run).await?;
     output.one(&forgotten, describe)?;
-    output.next(&[&format!("tidings group show {}", forgotten.group)]);
+    output.next(&[&format!("tidings service show {}", forgotten.group)]);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `tidings group seek`: moves a group on one topic, or lets a stateful group start again.
+//! `tidings service seek`: moves a group on one topic, or lets a stateful group start again.
 
 use tidings::api::routes::{ResetState, Seek};
 use tidings::api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo, SeekPosition, SeekRequest};
@@ -8,7 +8,8 @@ use tidings_command::output::{Output, count_noun};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// Name of the topic
     #[arg(long, required_unless_present = "reset_state")]
@@ -17,10 +18,10 @@ pub(crate) struct Args {
     /// when events were stored
     #[arg(long, required_unless_present = "reset_state")]
     to: Option<String>,
-    /// Move a stateful group backwards with its state: events change it a second time, and emit again
+    /// Move a stateful service backwards with its state: events change it a second time, and emit again
     #[arg(long)]
     keep_state: bool,
-    /// Delete all state, timers and dead letters of a stateful group, and deliver all retained events of all
+    /// Delete all state, timers and dead letters of a stateful service, and deliver all retained events of all
     /// its topics again
     #[arg(long, conflicts_with_all = ["topic", "to", "keep_state"])]
     reset_state: bool,
@@ -41,7 +42,7 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
         let sought = client.call(Seek::request(&group, &body)).await?;
         output.one(&sought, |sought| describe_seek(&group, sought))?;
     }
-    output.next(&[&format!("tidings group show {group}")]);
+    output.next(&[&format!("tidings service show {group}")]);
     Ok(())
 }
 
@@ -64,7 +65,7 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
         }
     }
     text.push_str(
-        "\nAn event that is emitted again has a new id, so other groups repeat its effects",
+        "\nAn event that is emitted again has a new id, so other services repeat its effects",
     );
     text
 }

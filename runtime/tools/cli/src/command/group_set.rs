@@ -1,4 +1,4 @@
-//! `tidings group set`: changes the limits of a group.
+//! `tidings service set`: changes the limits of a group.
 
 use clap::ArgGroup;
 use tidings::api::GroupLimits;
@@ -13,7 +13,8 @@ use crate::command::group_text::state_limit;
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("limits").required(true).multiple(true))]
 pub(crate) struct Args {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// From this size on, events wait if they make a state larger: a size of at least 1MiB, or `default` for
     /// only the share of the disk
@@ -34,8 +35,8 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
             group.keyed_state.as_ref().map(|it| format!("state up to {}, and ", state_limit(it)));
         let state = state.unwrap_or_default();
         let dead_letters = show_size(group.dead_letter_bytes_max);
-        format!("group {} keeps {state}dead letters up to {dead_letters}", group.name)
+        format!("service {} keeps {state}dead letters up to {dead_letters}", group.name)
     })?;
-    output.next(&[&format!("tidings group show {}", group.name)]);
+    output.next(&[&format!("tidings service show {}", group.name)]);
     Ok(())
 }

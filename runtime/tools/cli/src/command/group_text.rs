@@ -30,9 +30,9 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
         cells
     });
     let header: &[_] = if has_instances {
-        &["PROCESS", "STATE", "MEMBER", "WORKERS", "BUSY", "VERSION"]
+        &["INSTANCE", "STATE", "JOINED", "WORKERS", "BUSY", "VERSION"]
     } else {
-        &["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"]
+        &["NODE", "STATE", "JOINED", "WORKERS", "BUSY"]
     };
     paragraphs.extend(filled(header, nodes));
     let types = group.types.iter().map(|EventTypeInfo { topic, kind, handled_by, ignored_by }| {

@@ -14,7 +14,7 @@ const HEADER: [&str; 9] = [
     "VERSION",
     "HOST",
     "PID",
-    "GROUPS",
+    "SERVICES",
     "LAST-ERROR",
 ];
 /// The number of characters to which `tidings status` cuts errors.
@@ -30,7 +30,7 @@ pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
         );
         output.next(&["tidings credential create --help"]);
     } else if instances.iter().all(|instance| instance.state == InstanceState::Ready) {
-        output.next(&["tidings group ls"]);
+        output.next(&["tidings service ls"]);
     } else {
         output.next(&["tidings status"]);
     }

@@ -79,9 +79,9 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
         "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
     );
     if summary.broadcast_groups > 0 {
-        let groups = count_noun(summary.broadcast_groups, "group");
+        let positions = count_noun(summary.broadcast_groups, "saved position");
         output.hint(&format!(
-            "broadcast services read their topics again; their positions were left out ({groups})"
+            "broadcast services read their topics again; the new directory lacks their {positions}"
         ));
     }
     output.hint("offsets after this state are used again for new events; docs/operations/backup.md shows how to grow to three nodes");

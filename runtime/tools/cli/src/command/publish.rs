@@ -45,8 +45,8 @@ pub(crate) struct Args {
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
     #[arg(long, value_name = "WHEN")]
     deliver_at: Option<String>,
-    /// Wait for the reply of this group's handler, and print it
-    #[arg(long, value_name = "GROUP", conflicts_with_all = ["deliver_at", "file"])]
+    /// Wait for the reply of this service's handler, and print it
+    #[arg(long, value_name = "SERVICE", conflicts_with_all = ["deliver_at", "file"])]
     reply_from: Option<String>,
     /// File with one {"type","key"?,"id"?,"time"?,"data"} or one CloudEvent per line, or - for
     /// standard input. The output of `tail -o jsonl` and of `dead export` is such a file

@@ -14,8 +14,8 @@ pub(crate) struct Args {
     /// Id of the request
     #[arg(long)]
     id: String,
-    /// The group that was asked
-    #[arg(long, value_name = "GROUP")]
+    /// The service that was asked
+    #[arg(long, value_name = "SERVICE")]
     from: String,
 }
 

@@ -22,7 +22,7 @@ Restart the instances of services in a project, one after the other
 Each instance stops gracefully, and starts with the current program and project file. The next \
 instance waits until it is ready. If it does not become ready, the other instances keep running.
 
-For a client of the HTTP API, or with `surge = true`, an additional instance tries the new version first. \
+For a service that connects over HTTP, or with `surge = true`, an additional instance tries the new version first. \
 A broken version then stops no old instance.";
 
 #[derive(Debug, clap::Args)]

@@ -13,7 +13,7 @@ pub(crate) enum Command {
     Ls,
     /// Show a schedule and its next due times
     Show {
-        /// Name of the schedule; GROUP.NAME if a service declares it
+        /// Name of the schedule; SERVICE.NAME if a service declares it
         name: String,
     },
     /// Create or change a schedule that publishes an event at each due time
@@ -44,7 +44,7 @@ pub(crate) enum Command {
     },
     /// Publish an extra tick now; the next due time stays
     Run {
-        /// Name of the schedule; GROUP.NAME if a service declares it
+        /// Name of the schedule; SERVICE.NAME if a service declares it
         name: String,
     },
     /// Remove a schedule that no running service declares

@@ -21,28 +21,28 @@ use crate::command::schema_check::{self, read_json};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List event types with their schemas and consumers
+    /// List event types with their schemas and the services that handle them
     Ls {
         /// Only the types of this topic
         topic: Option<String>,
     },
     /// Print the schemas of an event type, the newest first
     Show(TypeOnTopic),
-    /// Register a JSON Schema; Rust types register their own
+    /// Register a JSON Schema; the libraries register those of their event types
     Put {
         #[command(flatten)]
         of: TypeOnTopic,
         /// The JSON Schema; "x-key": "/field" in it names the field with the key, and a list names several
         file: PathBuf,
-        /// It describes the events that this group decodes, and is no contract for publishers
-        #[arg(long)]
+        /// It describes the events that this service decodes, and is no contract for publishers
+        #[arg(long = "service", value_name = "SERVICE")]
         group: Option<String>,
     },
     /// Remove schemas of an event type
     Rm {
         #[command(flatten)]
         of: TypeOnTopic,
-        /// Only the schemas of this service, credential or group
+        /// Only the schemas of this service or credential
         #[arg(long)]
         owner: Option<String>,
         /// Keep the newest version of each owner, as after a finished deploy
@@ -50,7 +50,7 @@ pub(crate) enum Command {
         keep_newest: bool,
     },
     Check(schema_check::Args),
-    /// Print the AsyncAPI 3 document of all topics, types and groups
+    /// Print the AsyncAPI 3 document of all topics, types and services
     Asyncapi,
 }
 
@@ -153,11 +153,11 @@ async fn put(
     let topic = server.call(ShowSchemas::request(&of.topic)).await?;
     match group {
         Some(group) if !topic.consumers.iter().any(|it| it == group) => {
-            output.hint(&format!("no group {group} reads {}; check both names", of.topic));
+            output.hint(&format!("no service {group} reads {}; check both names", of.topic));
         }
         None if topic.consumers.is_empty() => {
             output.hint(&format!(
-                "no group reads {} yet; check the name with `tidings topic ls`",
+                "no service reads {} yet; check the name with `tidings topic ls`",
                 of.topic
             ));
         }

@@ -26,13 +26,13 @@ const SEARCHES_MAX: usize = 30;
 /// Check that new code and the cluster can read each other's events
 ///
 /// Compares each schema file with the registered schemas in both directions, and tries it on the newest
-/// stored events. Without files, it compares the registered schemas of consumers with the schemas of publishers.
+/// stored events. Without files, it compares the registered schemas of handlers with the schemas of publishers.
 /// The exit code is 1 unless everything is proven compatible.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Files with "x-topic" and "x-type", as `check_schema` writes them, or their folders
     paths: Vec<PathBuf>,
-    /// The new code only handles these types, so no group has to read its events
+    /// The new code only handles these types, so no service has to read its events
     #[arg(long, requires = "paths")]
     consumer: bool,
     /// How many of the newest stored events of each type are tried
@@ -85,9 +85,10 @@ pub(crate) async fn run(
         subject.try_events(&new, stored.as_deref());
         if info.is_none() {
             subject.check_topic(&topics);
-            context
-                .output
-                .hint(&format!("{topic} has no schema or consumer of {}", unknown.event_type));
+            context.output.hint(&format!(
+                "{topic} has no schema of {}, and no service that handles it",
+                unknown.event_type
+            ));
         }
         if !args.consumer {
             subject.check_writer(&new);
@@ -208,7 +209,7 @@ impl Subject<'_> {
         let is_its = |it: &&SchemaInfo| it.role == SchemaRole::Consumer && it.owner == group;
         let missing = || {
             format!(
-                "the group has no schema; register one with `tidings schema put --group {group}`"
+                "the service has no schema; register one with `tidings schema put --service {group}`"
             )
         };
         parse(self.info.schemas.iter().find(is_its).ok_or_else(missing)?)
@@ -238,7 +239,7 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
     if findings.is_empty() {
         context
             .output
-            .hint("nothing was compared: no type has both a publisher's schema and a consumer");
+            .hint("nothing was compared: no type has both a publisher's schema and a service that handles it");
     }
     if n_breaking + n_unknown == 0 {
         context.output.next(&["tidings schema ls"]);
@@ -251,7 +252,7 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
     let affected = if groups.is_empty() {
         String::new()
     } else {
-        format!("; affected groups: {}", groups.join(", "))
+        format!("; affected services: {}", groups.join(", "))
     };
     Err(CliError::Node {
         exit: 1,

@@ -1,4 +1,4 @@
-//! `tidings service`: shows the supervision trees of a node, lists instances, and restarts services.
+//! `tidings service`: lists and operates services, shows their supervision trees, and lists instances.
 
 use std::time::Duration;
 
@@ -11,34 +11,42 @@ use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 use tidings_types::offset::EventPosition;
 
-use crate::command::instance;
+use crate::command::{group, instance};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    #[command(flatten)]
+    Group(group::Command),
     /// Show services with their tasks and workers, current events and last crashes
     Tree {
-        /// Only the service of this group; from another node or an instance if this node does not run it
+        /// Only this service; from another node or an instance if this node does not run it
+        #[arg(value_name = "SERVICE")]
         group: Option<String>,
     },
-    /// List the instances, which run services and store no events, with their versions, groups and last errors
+    /// List the instances, which run services and store no events, with their versions, services and last errors
     Instances,
     /// Restart a service on all nodes and instances. Its events in flight are redelivered
     ///
-    /// For a group of consumers over HTTP, this ends all leases.
+    /// For a service that connects over HTTP, this ends all leases.
     Restart {
-        /// Name of the service or group
+        /// Name of the service
+        #[arg(value_name = "SERVICE")]
         group: String,
     },
 }
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Group(command) => group::run(context, command).await,
+        Command::Tree { group } => show_tree(context, group).await,
+        Command::Instances => instance::list(context).await,
+        Command::Restart { group } => restart(context, &group).await,
+    }
+}
+
+async fn show_tree(context: &Context, group: Option<String>) -> Result<(), CliError> {
     let server = context.client()?;
     let output = &context.output;
-    let group = match command {
-        Command::Tree { group } => group,
-        Command::Instances => return instance::list(context).await,
-        Command::Restart { group } => return restart(context, &group).await,
-    };
     let services: Vec<ServiceInfo> = match group {
         Some(group) => vec![server.call(ShowService::request(&group)).await?],
         None => server.call(ListServices::request()).await?,
@@ -50,7 +58,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.hint("no services run on this node");
             output.next(&["tidings service instances"]);
         }
-        None => output.next(&["tidings group ls"]),
+        None => output.next(&["tidings service ls"]),
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ pub(crate) enum Command {
     Get {
         #[command(flatten)]
         key: Key,
-        /// First wait until the group has settled this event, for at most 3 s
+        /// First wait until the service has settled this event, for at most 3 s
         #[arg(long, value_name = "TOPIC@OFFSET")]
         after: Option<EventRef>,
     },
@@ -54,7 +54,8 @@ pub(crate) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Key {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// The key
     key: String,
@@ -62,7 +63,8 @@ pub(crate) struct Key {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    /// Name of the group
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     group: String,
     /// Only keys that start with this text
     #[arg(long)]

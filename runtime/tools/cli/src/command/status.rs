@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let commands = status.problems.iter().map(|problem| problem.command.as_str());
     let mut next: Vec<_> = commands.take(PROBLEMS_SHOWN).collect();
     next.dedup();
-    output.next(if next.is_empty() { &["tidings group ls", "tidings topic ls"] } else { &next });
+    output.next(if next.is_empty() { &["tidings service ls", "tidings topic ls"] } else { &next });
     output.hint(&format!("dashboard:  {0}/ui/   metrics:  {0}/metrics", server.url()));
     match unready(&status) {
         None => Ok(()),
@@ -112,7 +112,7 @@ fn show(status: &StatusInfo) -> String {
         format!(
             "  holds    {}   {}",
             count_noun(status.topics, "topic"),
-            count_noun(status.groups, "group")
+            count_noun(status.groups, "service")
         ),
     ];
     lines.extend(status.cell.as_ref().map(cell_line));

@@ -35,7 +35,7 @@ pub(crate) enum Command {
         /// The oldest events beyond this size on disk are deleted: a size such as 10GiB, or `default` for no limit of its own
         #[arg(long, group = "settings", value_name = "SIZE")]
         bytes: Option<String>,
-        /// Whether retention keeps or drops events that a group has not settled: keep or drop
+        /// Whether retention keeps or drops events that a service has not settled: keep or drop
         #[arg(long, group = "settings")]
         overrun: Option<String>,
         /// Keep only the newest event of each key, for ever unless the topic has an age or a size; --compact=false ends that
@@ -45,7 +45,7 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Remove a topic that no group reads, with its events
+    /// Remove a topic that no service reads, with its events
     Rm {
         /// Name of the topic
         topic: String,
@@ -55,7 +55,8 @@ pub(crate) enum Command {
     },
 }
 
-const HEADER: [&str; 8] = ["TOPIC", "EVENTS", "START", "END", "SIZE", "ON DISK", "KEPT", "GROUPS"];
+const HEADER: [&str; 8] =
+    ["TOPIC", "EVENTS", "START", "END", "SIZE", "ON DISK", "KEPT", "SERVICES"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let server = context.client()?;

@@ -20,7 +20,7 @@ use crate::bench::sink::Handlers;
 use crate::bench::{Delivery, give};
 
 pub(super) const ABOUT: &str = "\
-Publish and handle: events per second that every group has handled and committed
+Publish and handle: events per second that every service has handled and committed
 
 With --handler-time, every node runs the workers, and the result is compared with the ideal: the \
 larger of all handler time divided by all workers, and the handler time of the hottest key. The run \

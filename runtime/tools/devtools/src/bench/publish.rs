@@ -25,7 +25,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         bench_node.stop().await?;
         let (times, wall) = published?;
         give(&context.output, &times.result("publish", wall, &setup), "events")?;
-        context.output.next_here(&["tidings bench e2e --groups 2", "tidings bench disk"]);
+        context.output.next_here(&["tidings bench e2e --services 2", "tidings bench disk"]);
         Ok(())
     })
 }

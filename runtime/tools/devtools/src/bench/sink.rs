@@ -31,13 +31,13 @@ const HANDLER_TIME_MAX: Duration = Duration::from_secs(600);
 /// The behaviour of all handlers. A plan has no arguments, and a process runs one benchmark.
 static HANDLERS: OnceLock<Handlers> = OnceLock::new();
 
-/// The groups of a benchmark, and the behaviour of their handlers.
+/// The services of a benchmark, and the behaviour of their handlers.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Handlers {
-    /// Number of groups; each handles every event
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=GROUPS_MAX))]
+    /// Number of services; each handles every event
+    #[arg(long = "services", default_value_t = 1, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=GROUPS_MAX))]
     pub(super) groups: usize,
-    /// Workers of each group in each process
+    /// Workers of each service in each process
     #[arg(long, default_value_t = WORKERS_DEFAULT as u64, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
     pub(super) workers: u64,
     /// How long a handler sleeps, as if it called another system
@@ -88,7 +88,7 @@ impl Handlers {
     /// The flags that give another process the same handlers.
     pub(super) fn flags(&self) -> [String; 4] {
         [
-            format!("--groups={}", self.groups),
+            format!("--services={}", self.groups),
             format!("--workers={}", self.workers),
             format!("--handler-time={}", show_duration(self.handler_time)),
             format!("--fail-after={}", show_duration(self.failure_time())),

@@ -140,7 +140,7 @@ impl DemoReport {
             "not all {} were handled here in time: {self}",
             count_noun(self.signed_up, "sign-up")
         );
-        let help = "`tidings group ls` and `tidings dead ls` show where they are".to_owned();
+        let help = "`tidings service ls` and `tidings dead ls` show where they are".to_owned();
         Err(CliError::Node { exit: 1, code: "T0610", what, help })
     }
 }

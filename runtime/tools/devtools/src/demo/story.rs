@@ -51,7 +51,7 @@ pub(super) async fn run(context: &Context, story: Story) -> Result<(), CliError>
             output.text(
                 "notifications can write its outbox again; pending events are retried soon",
             )?;
-            output.next(&["tidings status", "tidings group retry notifications --all"]);
+            output.next(&["tidings status", "tidings service retry notifications --all"]);
         }
     }
     Ok(())

@@ -52,8 +52,8 @@ pub(super) enum Run {
     Cluster(ClusterRun),
     /// Test your own program, which runs as each node
     ///
-    /// The run fails if no handler ran for a type or in a group, or if a group has dead letters. A section
-    /// `[group.NAME]` of the publish file can allow `dead_letters = 10` and `idle = true`.
+    /// The run fails if no handler ran for a type or in a service, or if a service has dead letters. A section
+    /// `[service.NAME]` of the publish file can allow `dead_letters = 10` and `idle = true`.
     ///
     /// The usual fault is kill:15s.
     Program(ProgramRun),

@@ -12,7 +12,7 @@
 //! key = "{uuid}"
 //! data = '{"user_id":"{uuid}","email":"user-{n}@example.org"}'
 //!
-//! [group.welcome]   # optional
+//! [service.welcome]   # optional
 //! dead_letters = 10 # at most so many; by default none
 //! idle = true       # none of its handlers has to run
 //! ```
@@ -40,7 +40,7 @@ pub(super) struct PublishFile {
     pub(super) load: Option<String>,
     #[serde(default)]
     pub(super) publish: Vec<Stream>,
-    #[serde(default)]
+    #[serde(default, rename = "service")]
     pub(super) group: BTreeMap<String, Allowance>,
 }
 
@@ -74,7 +74,7 @@ mod tests {
         fs::write(file.path(), "load = './checkouts'").unwrap();
         assert!(read(file.path()).unwrap().publish.is_empty());
         let not_json = text.replace("{}", "{");
-        let misspelled = format!("{text}\n[group.a]\nidel = true");
+        let misspelled = format!("{text}\n[service.a]\nidel = true");
         for bad in ["publish = []", &not_json, &misspelled] {
             fs::write(file.path(), bad).unwrap();
             assert!(read(file.path()).is_err(), "{bad}");

@@ -173,12 +173,12 @@ impl VerifyReport {
         }
         let delivered = format!(
             "to {}, of which redelivered {} (at least once)",
-            count_noun(self.groups, "group"),
+            count_noun(self.groups, "service"),
             count(redelivered)
         );
         row("delivered", stats.delivered, &delivered);
         if self.has_program {
-            row("ignored", stats.ignored, "the group has no handler for their type");
+            row("ignored", stats.ignored, "the service has no handler for their type");
             row("failed attempts", stats.failed_attempts, "errors, panics and timeouts");
             let remark = "each must be allowed by the publish file, unless only kills caused it";
             row("dead letters", stats.dead_letters, remark);
@@ -404,7 +404,7 @@ mod tests {
 acknowledged         29,987
 unknown                  13   no definite response: 9 were stored, 4 were not (both allowed)
 refused                   0   certainly not stored
-delivered            60,122   to 2 groups, of which redelivered 118 (at least once)
+delivered            60,122   to 2 services, of which redelivered 118 (at least once)
 failed attempts         100   on purpose: errors and panics
 dead letters              0   on purpose
 missing                   0   acknowledged but never settled

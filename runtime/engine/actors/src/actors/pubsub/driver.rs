@@ -233,14 +233,14 @@ impl Driver {
             Note::RemovedFromGroup(group) => {
                 groups.count_removal(group);
                 process.read_models().fall_behind(process.now());
-                warn!(group = groups.name_of(group), "removed from the group; rejoining");
+                warn!(group = groups.name_of(group), "removed from the service; rejoining");
             }
             Note::Rejoined(group) => process.registry().set_exclusion(group, None),
             Note::RejoinForbidden(group, forbidden) => {
                 let exclusion = (ServiceState::Starting, forbidden.to_string());
                 process.registry().set_exclusion(group, Some(exclusion));
                 if process.condition().note_error(forbidden.to_string()) {
-                    warn!(%forbidden, "cannot join the group again; retrying");
+                    warn!(%forbidden, "cannot join the service again; retrying");
                 }
             }
             Note::OutcomesDropped => {
@@ -249,7 +249,7 @@ impl Driver {
                 );
             }
             Note::GroupDeleted(group) => {
-                let reason = "its group was deleted; restart the service to create it again";
+                let reason = "the service was deleted; restart it to create it again";
                 let exclusion = (ServiceState::Stopped, reason.to_owned());
                 process.registry().set_exclusion(group, Some(exclusion));
                 warn!(group = groups.name_of(group), "{reason}");

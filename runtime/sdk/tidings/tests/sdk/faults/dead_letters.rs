@@ -65,7 +65,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
         let at = Offset::new(at).into();
         match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes]).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
-                assert_eq!(what, format!("dead letter {topic}@{at} of group strict"));
+                assert_eq!(what, format!("dead letter {topic}@{at} of service strict"));
             }
             Err(EditError::Bad(BadEvent::TooLarge { .. })) => assert_eq!(bytes, EVENT_BYTES_MAX),
             other => panic!("{other:?}"),

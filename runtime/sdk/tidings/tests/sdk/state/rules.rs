@@ -209,7 +209,7 @@ async fn timer_that_could_never_fire_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-#[should_panic(expected = "there is no group acounts; the groups are [\"accounts\"]")]
+#[should_panic(expected = "there is no service acounts; the services are [\"accounts\"]")]
 async fn test_that_waits_for_an_unknown_group_fails_soon() {
     accounts().start().await.wait_until_settled("acounts").await;
 }

@@ -87,7 +87,7 @@ pub(super) async fn run(
         if request.cursor.as_ref() == Some(&cursor) && !has_waited {
             has_waited = true;
             let hint = format!(
-                "waiting until earlier redriven events are settled; `tidings group show {group}` says why \
+                "waiting until earlier redriven events are settled; `tidings service show {group}` says why \
                  they wait. After Ctrl-C, the rest stay dead letters"
             );
             bar.suspend(|| output.hint(&hint));

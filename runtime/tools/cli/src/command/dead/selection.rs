@@ -36,12 +36,12 @@ impl DeadLetterFilterArgs {
     }
 }
 
-/// Selects dead letters of one group.
+/// Selects dead letters of one service.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DeadLetterArgs {
     /// The events, each as TOPIC@OFFSET
     events: Vec<EventRef>,
-    /// All dead letters of the group
+    /// All dead letters of the service
     #[arg(long)]
     all: bool,
     #[command(flatten)]

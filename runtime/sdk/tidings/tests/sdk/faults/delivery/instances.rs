@@ -226,9 +226,9 @@ async fn an_instance_whose_group_was_deleted_ends() {
     sleep(5.secs()).await;
     platform.node().handle().run(remove).await.expect("the group has no members");
     instance.reconnect();
-    until(|| instance.not_ready().is_some_and(|why| why.contains("its group was deleted"))).await;
+    until(|| instance.not_ready().is_some_and(|why| why.contains("the service was deleted"))).await;
     let error = tokio::time::timeout(1.secs(), instance.failed()).await.unwrap();
-    assert!(error.to_string().starts_with("the group jobs was deleted"), "{error}");
+    assert!(error.to_string().starts_with("the service jobs was deleted"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

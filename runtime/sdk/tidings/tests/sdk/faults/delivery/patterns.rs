@@ -178,21 +178,21 @@ async fn remedy_after_canary<P: Version, E: Event + From<Task>>() -> String {
 async fn a_known_type_in_the_topic_of_a_withdrawn_canary_waits() {
     version!(Canary, |plan| plan.on(Jobs::one::<Job>).on_in("audits", Jobs::one::<Job>));
     let command = remedy_after_canary::<Canary, Misplaced>().await;
-    assert_eq!(command, "tidings group unsubscribe jobs --topic audits --dry-run");
+    assert_eq!(command, "tidings service unsubscribe jobs --topic audits --dry-run");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pattern_of_a_withdrawn_canary_waits() {
     version!(Canary, |plan| plan.on(Jobs::one::<Job>).on_any("jobs.*", Jobs::any));
     let command = remedy_after_canary::<Canary, Eu>().await;
-    assert_eq!(command, "tidings group unsubscribe jobs --topic 'jobs.*' --dry-run");
+    assert_eq!(command, "tidings service unsubscribe jobs --topic 'jobs.*' --dry-run");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_catch_all_of_a_withdrawn_canary_waits() {
     version!(Canary, |plan| plan.on(Jobs::one::<Job>).on_any("jobs", Jobs::any));
     let command = remedy_after_canary::<Canary, NewType>().await;
-    assert_eq!(command, "tidings group forget jobs --type '*' --topic jobs --dry-run");
+    assert_eq!(command, "tidings service forget jobs --type '*' --topic jobs --dry-run");
 }
 
 #[tokio::test(start_paused = true)]
