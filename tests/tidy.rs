@@ -391,6 +391,91 @@ fn book_is_complete() {
     tell("book: all pages are listed", &wrong);
 }
 
+/// Each example of the concepts and recipes serves the readers of all languages, and is tested. The libraries for
+/// Python and TypeScript find their blocks themselves, but a page with Rust must be included as a doc test.
+#[test]
+fn examples_are_in_all_languages() {
+    let doc_tests = read("runtime/sdk/tidings/src/lib.rs");
+    let mut wrong = Vec::new();
+    let pages = ["docs/concepts", "docs/recipes"].map(|folder| files_at(root().join(folder)));
+    for page in pages.concat().iter().map(|page| from_root(page)) {
+        let text = read(&page);
+        let faults = faults_of_examples(&text).into_iter();
+        wrong.extend(faults.map(|(line, advice)| format!("{page}:{line}: {advice}")));
+        if text.contains("```rust") && !doc_tests.contains(&format!("/{page}\")]")) {
+            wrong.push(format!("runtime/sdk/tidings/src/lib.rs does not include {page}"));
+        }
+    }
+    tell("book: all examples are in all languages", &wrong);
+}
+
+/// The check must find a missing language and an untested block, and must accept a declared exception.
+#[test]
+fn incomplete_examples_are_found() {
+    let [rust, python, typescript] =
+        ["rust,no_run", "python", "typescript"].map(|it| format!("```{it}\ncode\n```\n\n"));
+    for (page, lines) in [
+        (format!("Text\n\n{rust}{python}{typescript}```sh\nls\n```\n"), vec![]),
+        (format!("**Only in Python and TypeScript:** text\n\n{python}{typescript}"), vec![]),
+        (format!("Text\n\n{rust}{python}"), vec![3]),
+        (format!("Text\n\n{rust}Text\n\n{python}{typescript}"), vec![3, 9]),
+        (format!("**Only in Rust:** text\n\n{python}"), vec![3]),
+        (format!("**Only in Rust:** text\n\nText\n\n{rust}"), vec![5]),
+        (format!("Text\n\n```rust,ignore\n```\n{python}{typescript}"), vec![3]),
+        ("Text\n\n```ts\ncode\n```\n".to_owned(), vec![3]),
+    ] {
+        let found: Vec<_> = faults_of_examples(&page).into_iter().map(|(line, _)| line).collect();
+        assert_eq!(found, lines, "{page}");
+    }
+}
+
+/// The line and the advice for each example of a page that lacks a language, or that no test would run.
+fn faults_of_examples(page: &str) -> Vec<(usize, String)> {
+    /// Blocks of code with no text between them.
+    struct Example<'a> {
+        line: usize,
+        paragraph_before: &'a str,
+        languages: Vec<&'a str>,
+    }
+
+    let mut faults = Vec::new();
+    let mut examples: Vec<Example<'_>> = Vec::new();
+    let mut line = 1;
+    let mut parts = page.split("```");
+    while let (Some(text), Some(block)) = (parts.next(), parts.next()) {
+        line += text.matches('\n').count();
+        if examples.is_empty() || !text.trim().is_empty() {
+            let paragraph_before = text.trim().rsplit("\n\n").next().unwrap_or_default();
+            examples.push(Example { line, paragraph_before, languages: Vec::new() });
+        }
+        let fence = block.lines().next().unwrap_or_default();
+        let language = match fence.split(',').next().unwrap_or_default() {
+            "rust" => Some("Rust"),
+            "python" => Some("Python"),
+            "typescript" => Some("TypeScript"),
+            "rs" | "py" | "ts" | "js" | "javascript" => {
+                faults.push((line, format!("write rust, python or typescript instead of {fence}")));
+                None
+            }
+            _ => None,
+        };
+        if language.is_some() && (fence.contains("ignore") || text.ends_with(' ')) {
+            faults.push((line, "no test runs a block that is ignored or indented".to_owned()));
+        }
+        examples.last_mut().expect("the first block starts one").languages.extend(language);
+        line += block.matches('\n').count();
+    }
+    for Example { line, paragraph_before, languages } in examples {
+        let exception = format!("**Only in {}:**", languages.join(" and "));
+        let is_complete = languages.is_empty() || languages == ["Rust", "Python", "TypeScript"];
+        if !is_complete && !paragraph_before.contains(&exception) {
+            let advice = "show rust, python and typescript in this order, or write before it";
+            faults.push((line, format!("{advice}: {exception}")));
+        }
+    }
+    faults
+}
+
 /// The packages of all languages are released together.
 #[test]
 fn libraries_have_the_version_of_the_crates() {

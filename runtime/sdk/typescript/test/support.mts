@@ -1,5 +1,6 @@
 // The event types and helpers that the tests share.
 
+import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -41,16 +42,34 @@ export async function until(isDone: () => unknown, pauseMs = 5): Promise<void> {
   }
 }
 
-/** Compiles the code of a page into a folder. The first line of each block names its file. */
-export async function compilePage(t: TestContext, name: string): Promise<string> {
+/**
+ * Joins the blocks of a page into files. A first line such as `// events.mts` starts a file.
+ * Each line keeps its number, so errors point into the page.
+ */
+export function filesOfPage(page: string): Map<string, string> {
+  const text = readFileSync(`${root}/docs/${page}`, "utf8");
+  const files = new Map<string, string>();
+  let name = page.replace("/", "-").replace(/md$/, "mts");
+  for (const block of text.matchAll(/^```(?:ts|typescript)\n((?:\/\/ (\S+\.mts)\n)?.*?)^```/gms)) {
+    name = block[2] ?? name;
+    const code = files.get(name) ?? "";
+    const gap = text.slice(0, block.index).split("\n").length + 1 - code.split("\n").length;
+    files.set(name, code + "\n".repeat(gap) + block[1]);
+  }
+  return files;
+}
+
+/** Compiles the code of a page into a folder. */
+export function compilePage(t: TestContext, page: string): Promise<string> {
+  return compile(t, filesOfPage(page));
+}
+
+/** Compiles files, given by their names, into a folder. */
+export async function compile(t: TestContext, files: Map<string, string>): Promise<string> {
   const cwd = mkdtempSync(`${tmpdir()}/tidings-`);
   t.after(() => rmSync(cwd, { recursive: true }));
   symlinkSync(`${root}/node_modules`, `${cwd}/node_modules`);
-  for (const [, code] of readFileSync(`${root}/docs/${name}`, "utf8").matchAll(
-    /```ts\n(.*?)```/gs,
-  )) {
-    writeFileSync(`${cwd}/${/^\/\/ (\S+)/.exec(code!)![1]}`, code!);
-  }
+  for (const [name, code] of files) writeFileSync(`${cwd}/${name}`, code);
   const compilerOptions = {
     strict: true,
     module: "nodenext",
@@ -59,6 +78,6 @@ export async function compilePage(t: TestContext, name: string): Promise<string>
     rewriteRelativeImportExtensions: true,
   };
   writeFileSync(`${cwd}/tsconfig.json`, JSON.stringify({ compilerOptions }));
-  await execute("tsc", { cwd });
+  await execute("tsc", { cwd }).catch((error) => assert.fail(error.stdout || error));
   return cwd;
 }
