@@ -47,7 +47,9 @@ async def succeeds(*command: str) -> None:
 
 
 async def test_the_examples_have_correct_types(runnable: list[str]) -> None:
-    await succeeds("mypy", "--strict", f"--cache-dir={DOCS.parent}/target/mypy-book", ".")
+    # The check of the library has filled this cache with the same dependencies.
+    cache = Path(__file__).parents[1] / ".mypy_cache"
+    await succeeds("mypy", "--strict", f"--cache-dir={cache}", ".")
 
 
 async def test_the_examples_run_and_their_tests_pass(runnable: list[str]) -> None:

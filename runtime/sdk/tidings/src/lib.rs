@@ -255,6 +255,31 @@ struct Queries;
 #[doc = include_str!("../../../../docs/recipes/connections.md")]
 struct Connections;
 
+/// Makes the tests cover the chapter that introduces the ideas.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/overview.md")]
+struct Overview;
+
+/// Makes the tests cover the chapter on delivery.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/delivery.md")]
+struct Delivery;
+
+/// Makes the tests cover the chapter on keyed state.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/state.md")]
+struct KeyedState;
+
+/// Makes the tests cover the chapter on supervision.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/supervision.md")]
+struct Supervision;
+
+/// Makes the tests cover the chapter on instances.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/instances.md")]
+struct Instances;
+
 /// Makes the tests run the chapter on events.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/concepts/events.md")]
