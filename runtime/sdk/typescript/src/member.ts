@@ -219,13 +219,13 @@ export class Member implements LeaseHost {
     return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body } as const;
   }
 
-  /** Throws if the cluster has never accepted the plan. A refused secret may still be replaced in its file. */
+  /** Throws if the cluster has never accepted the plan. A secret or a permission may still arrive. */
   #noteFailure(error: unknown): void {
     this.#link = "down";
     this.#followReadModel(false);
     if (!(error instanceof RequestError)) throw error;
     const isRefused = error.code !== undefined && error.retry === "never" && !error.isTransient;
-    if (isRefused && error.status !== 401 && !this.#instance) throw error;
+    if (isRefused && error.status !== 401 && error.status !== 403 && !this.#instance) throw error;
     const kind = error.code ?? String(error.status);
     if (kind !== this.#lastError) {
       this.logger.warn(

@@ -122,6 +122,15 @@ suite("faults", { concurrency: true }, () => {
     }
   });
 
+  test("a service that lacks a permission starts once it is allowed", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.intercept = () => problem(403, "may not consume");
+    const instance = node.start(idle());
+    await Promise.race([until(() => node.requests.length > 1), instance.whenReady()]);
+    node.intercept = () => false;
+    await instance.whenReady();
+  });
+
   test("a slow handler gives the rest of its run back, and a 410 cancels it", async (t) => {
     const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
     node.grant(add("a", 1), add("b", 1));
