@@ -192,6 +192,7 @@ test("an emit that is too large fails its attempt", async () => {
     ),
   );
   await node.publishAll(Own, adds("a", 20_000_000, 3_000_000, 1_100_000, 1));
+  await node.settle();
   assert.deepEqual(await node.published(Noted), ["x"]);
   assert.match((await node.deadLetters("large"))[0]!.message, /bytes|MiB/);
 });
@@ -282,6 +283,15 @@ test("a refused schema does not leave its previous version in force", async () =
   const client = new Client({ server: node.url, token: "", logger: recordingLogger() });
   await client.publish(event({ ...names, data: z.int() }), 1);
   await client.publish(event({ ...names, data: z.string(), jsonSchema: { type: 7 } }), "a");
+});
+
+test("published does not wait for a running handler", async () => {
+  const Held = event({ topic: "held", type: "held.v1", key: null, data: z.string() });
+  const { promise, resolve } = Promise.withResolvers<void>();
+  const holder = await node.start(service("holder").on(Held, () => promise));
+  await node.publish(Held, "a");
+  assert.deepEqual(await node.published(Held).finally(resolve), ["a"]);
+  await holder.stop();
 });
 
 test("a missing binary and a refused plan say what is wrong", async () => {

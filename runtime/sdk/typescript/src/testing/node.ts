@@ -49,20 +49,21 @@ export interface DeadLetter {
   event: StoredEvent;
 }
 
-/** A node and a client of it. The methods that read first wait until all due events are settled. */
+/** A node and a client of it. Reads of states and dead letters first wait until all due events are settled. */
 export class TestNode extends Client implements AsyncDisposable {
   /** The address of the HTTP API and the dashboard. */
   readonly url: string;
   readonly #server: TestServer;
   readonly #options: ClientOptions;
   readonly #isRepeating: boolean;
+  readonly #hasOutbox: boolean;
   readonly #instances: Instance[] = [];
   /** The running calls of `ask`, with the ids of their requests. */
   readonly #asks = new Set<{ id: string }>();
 
   constructor(
     server: TestServer,
-    { logger = defaultLogger("warn"), repeatEveryEvent = false }: TestNodeOptions,
+    { logger = defaultLogger("warn"), repeatEveryEvent = false, outbox }: TestNodeOptions,
   ) {
     // The variables of a real cluster must not reach a test.
     const options = { server: server.url, token: "", caFile: "", timeout: 30_000, logger };
@@ -71,6 +72,7 @@ export class TestNode extends Client implements AsyncDisposable {
     this.#server = server;
     this.#options = options;
     this.#isRepeating = repeatEveryEvent;
+    this.#hasOutbox = outbox !== undefined;
   }
 
   /** Starts services as a further instance, such as a new version, and waits until they are ready. */
@@ -123,9 +125,12 @@ export class TestNode extends Client implements AsyncDisposable {
     await this.advance(0);
   }
 
-  /** The data of all published and emitted events of a type, in order. */
+  /**
+   * The data of all stored events of a type in order, including emitted events. Call {@link settle} first to wait for
+   * the handlers. Only a node with an outbox first waits until it has relayed all rows and settled their events.
+   */
   async published<E extends EventType>({ topic, type, data }: E): Promise<DataOf<E>[]> {
-    await this.settle();
+    if (this.#hasOutbox) await this.settle();
     const found: DataOf<E>[] = [];
     for (let from = ""; ;) {
       const path = route`/v1/topics/${topic}/events?limit=1000` + from;
