@@ -405,6 +405,10 @@ fn examples_are_in_all_languages() {
         if text.contains("```rust") && !doc_tests.contains(&format!("/{page}\")]")) {
             wrong.push(format!("runtime/sdk/tidings/src/lib.rs does not include {page}"));
         }
+        let mut prose = text.split("```").step_by(2);
+        if text.contains("```rust") && prose.any(|part| part.contains("\n\n    ")) {
+            wrong.push(format!("{page} has an indented block, which rustdoc would run; fence it"));
+        }
     }
     tell("book: all examples are in all languages", &wrong);
 }

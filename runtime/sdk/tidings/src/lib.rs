@@ -305,6 +305,36 @@ struct Process;
 #[doc = include_str!("../../../../docs/recipes/inbox.md")]
 struct Inbox;
 
+/// Makes the tests cover the recipe for the outbox.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/outbox.md")]
+struct OutboxRecipe;
+
+/// Makes the tests cover the recipe for dead letters.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/dead-letters.md")]
+struct DeadLetters;
+
+/// Makes the tests cover the recipe for thousands of events.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/fan-out.md")]
+struct FanOut;
+
+/// Makes the tests cover the recipe for patterns.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/patterns.md")]
+struct Patterns;
+
+/// Makes the tests cover the recipe for schedules.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/schedules.md")]
+struct Schedules;
+
+/// Makes the tests cover the recipe for tracing.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/tracing.md")]
+struct Tracing;
+
 pub use axum;
 pub use error::{Error, Result};
 pub use event::Event;
