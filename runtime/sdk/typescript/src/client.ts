@@ -16,7 +16,6 @@ import { type Json, stringify } from "./json.js";
 import { type Key, keyText, prefixText } from "./key.js";
 import type { MapType } from "./map.js";
 import { Permits } from "./permits.js";
-import type { PgClient } from "./postgres.js";
 import * as outbox from "./postgres/outbox.js";
 import {
   type KeyPage,
@@ -65,8 +64,8 @@ export interface CallOptions {
 export interface PublishOptions extends EventFields, CallOptions {}
 
 export interface WithinOptions extends EventFields {
-  /** A client of `pg` on which you have run `begin`. */
-  within: PgClient;
+  /** An open transaction of `pg`, postgres.js, Drizzle, Kysely or Prisma, or a `Queryable` for another driver. */
+  within: object;
 }
 
 /** A stored event. */

@@ -69,7 +69,7 @@ export type {
   TaskOptions,
 } from "./options.js";
 export { postgres } from "./postgres.js";
-export type { PgClient, Postgres } from "./postgres.js";
+export type { Adapter, Loan, Postgres, Queryable } from "./postgres.js";
 export type { Input, Output, Schema } from "./schema.js";
 export { service } from "./service.js";
 export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";

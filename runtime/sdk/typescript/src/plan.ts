@@ -76,7 +76,7 @@ export class Plan {
     readonly state: StateCodec | undefined,
     readonly database: Postgres | undefined,
   ) {
-    if (database && !database.pool) throw this.#error("write database: postgres(pool)");
+    if (database && !database.adapter) throw this.#error("write database: postgres(pool)");
     if (database && state) throw this.#error("a database and keyed state cannot commit together");
     if (database && options.broadcast)
       throw this.#error("it cannot broadcast, because each event changes its database once");

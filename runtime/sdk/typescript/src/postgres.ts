@@ -1,35 +1,18 @@
-// The database of a service. The types describe the package `pg`, which the library never imports.
+// The database of a service. The library imports no driver and no ORM, and recognizes them by their shapes.
 
 import { PlanError } from "./errors.js";
+import type { Adapter } from "./postgres/adapter.js";
+import * as drizzle from "./postgres/adapters/drizzle.js";
+import * as kysely from "./postgres/adapters/kysely.js";
+import * as pg from "./postgres/adapters/pg.js";
+import * as postgresJs from "./postgres/adapters/postgres-js.js";
+import * as prisma from "./postgres/adapters/prisma.js";
 
-interface Emitter {
-  on(event: string, listener: (...args: any[]) => void): unknown;
-  off(event: string, listener: (...args: any[]) => void): unknown;
-}
-
-/** A client of `pg`. */
-export interface PgClient {
-  query(text: string, values?: string[]): Promise<{ rows: unknown[] }>;
-}
-
-/** A client from a pool of `pg`. */
-export interface PgPoolClient extends PgClient {
-  release(destroy?: boolean): void;
-  /** Older versions lack it. */
-  getTransactionStatus?(): string | null;
-}
-
-/** A pool of `pg`. */
-export interface PgPool<Db> extends Emitter {
-  readonly idleCount: number;
-  connect(): Promise<Db>;
-  /** TypeScript infers the client only if the overloads correspond. */
-  connect(callback: never): void;
-}
+export type { Adapter, Loan, Queryable } from "./postgres/adapter.js";
 
 /** The option `database` of a service. {@link postgres} creates it. */
-export interface Postgres<Db = PgPoolClient> {
-  readonly pool: PgPool<Db>;
+export interface Postgres<Db = unknown> {
+  readonly adapter: Adapter<Db>;
 }
 
 /**
@@ -42,26 +25,49 @@ export interface Postgres<Db = PgPoolClient> {
  * });
  * ```
  *
+ * It takes a `Pool` of `pg`, the `sql` of postgres.js, a database of Drizzle on one of these, a `PrismaClient`, or
+ * an {@link Adapter} for another driver. `cx.db` has the type of their transactions.
+ *
  * The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait, and use no attempts.
  * Your program ends the pool.
  *
- * @throws {PlanError} if the argument is no `Pool` of `pg`.
+ * @throws {PlanError} for any other argument, such as a single connection or a transaction.
  */
-export function postgres<Db extends PgPoolClient>(pool: PgPool<Db>): Postgres<Db> {
-  if (typeof pool?.idleCount !== "number") throw new PlanError("postgres() takes a Pool of pg");
-  tolerateErrors(pool);
-  pool.off("acquire", tolerateErrors);
-  pool.on("acquire", tolerateErrors);
-  return { pool };
-}
-
+export function postgres<Db>(
+  source:
+    | pg.PgPool<Db>
+    | postgresJs.PostgresJs<Db>
+    | drizzle.Drizzle<Db>
+    | prisma.Prisma<Db>
+    | Adapter<Db>,
+): Postgres<Db>;
 /**
- * Without a listener, a broken connection ends the process. The listener has nothing to do: the pool replaces an
- * idle client, and the next statement of any other client fails.
+ * Gives each handler a transaction of Kysely in `cx.db`, which commits once for each event.
+ *
+ * `pool` is the `Pool` of `pg` in its dialect, or `null` with another driver. Kysely hides the pool and does not
+ * listen to its errors, so a broken connection would end the process.
  */
-function tolerateErrors(emitter: Emitter): void {
-  emitter.off("error", ignore);
-  emitter.on("error", ignore);
+export function postgres<Db>(
+  db: kysely.Kysely<Db>,
+  options: { pool: pg.Emitter | null },
+): Postgres<Db>;
+export function postgres(source: any, options?: { pool: pg.Emitter | null }): Postgres {
+  if (kysely.isHandle(source) && !source.isTransaction) {
+    if (options?.pool === undefined)
+      throw new PlanError("with Kysely, write postgres(db, { pool }) with the pool of its dialect");
+    if (options.pool) pg.tolerateBrokenConnections(options.pool);
+    return { adapter: kysely.adapter(source) };
+  }
+  if (prisma.isClient(source)) return { adapter: prisma.adapter(source) };
+  if (typeof source?.transact === "function") return { adapter: source };
+  const client = drizzle.clientOf(source);
+  return { adapter: client ? drizzle.adapter(source, adapterOf(client)) : adapterOf(source) };
 }
 
-function ignore(): void {}
+function adapterOf(pool: unknown): Adapter<unknown> {
+  if (pg.isPool(pool)) return pg.adapter(pool);
+  if (postgresJs.isPool(pool)) return postgresJs.adapter(pool);
+  throw new PlanError(
+    "postgres() takes a Pool of pg, the sql of postgres.js, Drizzle on one of these, Kysely, a PrismaClient or an Adapter, and no single connection or transaction",
+  );
+}

@@ -6,7 +6,7 @@ import { PlanError } from "./errors.js";
 import type { EventType, ReplyValue, RequestType } from "./event.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
 import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
-import type { PgPoolClient, Postgres } from "./postgres.js";
+import type { Postgres } from "./postgres.js";
 import type { TickData, TimerData } from "./protocol.js";
 import type { Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
@@ -270,7 +270,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
  * });
  * ```
  */
-export function service<S extends Schema = never, Db extends PgPoolClient = never>(
+export function service<S extends Schema = never, Db = never>(
   group: string,
   options:
     | (ServiceOptions & StateOptions<S> & Without<"broadcast" | "batch" | "database">)

@@ -212,7 +212,7 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
     commit: [ignoring("/* a tag */ COMMIT", outside), /has ended/],
     rollback: [ignoring("rollback", outside), /has ended/],
     savepoint: [ignoring("savepoint a", outside, "select 1 / 0", "rollback to a")],
-    hiddenCommit: [(cx) => cx.db.query("select 1; commit"), /must not commit/],
+    hiddenCommit: [(cx) => cx.db.query("select 1; end"), /must not commit/],
     hiddenRollback: [ignoring("select 1; rollback", outside), /has ended/],
     deferred: [ignoring("insert into uniques values (1), (1)"), /uniques_n_key/],
     conflict: [(cx) => ++nConflicts < 3 && cx.db.query(conflict)],
@@ -288,11 +288,13 @@ test("a statement behind a migration ends soon after its handler, whatever the s
 slowTest(
   "a slow statement is the fault of its handler, and a wait for the pool is not",
   async (t) => {
-    const slow = ledger({ timeout: 200 }).on(Job.withoutReply(), (_, cx) => {
+    const pool = new pg.Pool({ connectionString: serviceUrl, max: 1, allowExitOnIdle: true });
+    const options = { database: postgres(pool), retry: { attempts: 1 }, timeout: 200 };
+    const slow = service("ledger", options).on(Job.withoutReply(), (_, cx) => {
       cx.db.query("select pg_sleep(60)").catch(() => {});
     });
     const node = await start(t, [slow]);
-    const only = await slow.plan.database!.pool.connect();
+    const only = await pool.connect();
     await node.publish(Job, "");
     await until(async () => (await operate(node, "/v1/groups/ledger")).unavailable, 200);
     only.release();

@@ -11,7 +11,7 @@ import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
 import { type Row, toRows } from "./outbox.js";
 import { checkReplies, fromColumn, toColumn } from "./replies.js";
 import * as sqlstate from "./sqlstate.js";
-import { type InboxRow, Transaction } from "./transaction.js";
+import { type InboxRow, Lost, Transaction } from "./transaction.js";
 
 const CONFLICTS_MAX = 5;
 /** After a restart of the server, each idle connection of the pool may fail once. */
@@ -22,9 +22,6 @@ const PATIENCE_MS_MIN = 1_000;
 const SERVER_MARGIN_MS = 1_000;
 
 type Outcomes = Map<LeasedEvent, Outcome>;
-
-/** The connection has broken. */
-class Lost extends Unavailable {}
 
 export class InboxCall implements Work {
   readonly startedAt = monotonicMs();
@@ -62,8 +59,8 @@ export class InboxCall implements Work {
         if (this.#isAbandoned) break;
         if (error instanceof Lost && !this.#hasStarted && ++nStale < STALE_CONNECTIONS_MAX)
           continue;
-        if (sqlstate.has(error, sqlstate.CONFLICT) && ++nConflicts < CONFLICTS_MAX) continue;
-        this.#fail(sqlstate.has(error, sqlstate.OUTAGE) ? new Unavailable(describe(error)) : error);
+        if (this.#has(error, sqlstate.CONFLICT) && ++nConflicts < CONFLICTS_MAX) continue;
+        this.#fail(this.#has(error, sqlstate.OUTAGE) ? new Unavailable(describe(error)) : error);
       }
     }
     return this.#result();
@@ -75,7 +72,7 @@ export class InboxCall implements Work {
   }
 
   timeOut(): Outcome[] {
-    const silence = this.#transaction
+    const silence = this.#transaction?.isConnected
       ? "PostgreSQL does not answer, or another transaction holds a lock"
       : "the pool has given no connection in time; PostgreSQL is down, or the pool too small";
     this.#abandon();
@@ -126,26 +123,22 @@ export class InboxCall implements Work {
     });
   }
 
+  #has(error: unknown, ...kinds: RegExp[]): boolean {
+    return sqlstate.has(this.database.adapter, error, ...kinds);
+  }
+
   async #useConnection(): Promise<Outcomes> {
-    const client = await this.database.pool.connect().catch((cause: unknown) => {
-      throw new Unavailable("cannot connect to PostgreSQL", { cause });
-    });
-    const transaction = (this.#transaction = new Transaction(client));
-    const [result] = await Promise.allSettled([this.#transact(transaction)]);
-    const cause = result.status === "rejected" ? result.reason : undefined;
-    // After a failover, a connection may lead to a server that only reads.
-    const isAlive = await transaction.release(cause instanceof Unavailable);
-    this.#transaction = undefined;
-    // Even `Fatal` and `Skip` may be the handler's answer to a lost connection.
-    if (!isAlive) throw new Lost("the connection to PostgreSQL was lost", { cause });
-    if (result.status === "rejected") throw cause;
-    return result.value;
+    const transaction = (this.#transaction = new Transaction(this.database.adapter));
+    try {
+      const timeoutMs = this.handler.timeoutMs + SERVER_MARGIN_MS;
+      return await transaction.run(timeoutMs, () => this.#transact(transaction));
+    } finally {
+      this.#transaction = undefined;
+    }
   }
 
   /** If an event fails, nothing commits, and the other events of its batch stay open. */
   async #transact(transaction: Transaction): Promise<Outcomes> {
-    if (this.#isAbandoned) return new Map();
-    await transaction.begin(this.handler.timeoutMs + SERVER_MARGIN_MS);
     await this.#claim(transaction);
     const events = this.#openEvents();
     if (events.length === 0 || this.#isAbandoned) return new Map();
@@ -158,7 +151,7 @@ export class InboxCall implements Work {
     await transaction.emit(emitted);
     await transaction.reply(replies);
     if (emitted.length > 0) await this.host.registry.waitBriefly();
-    await transaction.commit();
+    transaction.commitOnReturn();
     return outcomes;
   }
 
@@ -186,13 +179,13 @@ export class InboxCall implements Work {
     }
   }
 
-  async #callHandler(events: LeasedEvent[], { loan }: Transaction): Promise<Outcomes> {
+  async #callHandler(events: LeasedEvent[], { db }: Transaction): Promise<Outcomes> {
     let interruption: unknown;
     const takesError = (error: unknown) => {
-      if (sqlstate.has(error, sqlstate.CONFLICT, sqlstate.OUTAGE)) interruption = error;
+      if (this.#has(error, sqlstate.CONFLICT, sqlstate.OUTAGE)) interruption = error;
       return interruption !== undefined;
     };
-    const call = new Call(this.host, this.handler, events, { db: loan.db, takesError });
+    const call = new Call(this.host, this.handler, events, { db, takesError });
     this.#beginTurn(call);
     const outcomes = await call.start(undefined);
     // A handler that blocks the event loop returns before its timeout is noticed.

@@ -1,28 +1,27 @@
-// Lends a client to a handler, which can use it only inside its transaction.
+// Lets a handler use its transaction only while that is open, and keeps it from ending the transaction.
 
 import { TransactionError } from "../errors.js";
-import type { PgPoolClient } from "../postgres.js";
+import type { Loan } from "./adapter.js";
 
+const QUOTED_OR_COMMENT = /'[^']*'|"[^"]*"|\$([a-z_]\w*|)\$[^]*?\$\1\$|--.*|\/\*[^]*?\*\//gi;
+/** After a semicolon, `end` may also close the body of a function. */
 const TRANSACTION_CONTROL =
-  /^(\s|--.*\n|\/\*[^*]*\*\/)*(begin|start|commit|end|abort|rollback(?!\s+(work\s+|transaction\s+)?to\b))\b/i;
-const ENDED =
+  /^\s*(begin|start|end)\b|(^|;)\s*(commit|abort|rollback(?!\s+(work\s+|transaction\s+)?to\b))\b/i;
+export const ENDED =
   "the transaction in cx.db has ended; a handler must not begin, commit or roll back, and can undo a part of its work with a savepoint";
 
-export class Loan {
-  /** The value of `cx.db`. */
-  readonly db: PgPoolClient;
+export class HandlerLoan implements Loan {
+  readonly #controller = new AbortController();
   #hasEnded = false;
 
-  constructor(private readonly client: PgPoolClient) {
-    const replaced = {
-      query: (...args: unknown[]) => this.#query(args),
-      // Query builders release a client after each statement.
-      release: () => {},
-      end: async () => this.end(),
-    };
-    this.db = new Proxy(client, {
-      get: (_, name) => Reflect.get(Object.hasOwn(replaced, name) ? replaced : client, name),
-    });
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  check(sql: string): void {
+    // After such a statement, each further statement would commit by itself.
+    if (TRANSACTION_CONTROL.test(sql.replace(QUOTED_OR_COMMENT, " "))) this.end();
+    if (this.#hasEnded) throw new TransactionError(ENDED);
   }
 
   end(): void {
@@ -31,25 +30,12 @@ export class Loan {
 
   /** Ends the loan, and throws if the handler has done that already. */
   takeBack(): void {
-    if (!this.#isOpen) throw new TransactionError(ENDED);
+    this.check("");
     this.end();
   }
 
-  get #isOpen(): boolean {
-    return !this.#hasEnded && this.client.getTransactionStatus?.() !== "I";
-  }
-
-  #query(args: unknown[]): unknown {
-    const query = typeof args[0] === "string" ? { text: args[0] } : Object(args[0]);
-    // After such a statement, each further statement would commit by itself.
-    if (TRANSACTION_CONTROL.test(query.text)) this.end();
-    if (this.#isOpen) return Reflect.apply(this.client.query, this.client, args);
-    const error = new TransactionError(ENDED);
-    // The caller of a cursor or a stream expects no promise.
-    if (query.submit) throw error;
-    const callback = query.callback ?? args.at(-1);
-    return typeof callback === "function"
-      ? process.nextTick(callback, error)
-      : Promise.reject(error);
+  abort(): void {
+    this.end();
+    this.#controller.abort();
   }
 }

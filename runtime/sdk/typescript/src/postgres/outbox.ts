@@ -1,9 +1,13 @@
 // Writes events into the outbox. They are checked first, since the relay cannot tell the caller.
 
-import { DataError, TransactionError } from "../errors.js";
+import { DataError, TransactionError, describe } from "../errors.js";
 import { stringify } from "../json.js";
-import type { PgClient } from "../postgres.js";
 import type { NewEvent } from "../protocol.js";
+import type { Queryable } from "./adapter.js";
+import * as drizzle from "./adapters/drizzle.js";
+import * as kysely from "./adapters/kysely.js";
+import * as postgresJs from "./adapters/postgres-js.js";
+import * as prisma from "./adapters/prisma.js";
 import * as sqlstate from "./sqlstate.js";
 
 /** JSON travels as text, because each driver converts a parameter of the type json in its own way. */
@@ -15,9 +19,14 @@ export const INSERT = `
     deliver_at timestamptz)`;
 /** Two statements see the same id only in one transaction, which the caller has not ended in between. */
 const TRANSACTION_ID = "pg_current_xact_id()::text";
-const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning true`;
+const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning 'inserted'::text`;
+const UNKNOWN =
+  "`within` takes a transaction of pg, postgres.js, Drizzle, Kysely or Prisma, or a Queryable for another driver";
 const NO_TRANSACTION =
-  '`within` needs a client of pg on which you have run "begin", and not a pool';
+  "`within` is in no open transaction: it is a pool or a connection outside of one, or its transaction has ended";
+/** How postgres.js, Prisma and Kysely refuse a statement after the end of their transaction. */
+const ENDED_CODE = /^(UNSAFE_TRANSACTION|TRANSACTION_ROLLED_BACK|P2028)$/;
+const ENDED_MESSAGE = /^Transaction is already /;
 
 export const EVENTS_BYTES_MAX = 1024 * 1024;
 const HEADERS_BYTES_MAX = 16 * 1024;
@@ -32,17 +41,37 @@ export interface Row extends Omit<NewEvent, "data" | "headers"> {
 }
 
 /** Writes rows in a transaction of the caller. */
-export async function write(within: PgClient | undefined, rows: Row[]): Promise<void> {
-  if (typeof within?.query !== "function") throw new TransactionError(NO_TRANSACTION);
+export async function write(within: unknown, rows: Row[]): Promise<void> {
+  const transaction = queryableOf(drizzle.clientOf(within) ?? within);
   try {
-    const { id } = (await within.query(`select ${TRANSACTION_ID} as id`)).rows[0] as { id: string };
-    const inserted = await within.query(INSERT_WITHIN, [JSON.stringify(rows), id]);
-    if (inserted.rows.length === 0) throw new TransactionError(NO_TRANSACTION);
+    const [first] = await textRows(transaction, `select ${TRANSACTION_ID}`, []);
+    const inserted = await textRows(transaction, INSERT_WITHIN, [JSON.stringify(rows), first![0]!]);
+    if (inserted.length === 0) throw new TransactionError(NO_TRANSACTION);
   } catch (cause) {
-    if (sqlstate.has(cause, sqlstate.NOT_SET_UP))
-      throw new TransactionError(sqlstate.explain(cause), { cause });
+    if (ENDED_CODE.test(Object(cause).code) || ENDED_MESSAGE.test(describe(cause)))
+      throw new TransactionError("the transaction in `within` has ended", { cause });
+    if (sqlstate.has(prisma, cause, sqlstate.NOT_SET_UP))
+      throw new TransactionError(sqlstate.explain(prisma, cause), { cause });
     throw cause;
   }
+}
+
+function queryableOf(within: unknown): Queryable {
+  if (prisma.isHandle(within)) return prisma.queryable(within);
+  if (kysely.isHandle(within)) return kysely.queryable(within);
+  if (postgresJs.isSql(within)) return postgresJs.queryable(within);
+  if (typeof Object(within).query === "function") return within as Queryable;
+  throw new TransactionError(UNKNOWN);
+}
+
+/** Reads the columns by their positions, because a driver may rename them. */
+export async function textRows(
+  transaction: Queryable,
+  sql: string,
+  values: string[],
+): Promise<(string | null)[][]> {
+  const { rows } = await transaction.query(sql, values);
+  return Array.from(rows, (row) => Object.values(row as Record<string, string | null>));
 }
 
 /** The rows for {@link INSERT}. Throws a `DataError` for events that a node would refuse. */
@@ -50,13 +79,17 @@ export function toRows(events: readonly NewEvent[]): Row[] {
   let nBytes = 0;
   const rows = events.map((event) => {
     const data = event.data === undefined ? undefined : stringify(event.data);
-    nBytes += checkEnvelope(event) + Buffer.byteLength(data ?? "");
-    nBytes += Buffer.byteLength(event.data_base64 ?? "", "base64");
+    nBytes += checkEnvelope(event) + byteLength(data ?? "");
+    nBytes += Math.floor(((event.data_base64 ?? "").replace(/=+$/, "").length * 3) / 4);
     const headers = event.headers && JSON.stringify(Object.fromEntries(event.headers));
     return { ...event, data, headers };
   });
   checkSize("the events", nBytes, EVENTS_BYTES_MAX);
   return rows;
+}
+
+export function byteLength(text: string): number {
+  return new TextEncoder().encode(text).length;
 }
 
 export function checkSize(subject: string, nBytes: number, nBytesMax: number): void {
@@ -82,8 +115,8 @@ function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEven
   const texts = headers.flat();
   if (!texts.every((text) => typeof text === "string" && text.isWellFormed()))
     throw new DataError("each header must be a well-formed string");
-  const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + Buffer.byteLength(texts.join(""));
-  checkSize("the key", Buffer.byteLength(key), KEY_BYTES_MAX);
+  const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + byteLength(texts.join(""));
+  checkSize("the key", byteLength(key), KEY_BYTES_MAX);
   checkSize("the headers", nHeaderBytes, HEADERS_BYTES_MAX);
-  return EVENT_FIXED_BYTES + Buffer.byteLength(id + type + key) + nHeaderBytes;
+  return EVENT_FIXED_BYTES + byteLength(id + type + key) + nHeaderBytes;
 }

@@ -1,10 +1,10 @@
-// A client from the pool, with the statements that come before and after a handler in its transaction.
+// A transaction of an adapter, with the statements that come before and after a handler.
 
-import { TransactionError, Unavailable } from "../errors.js";
-import type { PgPoolClient } from "../postgres.js";
+import { TransactionError, Unavailable, describe } from "../errors.js";
+import type { Adapter, Queryable } from "./adapter.js";
 import { type InboxKey, identity } from "./emitted.js";
-import { Loan } from "./loan.js";
-import { INSERT, type Row } from "./outbox.js";
+import { ENDED, HandlerLoan } from "./loan.js";
+import { INSERT, type Row, textRows } from "./outbox.js";
 import * as sqlstate from "./sqlstate.js";
 
 /**
@@ -12,11 +12,12 @@ import * as sqlstate from "./sqlstate.js";
  * acknowledged commit must survive a crash.
  */
 const configure = (ms: number) => `
-  select set_config('idle_in_transaction_session_timeout', '${ms}', true),
+  select current_setting('transaction_read_only') as read_only,
+    set_config('idle_in_transaction_session_timeout', '${ms}', true) as idle,
     case when current_setting('statement_timeout')::interval not between '1ms' and '${ms}ms'
-      then set_config('statement_timeout', '${ms}', true) end,
+      then set_config('statement_timeout', '${ms}', true) end as statement,
     case when current_setting('synchronous_commit') = 'off'
-      then set_config('synchronous_commit', 'on', true) end`;
+      then set_config('synchronous_commit', 'on', true) end as synchronous`;
 /**
  * A commit evaluates this cursor and fails, so nobody can commit the inbox row without the emitted events.
  * Closing the cursor succeeds only in the same transaction, and only if that has not failed.
@@ -25,6 +26,11 @@ const GUARD = `
   declare tidings_guard cursor with hold for
   select ('a handler must not commit; tidings does that' || left(random()::text, 0))::int`;
 const CLOSE_GUARD = "close tidings_guard";
+/** Makes any pool drop the connection. */
+const DISCONNECT = "select pg_terminate_backend(pg_backend_pid())::text";
+/** How drivers report a connection that has broken while it was idle in the pool. */
+const STALE =
+  /terminating connection|terminated unexpectedly|not queryable|closed the connection|CONNECTION_CLOSED|ECONNRESET|EPIPE/;
 
 const KEY = "consumer_group, topic, source, id";
 const GIVEN = "json_populate_recordset(null::tidings.inbox, $1::text::json) as given";
@@ -46,23 +52,64 @@ export interface InboxRow extends InboxKey {
   reply: string | null;
 }
 
+/** The connection has broken. */
+export class Lost extends Unavailable {
+  constructor(cause: unknown) {
+    super("the connection to PostgreSQL was lost", { cause });
+  }
+}
+
 /** Its methods throw `Unavailable` for each error that is not the fault of the event. */
 export class Transaction {
-  readonly loan: Loan;
-  #hasCommitted = false;
-  #isReleased = false;
+  /** The value of `cx.db`. */
+  db: unknown;
+  readonly #loan = new HandlerLoan();
+  /** Set while the adapter holds the connection. Afterwards, that may belong to another transaction. */
+  #own: Queryable | undefined;
+  #shouldCommit = false;
 
-  constructor(private readonly client: PgPoolClient) {
-    this.loan = new Loan(client);
+  constructor(private readonly adapter: Adapter<unknown>) {}
+
+  get isConnected(): boolean {
+    return this.#own !== undefined;
   }
 
-  async begin(timeoutMs: number): Promise<void> {
-    await this.#query(`begin; ${configure(Math.min(timeoutMs, TIMEOUT_MS_MAX))}; ${GUARD}`);
+  /** Runs `body` in the transaction. That commits if `body` calls {@link commitOnReturn}, and else rolls back. */
+  async run<Result>(timeoutMs: number, body: () => Promise<Result>): Promise<Result> {
+    const { signal } = this.#loan;
+    let result: Promise<Result> | undefined;
+    const work = async (db: unknown, own: Queryable) => {
+      signal.throwIfAborted();
+      if (result) throw new TransactionError("an adapter must not repeat a transaction");
+      this.db = db;
+      this.#own = own;
+      const cut = new Promise((_, reject) => signal.addEventListener("abort", reject));
+      result = this.#configure(timeoutMs).then(() => this.#runBody(body));
+      await Promise.race([result, cut]);
+      if (!this.#shouldCommit) throw new TransactionError("tidings rolls this transaction back");
+    };
+    let failure: { cause: unknown } | undefined;
+    try {
+      await this.adapter.transact(work, this.#loan);
+    } catch (cause) {
+      failure = { cause };
+    }
+    this.#loan.end();
+    this.#own = undefined;
+    if (!result) {
+      if (STALE.test(describe(failure?.cause))) throw new Lost(failure?.cause);
+      throw new Unavailable("cannot connect to PostgreSQL", failure);
+    }
+    // An adapter may give up a broken connection while the handler still runs.
+    const value = await result;
+    if (this.#shouldCommit && failure)
+      throw this.#isAnswer(failure.cause) ? failure.cause : new Lost(failure.cause);
+    return value;
   }
 
   /** Returns the identities of the new keys. It waits for other transactions that have claimed them. */
   async claim(keys: InboxKey[]): Promise<Set<string>> {
-    return new Set((await this.#query<InboxKey>(CLAIM, keys)).map(identity));
+    return new Set((await this.#query(CLAIM, keys)).map(identityOf));
   }
 
   /** Unlike a read, a claim waits for a commit that is under way. */
@@ -75,17 +122,18 @@ export class Transaction {
 
   /** The column `reply` of these rows, by their identities. */
   async read(keys: InboxKey[]): Promise<Map<string, string | null>> {
-    const rows = keys.length > 0 ? await this.#query<InboxRow>(READ, keys) : [];
-    return new Map(rows.map((row) => [identity(row), row.reply]));
+    const rows = keys.length > 0 ? await this.#query(READ, keys) : [];
+    return new Map(rows.map((row) => [identityOf(row), row[4] ?? null]));
   }
 
   /** Proves that the handler has left the transaction alive. An error is its fault. */
   async endHandler(): Promise<void> {
-    this.loan.takeBack();
+    this.#loan.takeBack();
     try {
-      await this.client.query(CLOSE_GUARD);
+      await this.#send(CLOSE_GUARD);
     } catch (error) {
-      if (!sqlstate.has(error, sqlstate.ABORTED)) throw error;
+      if (this.#has(error, sqlstate.NO_CURSOR)) throw new TransactionError(ENDED);
+      if (!this.#has(error, sqlstate.ABORTED)) throw error;
       throw new TransactionError(
         "the handler has caught an SQL error, which has aborted its transaction; run such a statement in a savepoint",
       );
@@ -104,42 +152,74 @@ export class Transaction {
     if (rows.length > 0) await this.#query(REPLY, rows);
   }
 
-  async commit(): Promise<void> {
-    await this.client.query("commit");
-    this.#hasCommitted = true;
+  commitOnReturn(): void {
+    this.#shouldCommit = true;
   }
 
-  /** Rolls back, and returns whether that has worked. The pool drops a suspect client. */
-  async release(isSuspect: boolean): Promise<boolean> {
-    this.loan.end();
-    try {
-      if (!this.#hasCommitted) await this.client.query("rollback");
-      this.#giveBack(isSuspect);
-      return true;
-    } catch {
-      this.cut();
-      return false;
-    }
-  }
-
-  /** Closes the connection at once, also in the middle of a statement. */
+  /** Gives the transaction up at once, also in the middle of a statement. */
   cut(): void {
-    this.loan.end();
-    this.#giveBack(true);
+    this.#own = undefined;
+    this.#loan.abort();
   }
 
-  #giveBack(isDestroyed: boolean): void {
-    if (this.#isReleased) return;
-    this.#isReleased = true;
-    this.client.release(isDestroyed);
-  }
-
-  async #query<Result>(sql: string, rows?: object[]): Promise<Result[]> {
+  async #configure(timeoutMs: number): Promise<void> {
+    let isReadOnly;
     try {
-      return (await this.client.query(sql, rows && [JSON.stringify(rows)])).rows as Result[];
-    } catch (error) {
-      if (sqlstate.has(error, sqlstate.BAD_VALUE, sqlstate.CONFLICT)) throw error;
-      throw new Unavailable(sqlstate.explain(error));
+      const [settings] = await this.#send(configure(Math.min(timeoutMs, TIMEOUT_MS_MAX)));
+      isReadOnly = settings![0] === "on";
+      await this.#send(GUARD);
+    } catch (cause) {
+      if (this.#has(cause, sqlstate.BAD_VALUE))
+        throw new Unavailable("the adapter runs statements outside of its transaction");
+      if (!this.#isAnswer(cause)) throw new Lost(cause);
+      throw new Unavailable(describe(cause));
+    }
+    if (isReadOnly) {
+      // After a failover, a new connection may lead to the server that writes.
+      await this.#send(DISCONNECT).catch(() => {});
+      throw new Unavailable("PostgreSQL is read-only");
     }
   }
+
+  /** Even `Fatal` and `Skip` may be the handler's answer to a lost connection, so a failure needs a live one. */
+  async #runBody<Result>(body: () => Promise<Result>): Promise<Result> {
+    const [result] = await Promise.allSettled([body()]);
+    this.#loan.end();
+    const cause = result.status === "rejected" ? result.reason : undefined;
+    if (!this.#shouldCommit) {
+      await this.#send("select ''::text").catch((error: unknown) => {
+        if (!this.#has(error, sqlstate.ABORTED)) throw new Lost(cause ?? error);
+      });
+    }
+    if (result.status === "rejected") throw cause;
+    return result.value;
+  }
+
+  /** Whether the error comes from a server that goes on. */
+  #isAnswer(error: unknown): boolean {
+    return this.#has(error, sqlstate.ANY) && !this.#has(error, sqlstate.OUTAGE, sqlstate.HUNG_UP);
+  }
+
+  #has(error: unknown, ...kinds: RegExp[]): boolean {
+    return sqlstate.has(this.adapter, error, ...kinds);
+  }
+
+  async #query(sql: string, rows?: object[]): Promise<(string | null)[][]> {
+    try {
+      return await this.#send(sql, rows ? [JSON.stringify(rows)] : []);
+    } catch (error) {
+      if (this.#has(error, sqlstate.BAD_VALUE, sqlstate.CONFLICT)) throw error;
+      throw new Unavailable(sqlstate.explain(this.adapter, error));
+    }
+  }
+
+  async #send(sql: string, values: string[] = []): Promise<(string | null)[][]> {
+    if (!this.#own) throw new Error("the connection is closed");
+    return textRows(this.#own, sql, values);
+  }
+}
+
+/** The row begins with the columns of {@link KEY}. */
+function identityOf([consumer_group, topic, source, id]: (string | null)[]): string {
+  return identity({ consumer_group, topic, source, id } as InboxKey);
 }
