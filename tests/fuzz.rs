@@ -97,6 +97,7 @@ macro_rules! twins {
 twins!(
     http_event 500,
     ndjson 500,
+    socket 500,
     wire 500,
     names 500,
     entry 500,

@@ -89,7 +89,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
 /// The crates that only a program with the feature `server` may compile.
 const SERVER_CRATES: &str = "tidings-log tidings-store tidings-state-machine tidings-replica \
     tidings-node-core tidings-node tidings-admin tidings-gateway raft redb ractor_cluster rcgen \
-    x509-parser jsonschema";
+    x509-parser jsonschema tokio-websockets";
 
 /// The most crates that a program without that feature may compile.
 const THIN_CRATES_MAX: usize = 190;

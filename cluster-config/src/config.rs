@@ -301,6 +301,35 @@ pub struct ClientConfig {
     /// Timeout of one request.
     #[serde(with = "value")]
     pub timeout: Duration,
+    /// How the libraries for Python and TypeScript reach a node. Commands always use plain HTTP.
+    #[serde(with = "value")]
+    pub transport: ClientTransport,
+}
+
+/// How a library sends its requests to a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ClientTransport {
+    /// On one WebSocket, or over plain HTTP if the upgrade does not get through.
+    #[default]
+    Auto,
+    /// Over plain HTTP.
+    Http,
+}
+
+impl SettingValue for ClientTransport {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            "http" => Ok(Self::Http),
+            _ => Err(format!("{text:?} is not one of auto, http")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        format!("{self:?}").to_lowercase()
+    }
 }
 
 /// The address of a broker, and how to log in there. Its settings are written directly into the table that has it, as
@@ -708,8 +737,13 @@ impl Default for LogConfig {
 
 impl Default for ClientConfig {
     fn default() -> Self {
-        let timeout = Duration::from_secs(10);
-        Self { server: String::new(), token: Secret::default(), ca_file: PathBuf::new(), timeout }
+        Self {
+            server: String::new(),
+            token: Secret::default(),
+            ca_file: PathBuf::new(),
+            timeout: Duration::from_secs(10),
+            transport: ClientTransport::Auto,
+        }
     }
 }
 

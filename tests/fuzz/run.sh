@@ -12,7 +12,7 @@ seconds=${1:?"how many seconds for each target"}
 shift
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 work=${FUZZ_WORK:-$CARGO_TARGET_DIR/fuzz}
-all="http_event ndjson wire replica names entry command apply frame checkpoint index instance port"
+all="http_event ndjson socket wire replica names entry command apply frame checkpoint index instance port"
 failed=0
 
 if [ -z "${FUZZ_BUILT:-}" ]; then

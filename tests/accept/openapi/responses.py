@@ -9,9 +9,10 @@ from urllib.parse import urlencode, urlsplit
 from jsonschema import Draft202012Validator
 
 
-def send(method, path, body=None):
+def send(method, path, body=None, headers=None):
     connection = HTTPConnection(urlsplit(sys.argv[1]).netloc, timeout=60)
-    connection.request(method, path, None if body is None else json.dumps(body), {"content-type": "application/json"})
+    headers = headers or {"content-type": "application/json"}
+    connection.request(method, path, None if body is None else json.dumps(body), headers)
     return connection.getresponse()
 
 
@@ -155,6 +156,19 @@ call("discard", {"all": True}, group="billing")
 call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing")
 call("resumeGroup", {}, group="billing")
 call("restartService", {}, group="carts")
+
+# The socket. Only an upgrade opens it, and that response has no body.
+call("openSocket", status=426)
+upgrade = {
+    "connection": "upgrade",
+    "upgrade": "websocket",
+    "sec-websocket-version": "13",
+    "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+    "sec-websocket-protocol": "tidings.v1",
+}
+method, path, operation = operations["openSocket"]
+with send(method, path, headers=upgrade) as switched:
+    assert "content" not in operation["responses"][str(switched.status)]
 
 # Schedules.
 call("setSchedule", {"cron": "@yearly", "topic": "reports", "type": "report.due.v1"}, name="report")

@@ -14,6 +14,8 @@ pub mod http_event;
 
 pub mod ndjson;
 
+pub mod socket;
+
 pub mod wire;
 
 pub mod split;

@@ -130,17 +130,14 @@ macro_rules! routes {
                 document.operation(Method::$method, $path, $tag, stringify!($name), concat!($($doc),+));
                 $(document.query::<$query>();)?
                 $(document.body::<$body>();)?
+                document.success(&[$($status),+]);
                 $(
                     #[derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
                     struct Response($response);
-                    let media_type = JSON;
                     let schema = document.response::<Response>();
+                    document.content(JSON, &schema);
                 )?
-                $(
-                    let media_type = $media_type;
-                    let schema = serde_json::json!({"type": "string"});
-                )?
-                document.success(&[$($status),+], media_type, schema);
+                $(document.content($media_type, &serde_json::json!({"type": "string"}));)?
             })*)*
             document.finish()
         }

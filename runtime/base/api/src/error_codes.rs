@@ -127,6 +127,13 @@ codes! {
     FORBIDDEN = "T0218" 403 Never "credential does not allow this"
         "nothing was done; `tidings credential whoami` shows your role and permissions, and an administrator \
          changes them with `tidings credential role` and `tidings credential allow`";
+    NO_UPGRADE = "T0219" 426 Never "request is no WebSocket upgrade"
+        "open a WebSocket with the subprotocol tidings.v1; a proxy must pass the headers upgrade and connection, as \
+         docs/operations/proxy.md shows";
+    FOREIGN_ORIGIN = "T0220" 403 Never "origin not allowed"
+        "send no origin header: web pages of other sites cannot open the socket";
+    NOT_FOR_SOCKET = "T0221" 400 Never "request cannot be sent on the socket"
+        "correct the part of the head that the detail names, or send the request over plain HTTP; nothing was done";
 
     // T03: queries and commands to the node.
     NOT_FOUND = "T0301" 404 AfterRefresh "not found"

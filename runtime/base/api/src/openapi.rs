@@ -89,11 +89,18 @@ impl Document {
         if schema == json!({}) { json!({"type": "object"}) } else { schema }
     }
 
-    pub(crate) fn success(&mut self, statuses: &[u16], media_type: &str, schema: Value) {
-        let content = if media_type == BINARY { json!({}) } else { json!({"schema": schema}) };
+    pub(crate) fn success(&mut self, statuses: &[u16]) {
         for status in statuses {
-            self.current()["responses"][status.to_string()] =
-                json!({"description": "Success.", "content": {media_type: content}});
+            self.current()["responses"][status.to_string()] = json!({"description": "Success."});
+        }
+    }
+
+    /// Gives each successful response of the current operation its body.
+    pub(crate) fn content(&mut self, media_type: &str, schema: &Value) {
+        let content = if media_type == BINARY { json!({}) } else { json!({"schema": schema}) };
+        let responses = self.current()["responses"].as_object_mut().into_iter().flatten();
+        for (_, response) in responses.filter(|(status, _)| status.starts_with(['2', '3'])) {
+            response["content"] = json!({media_type: content});
         }
     }
 

@@ -70,6 +70,11 @@ routes! {
         /// Say that a client drains, or has stopped.
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
     }
+    "socket" {
+        /// Open a WebSocket with the subprotocol `tidings.v1`, which carries concurrent requests to the other routes.
+        /// docs/reference/http.md describes its messages. A request that is no such upgrade gets the status 426.
+        OpenSocket() = GET "/v1/socket" for Credential => 101;
+    }
     "topics" {
         /// List the topics.
         ListTopics() = GET "/v1/topics" for Viewer => 200, json Vec<TopicInfo>;

@@ -27,6 +27,16 @@ impl Admin {
         self.metrics.count_request(route, code, duration);
     }
 
+    /// Counts a socket that was opened.
+    pub fn count_socket_opened(&self) {
+        self.metrics.http_sockets.inc();
+    }
+
+    /// Counts a socket that has closed.
+    pub fn count_socket_closed(&self) {
+        self.metrics.http_sockets.dec();
+    }
+
     /// Updates lag and age of each group, and the state of this node, its links and its bridges.
     ///
     /// Takes at most `wait`, so that metrics of a stuck node can still be read. Gauges that are not

@@ -139,6 +139,7 @@ pub(crate) struct Metrics {
     pub(crate) erasures_overdue: Gauge,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
+    pub(crate) http_sockets: Gauge,
     requests: RequestMetrics,
 }
 
@@ -205,6 +206,7 @@ impl Metrics {
         r.register("http_requests", "HTTP requests answered", self.requests.answered.clone());
         let text = "From the head of a request to the head of its response";
         r.register("http_request_duration_seconds", text, self.requests.seconds.clone());
+        r.register("http_sockets", "Open WebSockets of clients", self.http_sockets.clone());
     }
 
     /// The metrics as OpenMetrics text, with the line that ends it.

@@ -18,7 +18,7 @@ use tidings_types::share::Share;
 
 pub(crate) use self::response::{ApiResult, Reply};
 use self::response::{cleared, description, json, ok, ok_cleared, ok_for, untyped};
-use crate::body::{BodyBudget, RequestBody};
+use crate::body::{BodyBudget, HeldMemory, RequestBody};
 use crate::caller::Caller;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
@@ -50,6 +50,7 @@ pub(crate) mod scheduled;
 pub(crate) mod schedules;
 pub(crate) mod schemas;
 pub(crate) mod services;
+pub(crate) mod socket;
 pub(crate) mod state;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
@@ -114,6 +115,13 @@ impl Api {
         let reserve = |name| node.shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
         let share = caller.credential().map(reserve);
         caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, share)).await?
+    }
+
+    /// An empty part of the memory for bodies, which can grow within the caller's share.
+    pub(crate) fn memory_of(&self, caller: &Caller) -> HeldMemory {
+        let shares = self.handle().shares();
+        let reserve = |name| shares.reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
+        self.shared.budget.memory(caller.credential().map(reserve))
     }
 
     /// Reads the JSON body of a command.

@@ -29,7 +29,14 @@ pub(crate) struct BodyBudget {
 #[derive(Debug)]
 pub(crate) struct RequestBody {
     pub(crate) bytes: Bytes,
-    _held: Option<OwnedSemaphorePermit>,
+    memory: HeldMemory,
+}
+
+/// A part of the budget, and of a credential's share of it. It is free again when this is dropped.
+#[derive(Debug)]
+pub(crate) struct HeldMemory {
+    budget: BodyBudget,
+    permit: Option<OwnedSemaphorePermit>,
     share: Option<Reservation>,
 }
 
@@ -71,7 +78,7 @@ impl BodyBudget {
         bytes_max: usize,
         share: Option<Reservation>,
     ) -> Result<RequestBody, Problem> {
-        let mut request_body = RequestBody { bytes: Bytes::new(), _held: None, share };
+        let mut request_body = RequestBody { bytes: Bytes::new(), memory: self.memory(share) };
         let mut joined = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame =
@@ -81,7 +88,7 @@ impl BodyBudget {
             if n_bytes > bytes_max {
                 return Err(too_large(n_bytes as u64, bytes_max));
             }
-            self.hold(&mut request_body, data.len())?;
+            request_body.memory.grow(data.len())?;
             // Most bodies arrive in one piece, which needs no copy.
             if request_body.bytes.is_empty() && joined.is_empty() {
                 request_body.bytes = data;
@@ -98,14 +105,30 @@ impl BodyBudget {
         Ok(request_body)
     }
 
-    fn hold(&self, body: &mut RequestBody, n_bytes: usize) -> Result<(), Problem> {
-        body.share.iter_mut().try_for_each(|share| share.grow(n_bytes))?;
-        let n_permits = u32::try_from(n_bytes).expect("a piece is smaller than the largest body");
-        let permit = Arc::clone(&self.free).try_acquire_many_owned(n_permits).map_err(|_| {
+    /// An empty part of the budget. The bytes by which it grows are also added to `share`.
+    pub(crate) fn memory(&self, share: Option<Reservation>) -> HeldMemory {
+        HeldMemory { budget: self.clone(), permit: None, share }
+    }
+}
+
+impl HeldMemory {
+    pub(crate) fn n_bytes(&self) -> usize {
+        self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+
+    /// Takes `n_bytes` more.
+    ///
+    /// # Errors
+    /// If the budget or the share has no room for them. Nothing is taken.
+    pub(crate) fn grow(&mut self, n_bytes: usize) -> Result<(), Problem> {
+        let n_permits = u32::try_from(n_bytes).unwrap_or(u32::MAX);
+        let free = Arc::clone(&self.budget.free);
+        let permit = free.try_acquire_many_owned(n_permits).map_err(|_| {
             let detail = format!("request bodies already use all of {BODIES_BYTES_MAX} bytes");
             Problem::new(error_codes::TOO_MANY_REQUESTS, detail)
         })?;
-        match &mut body._held {
+        self.share.iter_mut().try_for_each(|share| share.grow(n_bytes))?;
+        match &mut self.permit {
             Some(held) => held.merge(permit),
             none => *none = Some(permit),
         }

@@ -42,6 +42,8 @@ mod ui;
 
 mod forward;
 
+mod notice;
+
 mod api;
 
 mod answered_by;
@@ -51,6 +53,8 @@ mod routes;
 mod access;
 
 mod audit;
+
+mod socket;
 
 mod request_handler;
 

@@ -99,6 +99,25 @@ pub const REPORT_EMITTED_BYTES_MAX: usize = 4 << 20;
 /// How often the credential of a waiting request is checked again.
 pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Largest message of a socket: a head and a body.
+pub const SOCKET_MESSAGE_BYTES_MAX: usize = HEAD_BYTES_MAX + BODY_BYTES_MAX;
+/// Most headers in the head of a message, as in the head of an HTTP request.
+pub const SOCKET_HEADERS_MAX: usize = 100;
+/// Most open requests of one socket.
+pub const SOCKET_REQUESTS_MAX: usize = 1_024;
+/// Most reads that one socket carries out at a time, because each may build a page. Further reads wait.
+pub const SOCKET_READS_MAX: usize = 8;
+/// The bytes that a socket may buffer in each direction before they count as bodies.
+pub const SOCKET_BUFFER_BYTES: usize = 32 * KIB;
+/// The open requests that a socket may have before further ones count as bodies.
+pub const SOCKET_UNCOUNTED_REQUESTS: usize = 8;
+/// The bytes for which such a further request counts, besides its message.
+pub const SOCKET_REQUEST_BYTES: usize = 8 * KIB;
+/// Longest time for which a socket holds back the response to a lazy request.
+pub const SOCKET_LAZY_WAIT: Duration = Duration::from_millis(100);
+/// The silence of a client after which its socket gets a ping.
+pub const SOCKET_PING_INTERVAL: Duration = Duration::from_secs(30);
+
 /// How long a publish waits for admission before the response is "busy".
 pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `/metrics` waits for the node's gauges; after that it shows their last values.

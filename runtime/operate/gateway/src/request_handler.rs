@@ -13,7 +13,7 @@ use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
 use tidings_api::error_codes;
 use tidings_http::connections::Connection;
-use tidings_http::responder::{Audience, Client, Responder};
+use tidings_http::responder::{Audience, Client, Responder, Upgraded};
 use tidings_http::routers::{Routers, check_permit, is_own};
 use tidings_link::instances::Secret;
 use tidings_types::share::Share;
@@ -24,6 +24,7 @@ use crate::audit::{self, RecentBackups};
 use crate::forward;
 use crate::problem::Problem;
 use crate::routes::{Matched, router};
+use crate::socket;
 use crate::ui;
 
 /// Metrics label of all users' routes, whose patterns are not known here.
@@ -141,6 +142,10 @@ impl RequestHandler {
 impl Responder for RequestHandler {
     fn answer<'a>(&'a self, request: Request, client: Client<'a>) -> BoxFuture<'a, Response> {
         Box::pin(self.answer_client(request, client))
+    }
+
+    fn serve_upgraded<'a>(&'a self, upgraded: Upgraded, client: Client<'a>) -> BoxFuture<'a, ()> {
+        Box::pin(socket::serve(&self.api, self, client, upgraded))
     }
 
     fn revoked<'a>(&'a self, secret: &'a Secret) -> BoxFuture<'a, ()> {

@@ -16,13 +16,13 @@ use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
     erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
-    schedules, schemas, services, state, test_mode, topics,
+    schedules, schemas, services, socket, state, test_mode, topics,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
 
 /// Metrics label of requests to reserved paths without a route.
-const NONE: &str = "none";
+pub(crate) const NONE: &str = "none";
 
 /// The handler of a route. All handlers have this one type, so that the generic code of axum is compiled once.
 type Handler = fn(Api, Vec<(String, String)>, Request) -> Answer;
@@ -64,6 +64,7 @@ handlers! {
     ReadAnswers: AnyNode, answers::read;
     ReadEntries: AnyNode, entries::read;
     StopClient: AnyNode, leases::stop_client;
+    OpenSocket: AnyNode, socket::open;
     ListTopics: UpToDateNode, topics::list;
     CreateTopic: UpToDateNode, topics::create;
     ShowTopic: UpToDateNode, topics::show;

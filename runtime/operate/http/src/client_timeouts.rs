@@ -17,6 +17,8 @@ use crate::limits::{LINGER_BYTES_MAX, LINGER_TIMEOUT, WRITE_TIMEOUT};
 #[derive(Debug)]
 pub(crate) struct ClientStream<S> {
     inner: S,
+    /// The bytes that hyper has read beyond a request that has switched the protocol.
+    read_ahead: Vec<u8>,
     /// The last response was an error, perhaps sent before the request's body was read.
     lingers: Arc<AtomicBool>,
     write_deadline: Option<Pin<Box<Sleep>>>,
@@ -25,7 +27,13 @@ pub(crate) struct ClientStream<S> {
 
 impl<S> ClientStream<S> {
     pub(crate) fn new(inner: S, lingers: Arc<AtomicBool>) -> Self {
-        Self { inner, lingers, write_deadline: None, linger: None }
+        Self { inner, read_ahead: Vec::new(), lingers, write_deadline: None, linger: None }
+    }
+
+    /// The stream for the protocol that follows HTTP. Its client may send at any time, so it always lingers.
+    pub(crate) fn upgraded(self, read_ahead: &[u8]) -> Self {
+        self.lingers.store(true, Ordering::Relaxed);
+        Self { read_ahead: read_ahead.to_vec(), ..self }
     }
 
     fn check_deadline(
@@ -49,7 +57,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
         ctx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_read(ctx, buffer)
+        let this = self.get_mut();
+        if this.read_ahead.is_empty() {
+            return Pin::new(&mut this.inner).poll_read(ctx, buffer);
+        }
+        let rest = this.read_ahead.split_off(this.read_ahead.len().min(buffer.remaining()));
+        buffer.put_slice(&std::mem::replace(&mut this.read_ahead, rest));
+        Poll::Ready(Ok(()))
     }
 }
 

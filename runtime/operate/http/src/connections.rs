@@ -10,6 +10,9 @@
 //!
 //! A connection counts towards the share of the credential of its last request, and ends with that credential.
 //! Without one it counts towards the share of its address. After a refusal it is a guest again.
+//!
+//! A connection that was upgraded to a socket keeps its permit and its credential. It is idle while it has no open
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -69,6 +72,7 @@ struct State {
     /// Since when the connection waits for a request; `None` while it serves a request.
     idle_since: Option<Instant>,
     is_evicted: bool,
+    is_upgraded: bool,
 }
 
 /// One open connection. It must be dropped right after its socket.
@@ -122,8 +126,12 @@ impl Connections {
     pub(crate) fn add(&self, address: IpAddr) -> Connection {
         let mut table = lock(&self.shared.table);
         table.next_id += 1;
-        let state =
-            State { has_permit: false, idle_since: Some(Instant::now()), is_evicted: false };
+        let state = State {
+            has_permit: false,
+            idle_since: Some(Instant::now()),
+            is_evicted: false,
+            is_upgraded: false,
+        };
         let id = table.next_id;
         let state = Mutex::new(state);
         let client = Arc::new(Client { id, address, state, must_close: Notify::new() });
@@ -176,13 +184,27 @@ impl Connection {
         state.has_permit || self.take_permit()
     }
 
-    /// The response is complete, and the connection waits for its client again.
-    pub(crate) fn end_request(&self) {
+    /// Notes that the connection has left HTTP for another protocol.
+    pub(crate) fn set_upgraded(&self) {
+        lock(&self.client.state).is_upgraded = true;
+    }
+
+    /// A request begins on an upgraded connection that was idle. Returns `false` if the connection is evicted, and the
+    /// request must not begin.
+    #[must_use]
+    pub fn resume(&self) -> bool {
+        let mut state = lock(&self.client.state);
+        state.idle_since = None;
+        !state.is_evicted
+    }
+
+    /// The last response is complete, and the connection waits for its client again.
+    pub fn end_request(&self) {
         lock(&self.client.state).idle_since = Some(Instant::now());
     }
 
     /// Resolves when the connection must close to make room for another connection.
-    pub(crate) async fn evicted(&self) {
+    pub async fn evicted(&self) {
         self.client.must_close.notified().await;
     }
 
@@ -209,8 +231,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes the connection a guest again, so that refused clients take no room from others.
+    /// Makes the connection a guest again, so that refused clients take no room from others. An upgraded connection
+    /// keeps its permit, because its other requests go on.
     pub fn give_up_permit(&self) {
+        if lock(&self.client.state).is_upgraded {
+            return;
+        }
         self.holder.send_replace(None);
         let mut table = lock(&self.shared.table);
         table.remove(&self.client);
@@ -377,6 +403,23 @@ mod tests {
         let _next = busy(&connections, NEAR, 1).await;
         assert_eq!(first.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
         assert!(timeout(IDLE_GRACE, first[1].begin_request()).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upgraded_connection_keeps_its_permit_until_it_is_idle_and_another_needs_it() {
+        let connections = Connections::new(2);
+        let socket = busy(&connections, NEAR, 1).await.remove(0);
+        socket.set_upgraded();
+        socket.give_up_permit();
+        socket.end_request();
+        assert!(socket.resume());
+        sleep(IDLE_GRACE).await;
+        assert!(!connections.add(NEAR.into()).begin_request().await);
+
+        socket.end_request();
+        sleep(IDLE_GRACE).await;
+        let _next = busy(&connections, NEAR, 1).await;
+        assert!(!socket.resume());
     }
 
     #[tokio::test(start_paused = true)]

@@ -99,7 +99,8 @@ impl ErrorResponse {
         matches!(self.status, 429 | 503).then_some(RETRY_AFTER)
     }
 
-    fn body(&self) -> Vec<u8> {
+    /// The problem as JSON.
+    pub fn body(&self) -> Vec<u8> {
         let body = tidings_api::Problem {
             kind: ExplainCode::path(self.code.code),
             title: self.code.title.to_owned(),

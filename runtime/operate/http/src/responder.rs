@@ -3,9 +3,12 @@
 use std::future::pending;
 
 use axum::extract::Request;
+use axum::http::Extensions;
 use axum::response::Response;
 use tidings_actors::cluster::BoxFuture;
 use tidings_link::instances::Secret;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 
 use crate::connections::Connection;
 
@@ -13,6 +16,13 @@ use crate::connections::Connection;
 pub trait Responder: Send + Sync + 'static {
     /// Answers a request, and always gives a response.
     fn answer<'a>(&'a self, request: Request, client: Client<'a>) -> BoxFuture<'a, Response>;
+
+    /// Serves a connection to whose last request it has responded with the status 101. The connection closes when
+    /// this resolves. The responder must itself watch for the connection's eviction, for the end of its credential, and
+    /// for the stop of the server.
+    fn serve_upgraded<'a>(&'a self, _upgraded: Upgraded, _client: Client<'a>) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
 
     /// Resolves once the secret that a connection [is assigned to](Connection::assign_to) is no longer valid.
     fn revoked<'a>(&'a self, _secret: &'a Secret) -> BoxFuture<'a, ()> {
@@ -26,6 +36,32 @@ pub trait Responder: Send + Sync + 'static {
 
     /// Ends the responses that would never end by themselves.
     fn close_streams(&self) {}
+}
+
+/// A connection that has left HTTP for another protocol.
+pub struct Upgraded {
+    /// Its writes fail if the client stops reading, and its shutdown lingers until the client has closed too.
+    pub stream: Box<dyn Stream>,
+    /// The extensions of the response that has switched the protocol.
+    pub extensions: Extensions,
+    pub stop: Stop,
+}
+
+/// The bytes of a connection, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Tells a connection that the server stops. The server waits until all of these are dropped.
+#[derive(Clone, Debug)]
+pub struct Stop(pub(crate) watch::Receiver<bool>);
+
+impl Stop {
+    /// Resolves when the connection must finish its running requests, and close.
+    pub async fn requested(&mut self) {
+        // This fails only if the server is gone, which is a stop too.
+        let _ = self.0.wait_for(|&is_stopping| is_stopping).await;
+    }
 }
 
 /// The sender of a request, as far as the server knows it.

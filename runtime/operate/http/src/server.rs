@@ -9,28 +9,28 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
 use tidings_actors::cluster::BoxFuture;
 use tidings_link::bind_socket;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
 use tidings_types::limits::TOKEN_BYTES_MIN;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -41,7 +41,7 @@ use crate::limits::{
     ACCEPT_PAUSE_MAX, ACCEPT_PAUSE_MIN, BACKLOG, HEAD_BYTES_MAX, HEAD_TIMEOUT, IDLE_TIMEOUT,
     READ_AHEAD_BYTES_MAX,
 };
-use crate::responder::{Audience, Client, Responder};
+use crate::responder::{Audience, Client, Responder, Stop, Stream, Upgraded};
 use crate::tls::Tls;
 pub use crate::tls::TlsFiles;
 
@@ -207,7 +207,7 @@ async fn run(
     shutdown: BoxFuture<'static, ()>,
 ) {
     let connections = Connections::of_process();
-    let graceful = GracefulShutdown::new();
+    let is_stopping = watch::Sender::new(false);
     let mut tasks = JoinSet::new();
     let serving = async {
         shutdown.await;
@@ -218,11 +218,12 @@ async fn run(
     };
     let deadline = tokio::select! {
         deadline = serving => deadline,
-        never = accept(&listeners, &responder, &connections, &graceful, &mut tasks) => match never {},
+        never = accept(&listeners, &responder, &connections, &is_stopping, &mut tasks) => match never {},
     };
     drop(listeners);
     responder.close_streams();
-    if timeout_at(deadline, graceful.shutdown()).await.is_err() {
+    is_stopping.send_replace(true);
+    if timeout_at(deadline, is_stopping.closed()).await.is_err() {
         tracing::warn!(timeout = ?drain_timeout, "drain timed out; open connections closed");
         tasks.abort_all();
     }
@@ -232,7 +233,7 @@ async fn accept(
     listeners: &Listeners,
     responder: &Arc<dyn Responder>,
     connections: &Connections,
-    graceful: &GracefulShutdown,
+    is_stopping: &watch::Sender<bool>,
     tasks: &mut JoinSet<()>,
 ) -> Infallible {
     let mut backoff = Backoff::new(ACCEPT_PAUSE_MIN, ACCEPT_PAUSE_MAX);
@@ -251,7 +252,7 @@ async fn accept(
                     tls.map(Tls::acceptor),
                     responder,
                     audience,
-                    graceful.watcher(),
+                    Stop(is_stopping.subscribe()),
                     connection,
                 ));
             }
@@ -284,7 +285,7 @@ async fn serve_client(
     tls: Option<TlsAcceptor>,
     responder: Arc<dyn Responder>,
     audience: Audience,
-    watcher: Watcher,
+    stop: Stop,
     connection: Connection,
 ) {
     if let Err(error) = stream.set_nodelay(true) {
@@ -308,36 +309,48 @@ async fn serve_client(
         response
     };
     let serving = async {
-        let Some(tls) = tls else { return serve_stream(stream, watcher, answer).await };
+        let Some(tls) = tls else { return serve_stream(stream, stop, answer).await };
         match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
-            Ok(Ok(stream)) => serve_stream(stream, watcher, answer).await,
+            Ok(Ok(stream)) => return serve_stream(stream, stop, answer).await,
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => tracing::debug!("timed out waiting for the TLS handshake"),
         }
+        None
     };
     let revoked = connection.revoked(|secret| async move { responder.revoked(&secret).await });
-    tokio::select! {
-        () = serving => {}
-        () = revoked => tracing::debug!("connection closed with its credential"),
-        () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
+    let upgraded = tokio::select! {
+        upgraded = serving => upgraded,
+        () = revoked => return tracing::debug!("connection closed with its credential"),
+        () = connection.evicted() => return tracing::debug!("connection closed to make room for another"),
+    };
+    if let Some(upgraded) = upgraded {
+        connection.set_upgraded();
+        // The server waits for the connection, whatever the responder does with its `Stop`.
+        let _stop = upgraded.stop.clone();
+        responder.serve_upgraded(upgraded, Client { audience, connection, has_permit: true }).await;
     }
 }
 
+/// Serves HTTP on a stream. Returns the stream if a response has switched to another protocol.
 async fn serve_stream<F: Future<Output = Response>>(
-    stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    watcher: Watcher,
+    stream: impl Stream + 'static,
+    mut stop: Stop,
     answer: impl Fn(Request<Incoming>) -> F,
-) {
+) -> Option<Upgraded> {
     let has_request = AtomicBool::new(false);
     let lingers = Arc::new(AtomicBool::new(false));
+    let switched = OnceLock::new();
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
         let response = answer(request);
         let lingers = &lingers;
+        let switched = &switched;
         async move {
-            let response = response.await;
+            let mut response = response.await;
             if response.status().is_client_error() || response.status().is_server_error() {
                 lingers.store(true, Ordering::Relaxed);
+            } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                switched.get_or_init(|| std::mem::take(response.extensions_mut()));
             }
             Ok::<_, Infallible>(response)
         }
@@ -356,14 +369,26 @@ async fn serve_stream<F: Future<Output = Response>>(
             std::future::pending().await
         }
     };
-    tokio::select! {
-        result = watcher.watch(http.serve_connection(stream, service)) => {
-            if let Err(error) = result {
-                tracing::debug!(%error, "connection failed");
-            }
+    let mut connection = http.serve_connection(stream, service);
+    let serving = async {
+        tokio::select! {
+            biased;
+            result = &mut connection => return result,
+            () = stop.requested() => {}
         }
-        () = first_request_timeout => tracing::debug!("timed out waiting for the first request"),
+        Pin::new(&mut connection).graceful_shutdown();
+        (&mut connection).await
+    };
+    tokio::select! {
+        result = serving => result.inspect_err(|error| tracing::debug!(%error, "connection failed")).ok()?,
+        () = first_request_timeout => {
+            tracing::debug!("timed out waiting for the first request");
+            return None;
+        }
     }
+    let extensions = switched.get()?.clone();
+    let http1::Parts { io, read_buf, .. } = connection.into_parts();
+    Some(Upgraded { stream: Box::new(io.into_inner().upgraded(&read_buf)), extensions, stop })
 }
 
 #[cfg(test)]
@@ -381,13 +406,13 @@ mod tests {
     /// How long the server keeps a connection open on which the client sends this.
     async fn time_open(client: impl AsyncFnOnce(&mut DuplexStream)) -> Duration {
         let (mut stream, served) = duplex(1_024);
-        let graceful = GracefulShutdown::new();
+        let (_is_stopping, stop) = watch::channel(false);
         let answer = async |_| {
             sleep(2 * IDLE_TIMEOUT).await;
             Response::new(Body::empty())
         };
         let started = Instant::now();
-        tokio::join!(serve_stream(served, graceful.watcher(), answer), client(&mut stream));
+        tokio::join!(serve_stream(served, Stop(stop), answer), client(&mut stream));
         started.elapsed()
     }
 

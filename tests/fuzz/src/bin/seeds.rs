@@ -49,6 +49,10 @@ fn http() {
         put("http_event", name, event.as_bytes());
         put("ndjson", name, format!("{event}\n").as_bytes());
     }
+    put("socket", "cancel", br#"{"cancel":7}"#);
+    put("socket", "read", br#"{"id":1,"method":"GET","path":"/v1/topics?a=b"}"#);
+    let head = r#"{"id":7,"path":"/v1/leases/a","headers":{"a":"b"},"lazy":true}"#;
+    put("socket", "request", format!("{head}\n{{}}\n").as_bytes());
     put("ndjson", "lines", format!("{small}\r\n\n{whole}\n {small}\n").as_bytes());
     put("ndjson", "one_bad", format!("{small}\n{bad}\n{{\"type\":\n").as_bytes());
     for name in ["users", "orders.eu", "x-1_2.y", "a..b", "../x", "Users"] {

@@ -27,7 +27,7 @@ pub struct Condition {
     clock_status: Mutex<ClockStatus>,
     /// The result of the last check for blocked handlers.
     blockage: Mutex<Blockage>,
-    is_draining: AtomicBool,
+    is_draining: watch::Sender<bool>,
     is_drained: AtomicBool,
     /// Whether the log has the events that ran when the last process crashed.
     is_crash_reported: watch::Sender<bool>,
@@ -44,7 +44,7 @@ impl Condition {
             leader: Mutex::new(Leader::Unknown),
             clock_status: Mutex::default(),
             blockage: Mutex::default(),
-            is_draining: AtomicBool::new(false),
+            is_draining: watch::Sender::new(false),
             is_drained: AtomicBool::new(false),
             is_crash_reported: watch::Sender::new(!has_crash_to_report),
             last_error: Mutex::default(),
@@ -81,12 +81,18 @@ impl Condition {
 
     /// Whether the process takes no new work, because it is drained, stops or has halted.
     pub fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Relaxed)
+        *self.is_draining.borrow()
     }
 
     /// Makes `/readyz` fail, so that load balancers stop sending requests.
     pub fn set_draining(&self) {
-        self.is_draining.store(true, Ordering::Relaxed);
+        self.is_draining.send_replace(true);
+    }
+
+    /// Waits until the process [drains](Self::is_draining).
+    pub async fn wait_for_draining(&self) {
+        let mut draining = self.is_draining.subscribe();
+        draining.wait_for(|is_draining| *is_draining).await.expect("the sender is still here");
     }
 
     /// Whether all events of its services are settled, and it has handed over.

@@ -18,6 +18,8 @@ mod roles;
 mod schedules;
 mod service;
 mod shares;
+mod socket;
+mod socket_client;
 mod tickets;
 mod times;
 mod values;

@@ -108,7 +108,7 @@ fn allowed(route: Route) -> &'static str {
         Livez | Startupz | Readyz | ToDashboard | Dashboard | DashboardFile => {
             "anonymous program stranger metrics viewer reader owner neighbour"
         }
-        ShowCaller | DescribeApi | ExplainCode | StopClient => {
+        ShowCaller | DescribeApi | ExplainCode | StopClient | OpenSocket => {
             "program stranger metrics viewer reader owner neighbour"
         }
         Publish | WaitForReply | Lease | Report | CreateTopic | RegisterSchema
@@ -229,6 +229,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
             CancelScheduled | ReadAnswers => status == 404,
             ToDashboard => status == 307,
+            OpenSocket => status == 426,
             CreateTopic | RegisterSchema | ReadEntries => status == 200,
             ExportEvents | ExportRows | ExportEntries => status == 400,
             _ => status == if route.method() == "GET" { 200 } else { 400 },

@@ -1,0 +1,585 @@
+//! The socket: a WebSocket that carries the concurrent requests of one client to the ordinary routes.
+//!
+//! Everything runs on the task of the connection. Each time that task is woken, it reads the messages that have arrived,
+//! polls the requests that can go on, and writes all finished responses at once. So a message costs no task and no timer.
+//!
+//! ```text
+//!   open ── the node stops, or the credential ends ──▶ closing ── no open request is left ──▶ close frame
+//!     └──── the client closes, stalls or breaks the protocol; an eviction ──────────────────▶ close frame
+//! ```
+//!
+//! A closing socket refuses new requests, so that their client knows that nothing was done.
+
+mod deadlines;
+mod frames;
+pub(crate) mod message;
+mod requests;
+mod wire;
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tidings_actors::cluster::BoxFuture;
+use tidings_admin::Admin;
+use tidings_api::error_codes;
+use tidings_core::error::PublishError;
+use tidings_http::connections::Connection;
+use tidings_http::limits::{BODY_TIMEOUT, IDLE_TIMEOUT, LINGER_TIMEOUT, REVOKED_GRACE};
+use tidings_http::responder::{Client, Responder, Stop, Upgraded};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_websockets::{CloseCode, Error, Message};
+
+use self::deadlines::{Action, Deadline, Times};
+use self::message::{ClientMessage, RequestHead, RequestId, encode_notice, encode_response};
+use self::requests::{Answer, Executor, Grant, RequestKind, request_body};
+use self::wire::{Received, Wire};
+use crate::api::Api;
+use crate::api::socket::Handshake;
+use crate::body::HeldMemory;
+use crate::caller::{Caller, invalid_secret};
+use crate::limits::{
+    SOCKET_LAZY_WAIT, SOCKET_PING_INTERVAL, SOCKET_REQUEST_BYTES, SOCKET_REQUESTS_MAX,
+    SOCKET_UNCOUNTED_REQUESTS,
+};
+use crate::notice::{Notice, Notifier};
+use crate::problem::Problem;
+use crate::routes::{Matched, NONE};
+
+/// The messages that a socket reads before other tasks get their turn.
+const MESSAGES_PER_TURN: usize = 64;
+/// How long a socket lingers when others wait for its end. An idle client may not be reading at all.
+const BRIEF_LINGER: Duration = Duration::from_millis(50);
+/// The room for the reason in a close frame.
+const REASON_BYTES_MAX: usize = 123;
+
+/// Serves a connection whose upgrade `GET /v1/socket` has accepted, until it has closed.
+pub(crate) async fn serve(
+    api: &Api,
+    responder: &dyn Responder,
+    client: Client<'_>,
+    upgraded: Upgraded,
+) {
+    let Upgraded { stream, mut extensions, stop } = upgraded;
+    // A user's route can respond with that status too.
+    let Some(Handshake { caller, headers }) = extensions.remove() else { return };
+    let _counted = Counted::new(api.admin());
+    let executor = Executor::new(responder, client, &headers);
+    let (notifier, notices) = Notifier::channel();
+    let mut socket = Socket {
+        api,
+        caller: &caller,
+        connection: client.connection,
+        executor: &executor,
+        wire: Wire::new(stream, api, &caller),
+        open: HashMap::new(),
+        work: FuturesUnordered::new(),
+        n_running: 0,
+        is_busy: false,
+        notifier,
+        notices,
+        has_told_of_drain: false,
+        closing: None,
+        must_flush: false,
+        lazy_until: None,
+        pinged_at: Instant::now(),
+        timer: Box::pin(sleep(SOCKET_PING_INTERVAL)),
+    };
+    socket.watch(stop);
+    let end = poll_fn(|ctx| socket.turn(ctx).err().map_or(Poll::Pending, Poll::Ready)).await;
+    socket.close(end).await;
+}
+
+struct Socket<'a> {
+    api: &'a Api,
+    caller: &'a Caller,
+    connection: &'a Connection,
+    executor: &'a Executor<'a>,
+    wire: Wire<'a>,
+    /// The requests whose client waits for a response.
+    open: HashMap<RequestId, OpenRequest>,
+    /// The running requests, and the waits for news. Each is polled only when it was woken.
+    work: FuturesUnordered<BoxFuture<'a, Event>>,
+    /// The requests among that work, also those that are cancelled and not dropped yet.
+    n_running: usize,
+    /// Whether the connection counts as busy, and so cannot be evicted.
+    is_busy: bool,
+    notifier: Notifier,
+    notices: mpsc::Receiver<Notice>,
+    has_told_of_drain: bool,
+    closing: Option<Closing>,
+    /// Whether a queued message must not wait.
+    must_flush: bool,
+    /// When the oldest queued response to a lazy request must be written.
+    lazy_until: Option<Instant>,
+    pinged_at: Instant,
+    /// It fires at the next deadline or earlier. It is not moved when a deadline is lifted, which most are.
+    timer: Pin<Box<Sleep>>,
+}
+
+struct OpenRequest {
+    reply_to: ReplyTo,
+    kind: RequestKind,
+    /// Dropping it cancels the request.
+    _cancel: oneshot::Sender<()>,
+}
+
+/// How the response to a request is sent.
+#[derive(Clone, Copy)]
+struct ReplyTo {
+    id: RequestId,
+    is_text: bool,
+    is_lazy: bool,
+}
+
+/// The result of a part of the [work](Socket::work).
+enum Event {
+    Answered {
+        id: RequestId,
+        kind: RequestKind,
+        answer: Answer,
+    },
+    /// A request was cancelled, or a lease was given back.
+    Finished,
+    Draining,
+    Stopping,
+    Revoked(Problem),
+    Evicted,
+}
+
+/// The state of a socket that only finishes its open requests.
+struct Closing {
+    /// The response to further requests.
+    refusal: Problem,
+    end: End,
+    /// When it closes even with open requests. The server has its own deadline for a stop.
+    deadline: Option<Instant>,
+}
+
+/// Why a socket ends.
+#[derive(Clone, Debug)]
+enum End {
+    /// The client has sent a close frame.
+    ClosedByClient,
+    /// The connection has ended without a close frame, or its client has stopped reading.
+    Broken,
+    /// The node sends a close frame.
+    Closed { code: CloseCode, reason: String },
+}
+
+/// Counts a socket in the metrics, also if its task is aborted.
+struct Counted<'a>(&'a Admin);
+
+impl<'a> Socket<'a> {
+    /// Starts to wait for the news that concern a socket even while it is idle.
+    fn watch(&mut self, mut stop: Stop) {
+        let node = self.api.handle();
+        let connection = self.connection;
+        self.start(async move {
+            stop.requested().await;
+            Event::Stopping
+        });
+        self.start(async move {
+            connection.evicted().await;
+            Event::Evicted
+        });
+        if let Some(secret) = self.caller.sent_secret() {
+            self.start(async move {
+                node.revoked(secret).await;
+                Event::Revoked(invalid_secret(node, secret))
+            });
+        }
+        // A client that has only this node would otherwise connect again and again.
+        if !node.condition().is_draining() {
+            self.start(async move {
+                node.condition().wait_for_draining().await;
+                Event::Draining
+            });
+        }
+    }
+
+    fn start(&mut self, work: impl Future<Output = Event> + Send + 'a) {
+        self.work.push(Box::pin(work));
+    }
+
+    /// Does all that can be done without waiting.
+    ///
+    /// # Errors
+    /// If the socket ends.
+    fn turn(&mut self, ctx: &mut Context<'_>) -> Result<(), End> {
+        // A blocked write comes first, because the requests could use up the task's budget of operations in each turn.
+        self.flush(ctx)?;
+        let is_exhausted = self.read(ctx)?;
+        while let Poll::Ready(Some(event)) = self.work.poll_next_unpin(ctx) {
+            self.handle(event)?;
+        }
+        if self.is_busy && self.open.is_empty() {
+            self.is_busy = false;
+            self.connection.end_request();
+        }
+        while !self.wire.is_congested()
+            && let Poll::Ready(Some(notice)) = self.notices.poll_recv(ctx)
+        {
+            self.send(Message::text(encode_notice(&notice)));
+        }
+        self.keep_deadlines(ctx)?;
+        let was_congested = self.wire.is_congested();
+        self.flush(ctx)?;
+        if let Some(closing) = &self.closing
+            && self.open.is_empty()
+            && !self.must_flush
+        {
+            return Err(closing.end.clone());
+        }
+        // Messages or notices may be left, for which nothing else wakes the task. A blocked write does.
+        if (!is_exhausted || was_congested) && !self.wire.is_congested() {
+            ctx.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+
+    /// Reads messages, and returns whether those were all that have arrived.
+    fn read(&mut self, ctx: &mut Context<'_>) -> Result<bool, End> {
+        for _ in 0..MESSAGES_PER_TURN {
+            if self.wire.is_congested() {
+                break;
+            }
+            match self.wire.poll_receive(ctx) {
+                Poll::Pending => return Ok(true),
+                Poll::Ready(Some(Ok(received))) => self.receive(received)?,
+                Poll::Ready(None | Some(Err(Error::Io(_)))) => return Err(End::Broken),
+                Poll::Ready(Some(Err(error @ Error::PayloadTooLong { .. }))) => {
+                    return Err(End::closed(CloseCode::MESSAGE_TOO_BIG, error));
+                }
+                Poll::Ready(Some(Err(error))) => {
+                    return Err(End::closed(CloseCode::PROTOCOL_ERROR, error));
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    fn receive(&mut self, Received { message, memory }: Received) -> Result<(), End> {
+        if message.is_close() {
+            return Err(End::ClosedByClient);
+        }
+        if message.is_ping() || message.is_pong() {
+            self.must_flush |= message.is_ping();
+            return Ok(());
+        }
+        let parsed = ClientMessage::parse(message.as_payload());
+        match parsed.map_err(|error| End::closed(CloseCode::POLICY_VIOLATION, error))? {
+            ClientMessage::Cancel(id) => drop(self.open.remove(&id)),
+            ClientMessage::Request { head, body } => {
+                let id = head.id;
+                if self.open.contains_key(&id) {
+                    let reason = format!("the id {id} belongs to an open request");
+                    return Err(End::closed(CloseCode::POLICY_VIOLATION, reason));
+                }
+                let reply_to = ReplyTo { id, is_text: message.is_text(), is_lazy: head.is_lazy };
+                let n_message_bytes = message.as_payload().len();
+                self.begin(reply_to, head, body, n_message_bytes, memory)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a request, or refuses it. `body_memory` is the memory of a large message.
+    fn begin(
+        &mut self,
+        reply_to: ReplyTo,
+        head: RequestHead,
+        body: &[u8],
+        n_message_bytes: usize,
+        body_memory: Option<HeldMemory>,
+    ) -> Result<(), End> {
+        let mut request = match head.into_request(self.executor.headers) {
+            Ok(request) => request,
+            Err(problem) => {
+                self.refuse(reply_to, NONE, &problem);
+                return Ok(());
+            }
+        };
+        let matched = Matched::of(request.method(), request.uri().path());
+        let n_uncounted = n_message_bytes - body_memory.as_ref().map_or(0, |_| body.len());
+        let admitted =
+            RequestKind::of(matched).and_then(|kind| Ok((kind, self.admit(n_uncounted)?)));
+        let (kind, memory) = match admitted {
+            Ok(admitted) => admitted,
+            Err(problem) => {
+                self.refuse(reply_to, matched.pattern, &problem);
+                return Ok(());
+            }
+        };
+        if !self.is_busy && !self.connection.resume() {
+            return Err(End::evicted());
+        }
+        self.is_busy = true;
+        if kind == RequestKind::Lease {
+            request.extensions_mut().insert(self.notifier.clone());
+        }
+        let request = request.map(|()| request_body(body, body_memory));
+        let id = reply_to.id;
+        let (cancel, cancelled) = oneshot::channel();
+        self.open.insert(id, OpenRequest { reply_to, kind, _cancel: cancel });
+        let executor = self.executor;
+        self.n_running += 1;
+        self.start(async move {
+            let _memory = memory;
+            // The answer comes first, so that a lease that was granted already is seen, and given back.
+            tokio::select! {
+                biased;
+                answer = executor.answer(request, kind) => Event::Answered { id, kind, answer },
+                _ = cancelled => Event::Finished,
+            }
+        });
+        Ok(())
+    }
+
+    /// Checks that the socket can take another request, and takes the memory for `n_bytes` of its message.
+    fn admit(&self, n_bytes: usize) -> Result<Option<HeldMemory>, Problem> {
+        if let Some(closing) = &self.closing {
+            return Err(closing.refusal.clone());
+        }
+        if self.open.len() >= SOCKET_REQUESTS_MAX {
+            let detail = format!("the socket already has {SOCKET_REQUESTS_MAX} open requests");
+            return Err(Problem::new(error_codes::TOO_MANY_REQUESTS, detail));
+        }
+        if self.n_running < SOCKET_UNCOUNTED_REQUESTS {
+            return Ok(None);
+        }
+        let mut memory = self.api.memory_of(self.caller);
+        memory.grow(SOCKET_REQUEST_BYTES + n_bytes)?;
+        Ok(Some(memory))
+    }
+
+    /// Responds to a request that the responder does not answer, and so does not count.
+    fn refuse(&mut self, reply_to: ReplyTo, pattern: &'static str, problem: &Problem) {
+        self.api.admin().count_request(pattern, problem.status().as_u16(), Duration::ZERO);
+        self.respond(reply_to, &problem.into());
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), End> {
+        match event {
+            Event::Answered { id, kind, answer } => {
+                self.n_running -= 1;
+                self.answered(id, kind, &answer);
+            }
+            Event::Finished => self.n_running -= 1,
+            Event::Draining => self.tell_of_drain(),
+            Event::Stopping => {
+                self.tell_of_drain();
+                self.closing.get_or_insert_with(|| Closing {
+                    refusal: PublishError::Stopping.into(),
+                    end: End::closed(CloseCode::GOING_AWAY, "the node stops"),
+                    deadline: None,
+                });
+            }
+            Event::Revoked(refusal) => {
+                // The refusal says that nothing was done, so a running change gets its own response or none.
+                let harmless = self.open.extract_if(|_, it| it.kind != RequestKind::Change);
+                for request in harmless.map(|(_, it)| it).collect::<Vec<_>>() {
+                    self.respond(request.reply_to, &Answer::from(&refusal));
+                }
+                let end = End::closed(CloseCode::POLICY_VIOLATION, refusal.detail());
+                let deadline = Some(Instant::now() + REVOKED_GRACE);
+                self.closing = Some(Closing { refusal, end, deadline });
+            }
+            Event::Evicted => return Err(End::evicted()),
+        }
+        Ok(())
+    }
+
+    fn tell_of_drain(&mut self) {
+        if !std::mem::replace(&mut self.has_told_of_drain, true) {
+            self.notifier.send(Notice::Draining);
+        }
+    }
+
+    fn answered(&mut self, id: RequestId, kind: RequestKind, answer: &Answer) {
+        let mut is_sent = false;
+        if let Some(OpenRequest { reply_to, .. }) = self.open.remove(&id) {
+            match self.wire.make_room(answer.body.len()) {
+                Ok(()) => {
+                    self.respond(reply_to, answer);
+                    is_sent = true;
+                }
+                Err(refusal) if kind == RequestKind::Change => {
+                    let detail = format!("no room for the response: {}", refusal.detail());
+                    let problem = Problem::new(error_codes::NO_ANSWER, detail);
+                    self.respond(reply_to, &Answer::from(&problem));
+                }
+                Err(refusal) => self.respond(reply_to, &Answer::from(&refusal)),
+            }
+        }
+        if kind != RequestKind::Lease {
+            return;
+        }
+        if is_sent {
+            self.wire.mark_grant(answer.body.len());
+        } else if let Some(grant) = Grant::parse(&answer.body) {
+            let executor = self.executor;
+            self.n_running += 1;
+            self.start(async move {
+                executor.give_back(grant).await;
+                Event::Finished
+            });
+        }
+    }
+
+    fn respond(&mut self, reply_to: ReplyTo, answer: &Answer) {
+        let bytes = encode_response(reply_to.id, answer.status, &answer.body);
+        let message = if reply_to.is_text { Message::text(bytes) } else { Message::binary(bytes) };
+        self.wire.queue(message);
+        if reply_to.is_lazy && answer.status.is_success() && !self.wire.is_congested() {
+            self.lazy_until.get_or_insert_with(|| Instant::now() + SOCKET_LAZY_WAIT);
+        } else {
+            self.must_flush = true;
+        }
+    }
+
+    fn send(&mut self, message: Message) {
+        self.wire.queue(message);
+        self.must_flush = true;
+    }
+
+    fn flush(&mut self, ctx: &mut Context<'_>) -> Result<(), End> {
+        if self.must_flush
+            && let Poll::Ready(result) = self.wire.poll_flush(ctx)
+        {
+            result.map_err(|_| End::Broken)?;
+            self.must_flush = false;
+            self.lazy_until = None;
+        }
+        Ok(())
+    }
+
+    /// Acts on the deadlines that have passed, and sets the timer for the next one.
+    fn keep_deadlines(&mut self, ctx: &mut Context<'_>) -> Result<(), End> {
+        loop {
+            let times = Times {
+                heard_at: self.wire.heard_at(),
+                pinged_at: self.pinged_at,
+                unfinished_since: self.wire.unfinished_since(),
+                lazy_until: self.lazy_until,
+                closing_until: self.closing.as_ref().and_then(|closing| closing.deadline),
+            };
+            let Deadline { at, action } = times.next_deadline();
+            if at < self.timer.deadline() {
+                self.timer.as_mut().reset(at);
+            }
+            if self.timer.as_mut().poll(ctx).is_pending() {
+                return Ok(());
+            }
+            if at > self.timer.deadline() {
+                self.timer.as_mut().reset(at);
+                continue;
+            }
+            match action {
+                Action::FinishClosing => {
+                    return Err(self.closing.take().expect("it has set the deadline").end);
+                }
+                Action::CloseStalled => {
+                    let reason = format!("a message was not read within {BODY_TIMEOUT:?}");
+                    return Err(End::closed(CloseCode::POLICY_VIOLATION, reason));
+                }
+                Action::CloseSilent => {
+                    let reason = format!("the client was silent for {IDLE_TIMEOUT:?}");
+                    return Err(End::closed(CloseCode::GOING_AWAY, reason));
+                }
+                Action::Ping => {
+                    self.pinged_at = Instant::now();
+                    self.send(Message::ping(""));
+                }
+                Action::Flush => {
+                    self.lazy_until = None;
+                    self.must_flush = true;
+                }
+            }
+        }
+    }
+
+    /// Closes the connection, and ends the open requests. After a close frame of the client, changes are completed.
+    async fn close(mut self, end: End) {
+        tracing::debug!(?end, "socket closes");
+        let is_clean = matches!(end, End::ClosedByClient);
+        self.open.retain(|_, request| is_clean && request.kind == RequestKind::Change);
+        let Self { wire, open, mut work, mut n_running, executor, .. } = self;
+        let ending_requests = async {
+            let mut grants = Vec::new();
+            while n_running > 0 {
+                match work.next().await.expect("a request is running") {
+                    Event::Answered { kind: RequestKind::Lease, answer, .. } => {
+                        grants.extend(Grant::parse(&answer.body));
+                    }
+                    Event::Answered { .. } | Event::Finished => {}
+                    _ => continue,
+                }
+                n_running -= 1;
+            }
+            drop(open);
+            join_all(grants.into_iter().map(|grant| executor.give_back(grant))).await;
+        };
+        let ending_connection = async {
+            let grants = disconnect(wire, end).await;
+            join_all(grants.into_iter().map(|grant| executor.give_back(grant))).await;
+        };
+        tokio::join!(ending_requests, ending_connection);
+    }
+}
+
+/// Writes what can still be written, and closes the connection. Returns the grants that the client has not got.
+async fn disconnect(mut wire: Wire<'_>, end: End) -> Vec<Grant> {
+    let unwritten = |wire: &Wire<'_>| wire.unwritten_grants().filter_map(Grant::parse).collect();
+    match end {
+        End::Broken => unwritten(&wire),
+        End::ClosedByClient => {
+            let grants = unwritten(&wire);
+            wire.shut_down(BRIEF_LINGER).await;
+            grants
+        }
+        End::Closed { code, reason } => {
+            wire.queue(Message::close(Some(code), &reason));
+            let is_awaited = code == CloseCode::GOING_AWAY;
+            wire.shut_down(if is_awaited { BRIEF_LINGER } else { LINGER_TIMEOUT }).await;
+            unwritten(&wire)
+        }
+    }
+}
+
+impl End {
+    fn closed(code: CloseCode, reason: impl Display) -> Self {
+        let mut reason = reason.to_string();
+        while reason.len() > REASON_BYTES_MAX {
+            reason.pop();
+        }
+        Self::Closed { code, reason }
+    }
+
+    fn evicted() -> Self {
+        Self::closed(
+            CloseCode::GOING_AWAY,
+            "the socket is idle, and another client needs its connection",
+        )
+    }
+}
+
+impl<'a> Counted<'a> {
+    fn new(admin: &'a Admin) -> Self {
+        admin.count_socket_opened();
+        Self(admin)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.count_socket_closed();
+    }
+}
