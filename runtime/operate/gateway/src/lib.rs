@@ -44,6 +44,8 @@ mod ui;
 
 mod forward;
 
+mod notice;
+
 mod api;
 
 mod answered_by;
@@ -53,6 +55,8 @@ mod routes;
 mod access;
 
 mod audit;
+
+mod socket;
 
 mod request_handler;
 
