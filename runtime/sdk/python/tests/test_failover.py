@@ -3,16 +3,22 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from typing import Any
+from urllib.parse import parse_qsl
 
-import aiohttp
 import pytest
-from aiohttp import test_utils, web
+from fake_node import STORED, Call, fake_node, forward_to, hang, store
 from support import Add, Job
 
 import tidings
 from tidings.testing import StartNode, TestNode
 
 DOWN = "http://127.0.0.1:1"
+
+
+@pytest.fixture(autouse=True, params=["auto", "http"])
+def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", request.param)
 
 
 @pytest.fixture
@@ -27,15 +33,12 @@ async def bad_urls(node: TestNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     monkeypatch.setattr("tidings._transport.PATIENCE", 0.3)
     monkeypatch.setattr("tidings._consumer._WAIT_MS", 200)
 
-    async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path.startswith("/hangs/"):
-            await asyncio.Event().wait()
-        url, body = node.url + request.path_qs.removeprefix("/loses"), await request.read()
-        async with aiohttp.request(request.method, url, data=body, headers=request.headers):
-            return web.Response(status=502, text="<h1>Bad Gateway</h1>")
+    async def lose(call: Call) -> tuple[int, Any]:
+        await forward_to(node.url)(call)
+        return 502, "Bad Gateway"
 
-    async with test_utils.RawTestServer(answer) as proxy:
-        yield [DOWN, str(proxy.make_url("/hangs")), str(proxy.make_url("/loses/"))]
+    async with fake_node(hang) as hanging, fake_node(lose) as losing:
+        yield [DOWN, f"{hanging.url}/hangs", f"{losing.url}/loses/"]
 
 
 async def test_requests_reach_the_healthy_node_and_count_once(
@@ -86,12 +89,9 @@ async def test_the_blocking_client_fails_over_and_fails_in_the_same_way(
 
 
 async def test_a_connection_that_was_closed_while_idle_leaves_no_doubt_about_an_event() -> None:
-    async def answer(request: web.BaseRequest) -> web.Response:
-        return web.json_response({"first_offset": 7})
-
     event = tidings.RawEvent("jobs", "job.v1", {})
-    async with test_utils.RawTestServer(answer) as server:
-        client = tidings.Client(server=str(server.make_url("")), timeout=1)
+    async with fake_node(store) as server:
+        client = tidings.Client(server=server.url, timeout=1)
         await asyncio.to_thread(client.publish, event)
     with pytest.raises(tidings.Unavailable) as raised:
         await asyncio.to_thread(client.publish, event)
@@ -116,13 +116,13 @@ async def test_a_refused_service_says_why_it_is_not_ready(node: TestNode) -> Non
 async def test_a_blocked_loop_is_not_blamed_on_the_node() -> None:
     """The server shares the event loop, and blocks it beyond the timeout of the client."""
 
-    async def answer(request: web.BaseRequest) -> web.Response:
+    async def answer(call: Call) -> tuple[int, Any]:
         time.sleep(0.7)
-        return web.json_response({"first_offset": 7})
+        return STORED
 
     async with (
-        test_utils.RawTestServer(answer) as server,
-        tidings.AsyncClient(server=str(server.make_url("")), timeout=0.4) as client,
+        fake_node(answer) as server,
+        tidings.AsyncClient(server=server.url, timeout=0.4) as client,
     ):
         assert (await client.publish(tidings.RawEvent("jobs", "job.v1", {}))).offset == 7
 
@@ -131,18 +131,19 @@ async def test_a_pending_request_is_not_published_again() -> None:
     """The node fails between the parts of the wait."""
     requests = []
 
-    async def answer(request: web.BaseRequest) -> web.Response:
-        if request.method == "PUT":
-            return web.json_response({})
-        requests.append(f"{request.method} {request.path} {request.query.get('id')}")
+    async def answer(call: Call) -> tuple[int, Any]:
+        if call.method == "PUT":
+            return 200, {}
+        path, _, query = call.path.partition("?")
+        requests.append(f"{call.method} {path} {dict(parse_qsl(query)).get('id')}")
         if len(requests) == 3:
-            return web.Response(status=502)
+            return 502, "Bad Gateway"
         outcome = "pending" if len(requests) < 4 else "replied"
-        return web.json_response({"offset": 7, "outcome": outcome, "reply": 1})
+        return 200, {"offset": 7, "outcome": outcome, "reply": 1}
 
     async with (
-        test_utils.RawTestServer(answer) as server,
-        tidings.AsyncClient(server=str(server.make_url(""))) as client,
+        fake_node(answer) as server,
+        tidings.AsyncClient(server=server.url) as client,
     ):
         assert await client.ask("counter", Add(), id="a") == 1
     waits = 3 * ["GET /v1/topics/jobs/events/7/reply a"]

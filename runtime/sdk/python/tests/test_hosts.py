@@ -8,10 +8,11 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
-from aiohttp import test_utils, web
-from support import ONCE, Add, Done, Job, operate, python, until, until_ready
+from fake_node import STORED, Call, fake_node, forward_to
+from support import ONCE, Add, Done, Job, python, until, until_ready
 
 import tidings
 from tidings import RawEvent, Service
@@ -148,24 +149,20 @@ async def test_a_handler_that_cancels_its_task_fails_no_other_event(
 async def test_an_exit_in_a_task_is_a_crash_and_an_exit_by_a_signal_is_a_stop(
     tidings_node: StartNode,
 ) -> None:
-    requests: list[object] = []
-
-    async def forward(request: web.BaseRequest) -> web.Response:
-        requests.append(body := await request.json())
-        return web.json_response(await operate(node, request.method, request.path_qs, body))
+    def bodies() -> list[bytes]:
+        return [call.body for call in proxy.calls]
 
     node = await tidings_node()
     await node.publish(Add())
-    async with test_utils.RawTestServer(forward) as proxy:
-        server = {"TIDINGS_CLIENT__SERVER": str(proxy.make_url(""))}
-        async with python("-c", EXIT_BY_A_SIGNAL, **server) as program:
+    async with fake_node(forward_to(node.url)) as proxy:
+        async with python("-c", EXIT_BY_A_SIGNAL, TIDINGS_CLIENT__SERVER=proxy.url) as program:
             assert await program.wait() == 7
-        assert {"state": "stopped"} in requests
-        requests.clear()
-        async with python("-c", EXIT_IN_A_TASK, **server) as program:
+        assert b'{"state":"stopped"}' in bodies()
+        proxy.calls.clear()
+        async with python("-c", EXIT_IN_A_TASK, TIDINGS_CLIENT__SERVER=proxy.url) as program:
             assert await program.wait() == 0
-        assert {"state": "draining"} not in requests
-        assert {"state": "stopped"} not in requests
+        assert b'{"state":"draining"}' not in bodies()
+        assert b'{"state":"stopped"}' not in bodies()
     assert await node.dead_letters("worker") == []
 
 
@@ -256,10 +253,11 @@ async def test_clients_need_no_thread_and_no_lasting_event_loop(tidings_node: St
     assert await asyncio.to_thread(publish) == [0, 1, 2]
 
 
+@pytest.mark.parametrize("transport", ["auto", "http"])
 async def test_clients_follow_their_files_of_the_secret_and_the_authorities(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    transport: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server closes each connection, so each request sees its current certificate."""
+    """A new secret needs a new socket, which sees the current certificate of the server."""
     tls, secret, ca_file = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "s", tmp_path / "ca"
 
     def rotate(name: str) -> None:
@@ -269,11 +267,8 @@ async def test_clients_follow_their_files_of_the_secret_and_the_authorities(
         tls.load_cert_chain(ca_file, tmp_path / "key")
         secret.write_text(f"{name}\n")
 
-    async def answer(request: web.BaseRequest) -> web.Response:
-        is_valid = request.headers["authorization"] == f"Bearer {valid}"
-        response = web.json_response({"first_offset": 7}, status=200 if is_valid else 401)
-        response.force_close()
-        return response
+    async def answer(call: Call) -> tuple[int, Any]:
+        return STORED if call.headers["authorization"] == f"Bearer {valid}" else (401, "")
 
     async def publish() -> None:
         assert (await async_client.publish(RAW)).offset == 7
@@ -282,10 +277,10 @@ async def test_clients_follow_their_files_of_the_secret_and_the_authorities(
     rotate(valid := "first")
     monkeypatch.setenv("TIDINGS_CREDENTIAL_FILE", str(secret))
     monkeypatch.setenv("TIDINGS_CLIENT__CA_FILE", str(ca_file))
-    server = test_utils.RawTestServer(answer)
-    await server.start_server(ssl=tls)
-    monkeypatch.setenv("TIDINGS_CLIENT__SERVER", str(server.make_url("")))
-    async with server, tidings.AsyncClient() as async_client:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", transport)
+    async with fake_node(answer, tls) as server:
+        monkeypatch.setenv("TIDINGS_CLIENT__SERVER", server.url)
+        async_client = tidings.AsyncClient()
         with tidings.Client() as client:
             await publish()
             secret.write_text(valid := "at once")

@@ -1,6 +1,7 @@
 """A value is stored as its author had it, or an error names its field."""
 
 import re
+import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -247,3 +248,12 @@ async def test_keys_of_an_untyped_dict_do_not_lose_a_sum(tidings_node: StartNode
     for n_bytes in (2_000_000, 20_000_000):
         with pytest.raises(tidings.Refused, match="1048576 bytes"):
             await node.publish(RawEvent("jobs", "large.v1", "x" * n_bytes))
+
+
+def test_an_id_is_a_uuid_with_the_time() -> None:
+    texts = {tidings.event.new_id() for _ in range(100)}
+    assert len(texts) == 100
+    for text in texts:
+        id = UUID(text)
+        assert (str(id), id.version) == (text, 7)
+        assert (id.int >> 80) / 1000 == pytest.approx(time.time(), abs=60)

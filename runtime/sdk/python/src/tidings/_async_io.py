@@ -1,18 +1,20 @@
-"""The transport for `asyncio`, which sends its requests with aiohttp."""
+"""The transport for `asyncio`, which has one socket for each node and event loop."""
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from time import monotonic
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
-import aiohttp
+from ._async_socket import AsyncSocket
+from ._blocking_io import complete
+from ._socket import RawRequest, RawResponse
+from ._transport import Slots, Transport, no_slot
+from .settings import Access, Nodes
 
-from . import _transport
-from ._transport import NotSent, RawResponse, Slots, Transport, no_slot
-from .settings import Nodes
+if TYPE_CHECKING:
+    from ._async_http import HttpSession
 
 _Value = TypeVar("_Value")
 
@@ -22,10 +24,10 @@ class AsyncTransport(Transport):
 
     def __init__(self, nodes: Nodes) -> None:
         super().__init__(nodes)
-        self._sessions = _PerLoop(_Session)
+        self._pools = _PerLoop(_Pool)
 
     async def close(self) -> None:
-        await self._sessions.get().close()
+        await self._pools.get().close()
 
     def slots(self, n_slots: int) -> Slots:
         return _AsyncSlots(n_slots)
@@ -33,22 +35,15 @@ class AsyncTransport(Transport):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def _exchange(
-        self, method: str, url: str, body: bytes | None, headers: Mapping[str, str], limit: float
+    def _over_socket(
+        self, node: str, access: Access, request: RawRequest, limit: float
+    ) -> Awaitable[RawResponse]:
+        return self._pools.get().socket(self.nodes, node, access).exchange(request, limit)
+
+    async def _over_http(
+        self, node: str, access: Access, request: RawRequest, limit: float
     ) -> RawResponse:
-        session, tls = await self._sessions.get().open(), self.nodes.tls() or True
-        try:
-            async with (
-                _fair_timeout(limit),
-                session.request(
-                    method, url, data=body, headers=headers, ssl=tls, allow_redirects=False
-                ) as response,
-            ):
-                return RawResponse(response.status, await response.read())
-        except aiohttp.ClientConnectorError as error:
-            raise NotSent(str(error)) from error
-        except aiohttp.ClientError as error:
-            raise ConnectionError from error
+        return await self._pools.get().http().exchange(node, access, request, limit)
 
 
 class _PerLoop(threading.local, Generic[_Value]):
@@ -66,65 +61,77 @@ class _PerLoop(threading.local, Generic[_Value]):
         return self._value
 
 
-class _Session:
-    """A generator holds the session, because an event loop closes its generators when it ends."""
+class _Pool:
+    """The connections of one event loop.
+
+    A generator holds them, because an event loop closes its generators when it ends, and when they
+    become garbage.
+    """
 
     def __init__(self) -> None:
-        self._session: aiohttp.ClientSession | None = None
+        self._current: dict[str, AsyncSocket] = {}
+        self._http: HttpSession | None = None
+        self._all: set[AsyncSocket | HttpSession] = set()
+        self._holder: AsyncGenerator[None] | None = None
 
-    async def open(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            self._holder = _hold_session()
-            self._session = await anext(self._holder)
-        return self._session
+    def socket(self, nodes: Nodes, node: str, access: Access) -> AsyncSocket:
+        socket = self._current.get(node)
+        if socket and socket.access is not access:
+            socket.retire()
+        if socket is None or socket.is_retired:
+            socket = self._current[node] = AsyncSocket(nodes, node, access, self._all.discard)
+            self._hold(socket)
+        return socket
+
+    def http(self) -> "HttpSession":
+        if self._http is None:
+            from ._async_http import HttpSession
+
+            self._http = HttpSession()
+            self._hold(self._http)
+        return self._http
 
     async def close(self) -> None:
-        if self._session:
-            self._session = None
-            await self._holder.aclose()
+        holder = self._holder
+        self._current, self._http, self._all, self._holder = {}, None, set(), None
+        if holder:
+            await holder.aclose()
+
+    def _hold(self, connection: "AsyncSocket | HttpSession") -> None:
+        self._all.add(connection)
+        if self._holder is None:
+            self._holder = _closing(self._all)
+            complete(self._holder.asend(None))
 
 
-async def _hold_session() -> AsyncGenerator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(
-        # The callers limit their requests, so that time in a queue is not blamed on a node.
-        connector=aiohttp.TCPConnector(limit=0),
-        cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(),
-    ) as session:
-        yield session
+async def _closing(connections: "set[AsyncSocket | HttpSession]") -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        while connections:
+            await connections.pop().close()
 
 
 class _AsyncSlots:
     def __init__(self, n_slots: int) -> None:
-        self._semaphores = _PerLoop(partial(asyncio.Semaphore, n_slots))
+        self._semaphores = _PerLoop(partial(_Semaphore, n_slots))
 
-    @asynccontextmanager
-    async def hold(self, deadline: float) -> AsyncIterator[None]:
+    async def take(self, deadline: float) -> "_Semaphore":
         semaphore = self._semaphores.get()
+        if not semaphore.locked():
+            await semaphore.acquire()
+            return semaphore
         try:
             async with asyncio.timeout(deadline - monotonic()):
                 await semaphore.acquire()
         except TimeoutError:
             raise no_slot() from None
-        try:
-            yield
-        finally:
-            semaphore.release()
+        return semaphore
 
 
-@asynccontextmanager
-async def _fair_timeout(limit: float) -> AsyncIterator[None]:
-    """If the timer fires late, the event loop was blocked, and gets time to read the answer."""
-    loop = asyncio.get_running_loop()
-    due = loop.time() + limit
+class _Semaphore(asyncio.Semaphore):
+    def __enter__(self) -> None:
+        pass
 
-    def expire() -> None:
-        lateness = loop.time() - due
-        timeout.reschedule(loop.time() + min(lateness, _transport.PATIENCE))
-
-    async with asyncio.timeout(None) as timeout:
-        timer = loop.call_at(due, expire)
-        try:
-            yield
-        finally:
-            timer.cancel()
+    def __exit__(self, *_: object) -> None:
+        self.release()

@@ -5,21 +5,27 @@ gevent may patch the standard library after this import, so this file names its 
 their modules.
 """
 
-import selectors
+import queue
+import select
 import socket
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Coroutine, Mapping
-from contextlib import asynccontextmanager, suppress
-from functools import cached_property
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from typing import Any, TypeVar
-from urllib.parse import SplitResult, urlsplit
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from contextlib import ExitStack, suppress
+from http.client import HTTPConnection, HTTPException
+from typing import Any, Self, TypeVar
+from urllib.parse import urlsplit
 
-from ._transport import NotSent, RawResponse, Slots, Transport, no_slot
+from ._socket import NotSent, RawRequest, RawResponse, SocketProtocol
+from ._transport import Slots, Transport, http_headers, no_slot
 from .failure import describe
-from .settings import Nodes
+from .settings import Access, Nodes
+
+_READ_BYTES_MAX = 64 * 1024
+# A node pings a socket after 30 s. If no ping has come in so many seconds, the way to it is broken.
+_IDLE_MAX = 60.0
 
 _Result = TypeVar("_Result")
 
@@ -40,13 +46,12 @@ class BlockingTransport(Transport):
 
     def __init__(self, nodes: Nodes) -> None:
         super().__init__(nodes)
-        # By scheme and address. `append` and `pop` are atomic, so the lists need no lock.
-        self._idle: dict[str, list[HTTPConnection]] = {}
+        # By node. `append` and `pop` are atomic, so the lists need no lock.
+        self._idle: dict[str, list[_Connection]] = {node: [] for node in nodes.urls}
 
     async def close(self) -> None:
-        idle, self._idle = self._idle, {}
-        for connections in list(idle.values()):
-            while connection := _pop(connections):
+        for idle in self._idle.values():
+            while connection := _pop(idle):
                 connection.close()
 
     def slots(self, n_slots: int) -> Slots:
@@ -55,87 +60,181 @@ class BlockingTransport(Transport):
     async def sleep(self, seconds: float) -> None:
         time.sleep(max(seconds, 0))
 
-    async def _exchange(
-        self, method: str, url: str, body: bytes | None, headers: Mapping[str, str], limit: float
+    async def _over_socket(
+        self, node: str, access: Access, request: RawRequest, limit: float
     ) -> RawResponse:
-        deadline, parts = time.monotonic() + limit, urlsplit(url)
-        origin = f"{parts.scheme}://{parts.netloc}"
-        idle = self._idle.setdefault(origin, [])
-        connection = _take_usable(idle) or self._connect(parts, limit)
+        return self._exchange(_Socket, node, access, request, limit)
+
+    async def _over_http(
+        self, node: str, access: Access, request: RawRequest, limit: float
+    ) -> RawResponse:
+        return self._exchange(_Http, node, access, request, limit)
+
+    def _exchange(
+        self,
+        kind: "type[_Connection]",
+        node: str,
+        access: Access,
+        request: RawRequest,
+        limit: float,
+    ) -> RawResponse:
+        deadline, idle = time.monotonic() + limit, self._idle[node]
+        while (connection := _pop(idle)) and not connection.is_usable(kind, access):
+            connection.close()
+        connection = connection or kind(node, access, deadline)
         try:
-            _set_deadline(connection, deadline)
+            response = connection.exchange(request, deadline)
+        except BaseException:
+            # This cancels the request, also after a `KeyboardInterrupt`.
+            connection.sock.close()
+            raise
+        if connection.is_draining:
+            self.nodes.leave(node)
+        if connection.is_reusable:
+            connection.idle_since = time.monotonic()
+            idle.append(connection)
+        else:
+            connection.close()
+        return response
+
+
+class _Connection(ABC):
+    """It carries one request at a time."""
+
+    is_draining = False
+    is_reusable = True
+
+    def __init__(self, node: str, access: Access, deadline: float) -> None:
+        """Raises `NotSent` if there is no connection by the deadline."""
+        self.idle_since = 0.0
+        self._node = node
+        self._access = access
+        self._url = url = urlsplit(node)
+        is_secure = url.scheme == "https"
+        address = url.hostname, url.port or (443 if is_secure else 80)
+        try:
+            with ExitStack() as on_error:
+                self.sock = socket.create_connection(address, _time_until(deadline))
+                on_error.callback(lambda: self.sock.close())
+                self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if is_secure:
+                    self.sock = access.tls.wrap_socket(self.sock, server_hostname=url.hostname)
+                self._start(deadline)
+                on_error.pop_all()
+        except OSError as error:
+            raise NotSent(f"cannot connect: {describe(error)}") from error
+
+    @abstractmethod
+    def _start(self, deadline: float) -> None: ...
+
+    @abstractmethod
+    def exchange(self, request: RawRequest, deadline: float) -> RawResponse: ...
+
+    def close(self) -> None:
+        self.sock.close()
+
+    def is_usable(self, kind: "type[_Connection]", access: Access) -> bool:
+        """An idle connection becomes readable when its node closes it, drains, or doubts it."""
+        return (
+            type(self) is kind
+            and self._access is access
+            and time.monotonic() < self.idle_since + _IDLE_MAX
+            and not _is_readable(self.sock)
+        )
+
+
+class _Socket(_Connection):
+    def _start(self, deadline: float) -> None:
+        self._protocol = SocketProtocol(self._node, self._access.headers)
+        while not self._protocol.is_open:
+            self._write_and_read(deadline)
+
+    def exchange(self, request: RawRequest, deadline: float) -> RawResponse:
+        protocol = self._protocol
+        id, message = protocol.encode(request)
+        protocol.send(message)
+        while (response := self._write_and_read(deadline).get(id)) is None:
+            pass
+        self.is_draining = protocol.is_draining
+        self.is_reusable = protocol.is_open and not protocol.is_draining
+        return response
+
+    def close(self) -> None:
+        self._protocol.close()
+        with suppress(OSError), self.sock:
+            self.sock.settimeout(0)
+            self.sock.send(self._protocol.take_output())
+
+    def _write_and_read(self, deadline: float) -> dict[int, RawResponse]:
+        if self._protocol.error:
+            raise self._protocol.error
+        self.sock.settimeout(_time_until(deadline))
+        if output := self._protocol.take_output():
+            self.sock.sendall(output)
+            if len(output) > _READ_BYTES_MAX:
+                self.sock.settimeout(_time_until(deadline))
+        return self._protocol.receive(self.sock.recv(_READ_BYTES_MAX))
+
+
+class _Http(_Connection):
+    def _start(self, deadline: float) -> None:
+        self._http = HTTPConnection(self._url.netloc.rpartition("@")[2])
+        self._http.sock = self.sock
+
+    def exchange(self, request: RawRequest, deadline: float) -> RawResponse:
+        host = {"host": self._url.netloc.rpartition("@")[2]}
+        path, headers = self._url.path + request.path, host | http_headers(self._access, request)
+        try:
+            self.sock.settimeout(_time_until(deadline))
             # A node that refuses a large body answers before it has read all of it.
             with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-                connection.request(method, url[len(origin) :], body, headers)
-            _set_deadline(connection, deadline)
-            with connection.getresponse() as response:
-                answer = RawResponse(response.status, response.read())
-        except BaseException as error:
-            connection.close()
-            if isinstance(error, HTTPException):
-                raise ConnectionError from error
-            raise
-        idle.append(connection)
-        return answer
-
-    def _connect(self, url: SplitResult, limit: float) -> HTTPConnection:
-        address = url.netloc.rpartition("@")[2]
-        connection: HTTPConnection
-        if url.scheme == "https":
-            tls = self.nodes.tls() or self._tls_of_system
-            connection = HTTPSConnection(address, timeout=limit, context=tls)
-        else:
-            connection = HTTPConnection(address, timeout=limit)
-        try:
-            connection.connect()
-        except OSError as error:
-            connection.close()
-            raise NotSent(f"cannot connect to {address}: {describe(error)}") from error
-        return connection
-
-    @cached_property
-    def _tls_of_system(self) -> ssl.SSLContext:
-        return ssl.create_default_context()
+                self._http.request(request.method, path, request.body, headers)
+            self.sock.settimeout(_time_until(deadline))
+            with self._http.getresponse() as response:
+                self.is_reusable = not response.will_close
+                return RawResponse(response.status, response.read())
+        except HTTPException as error:
+            raise ConnectionError from error
 
 
 class _BlockingSlots:
+    """A queue of tokens, which costs much less than a `threading.Semaphore`."""
+
     def __init__(self, n_slots: int) -> None:
-        self._semaphore = threading.Semaphore(n_slots)
+        self._free: queue.SimpleQueue[None] = queue.SimpleQueue()
+        for _ in range(n_slots):
+            self._free.put(None)
 
-    @asynccontextmanager
-    async def hold(self, deadline: float) -> AsyncIterator[None]:
-        time_left = min(deadline - time.monotonic(), threading.TIMEOUT_MAX)
-        if not self._semaphore.acquire(timeout=max(time_left, 0)):
-            raise no_slot()
+    async def take(self, deadline: float) -> Self:
         try:
-            yield
-        finally:
-            self._semaphore.release()
+            self._free.get(timeout=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX))
+        except queue.Empty:
+            raise no_slot() from None
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self._free.put(None)
 
 
-def _pop(connections: list[HTTPConnection]) -> HTTPConnection | None:
+def _pop(connections: list[_Connection]) -> _Connection | None:
     try:
         return connections.pop()
     except IndexError:
         return None
 
 
-def _take_usable(idle: list[HTTPConnection]) -> HTTPConnection | None:
-    while connection := _pop(idle):
-        # An idle connection becomes readable when the other side closes it.
-        if connection.sock and not _is_readable(connection.sock):
-            return connection
-        connection.close()
-    return None
-
-
 def _is_readable(sock: socket.socket) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(sock, selectors.EVENT_READ)
-        return bool(selector.select(0))
+    # `select` fails for large descriptors, but Windows has nothing else.
+    if not hasattr(select, "poll"):
+        return bool(select.select([sock], [], [], 0)[0])
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return bool(poll.poll(0))
 
 
-def _set_deadline(connection: HTTPConnection, deadline: float) -> None:
-    time_left = deadline - time.monotonic()
+def _time_until(deadline: float) -> float:
     # A timeout of 0 would make the socket non-blocking.
-    connection.sock.settimeout(max(time_left, 0.001))
+    return max(deadline - time.monotonic(), 0.001)

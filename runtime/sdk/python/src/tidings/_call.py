@@ -7,6 +7,7 @@ from asyncio import CancelledError, wrap_future
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
+from time import monotonic
 from typing import TypeAlias
 
 from msgspec import Raw
@@ -31,6 +32,8 @@ from .supervision import is_cancelling
 log = logging.getLogger("tidings")
 
 _RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
+# The seconds within which a `def` handler counts as quick.
+_QUICK = 0.001
 _FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no reply"
 
 _Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
@@ -44,6 +47,9 @@ class Caller:
         self.threads = HandlerThreads(plan.group, plan.workers)
         self.stragglers = Stragglers()
         self.is_traced = False
+        # The latest lease had only one event, so no backlog waits for the event loop.
+        self.is_calm = False
+        self._was_thread_quick = False
         self._pid = os.getpid()
         self._find = lru_cache(maxsize=4096)(plan.find)
 
@@ -182,14 +188,21 @@ class Caller:
 
     async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
         threads = _django.current_thread.get() or self.threads
+        began = monotonic()
         running = threads.call(function.call, *offered[function.taken])
+        if self.is_calm and self._was_thread_quick:
+            # Waiting here saves three turns of the event loop, and a write to the node.
+            with suppress(TimeoutError):
+                running.exception(_QUICK)
         try:
-            result = await wrap_future(running)
+            result = running.result() if running.done() else await wrap_future(running)
         except CancelledError:
             self.stragglers.add((cx._delivery for cx in _contexts(offered)), running)
             raise
+        finally:
+            self._was_thread_quick = monotonic() < began + _QUICK
         # A decorator can hide an `async def` behind a plain function.
-        return await result if inspect.isawaitable(result) else result
+        return await result if result is not None and inspect.isawaitable(result) else result
 
 
 def _contexts(offered: tuple[object, ...]) -> list[Cx]:

@@ -11,6 +11,7 @@ import msgspec
 
 from . import _tracing
 from ._call import Caller
+from ._heartbeats import Heartbeats
 from ._lease import Lease
 from ._postgres.emitted import Emitter
 from ._postgres.inbox import Inbox
@@ -42,10 +43,12 @@ _DOWN_INTERVAL = 2.0
 
 
 class Consumer:
-    def __init__(self, plan: Plan, process: Process) -> None:
+    def __init__(self, plan: Plan, process: Process, heartbeats: Heartbeats) -> None:
         self.plan = plan
         self.process = process
         self.leases: set[Lease] = set()
+        self._heartbeats = heartbeats
+        heartbeats.leases_of_services.append(self.leases)
         # The reason why the service is not ready.
         self.obstacle: str | None = "it has not started"
         self._caller = Caller(plan)
@@ -80,10 +83,10 @@ class Consumer:
 
     async def drain(self, deadline: float) -> None:
         """Lets the running handlers finish until the deadline, and cancels the rest."""
-        while self.leases and monotonic() < deadline:
-            await asyncio.wait(
-                [lease.task for lease in self.leases], timeout=deadline - monotonic()
-            )
+        while monotonic() < deadline and (
+            reporting := [lease.task for lease in self.leases if not lease.task.done()]
+        ):
+            await asyncio.wait(reporting, timeout=deadline - monotonic())
         if handlers := [task for lease in self.leases for task in lease.cancel_handlers()]:
             log.warning("%s cancels %d handlers in order to stop", self.plan.group, len(handlers))
             await asyncio.wait(handlers, timeout=CLEAN_UP)
@@ -210,9 +213,12 @@ class Consumer:
             self._follow_read_model(grant, asked_at)
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
-            lease = Lease(grant, asked_at, self._caller, self._inbox, self.process)
+            self._caller.is_calm = len(grant.events) == 1
+            lease = Lease(
+                grant, asked_at, self._caller, self._inbox, self.process, self.leases.discard
+            )
             self.leases.add(lease)
-            lease.task.add_done_callback(lambda _: self.leases.discard(lease))
+            self._heartbeats.note(lease)
             if self._is_draining or self._awaited_read_model():
                 lease.release_unstarted()
         return grant

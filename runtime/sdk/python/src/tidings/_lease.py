@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -20,16 +21,28 @@ from .errors import Refused, Unavailable
 
 log = logging.getLogger("tidings")
 
+# A lease without a report for so many seconds needs a heartbeat.
+HEARTBEAT_AFTER = 0.8
+
 _REPORT_BYTES_MAX = 1024 * 1024
 # With these statuses, the content of a report is at fault.
 _BAD_REPORT = (400, 413, 422)
+
+_run_of = attrgetter("run")
+_kind_of = attrgetter("outcome")
 
 
 class Lease:
     """`outcomes` only grows and a repeated report is harmless, so two threads can report."""
 
     def __init__(
-        self, grant: Grant, asked_at: float, caller: Caller, inbox: Inbox | None, process: Process
+        self,
+        grant: Grant,
+        asked_at: float,
+        caller: Caller,
+        inbox: Inbox | None,
+        process: Process,
+        on_end: Callable[["Lease"], None],
     ) -> None:
         self.caller = caller
         self.inbox = inbox
@@ -51,10 +64,13 @@ class Lease:
         self._n_reported = 0
         # The timeouts whose handlers still run, by topic and offset. Their events stay open.
         self._withheld: dict[tuple[str, int], Outcome] = {}
-        self._is_loop_silent = False
+        # The thread of the heartbeats has called the event loop, which has not answered yet.
+        self.is_loop_silent = False
         self._is_lost = False
-        self._has_news = asyncio.Event()
-        self._runs = [Run(events, self) for _, events in groupby(grant.events, attrgetter("run"))]
+        self._on_end = on_end
+        self._has_news = False
+        self._news: asyncio.Future[None] | None = None
+        self._runs = [Run(events, self) for _, events in groupby(grant.events, _run_of)]
         # This task starts after the runs, so one report covers all handlers that never wait.
         self.task = asyncio.create_task(self._report_until_closed())
 
@@ -65,15 +81,17 @@ class Lease:
     @property
     def is_stuck(self) -> bool:
         """Whether the event loop is blocked, and all its calls are beyond their timeouts."""
-        return self._is_loop_silent and not any(run.is_within_timeout for run in self._runs)
+        return self.is_loop_silent and not any(run.is_within_timeout for run in self._runs)
 
     def abandon(self) -> None:
         """Lets the lease expire, which the node counts as a crash."""
         self._is_lost = True
 
     def report_soon(self) -> None:
-        self._is_loop_silent = False
-        self._has_news.set()
+        self.is_loop_silent = False
+        self._has_news = True
+        if self._news and not self._news.done():
+            self._news.set_result(None)
 
     def release_unstarted(self) -> None:
         for run in self._runs:
@@ -86,26 +104,54 @@ class Lease:
             run.cancel()
         return [run.task for run in running]
 
-    async def heartbeat(self, transport: Transport) -> None:
+    def call_loop(self) -> None:
+        """Runs in the thread of the heartbeats, and lets the event loop send one."""
+        self.is_loop_silent = True
+        # The program may have closed its event loop without a stop.
+        with suppress(RuntimeError):
+            self.task.get_loop().call_soon_threadsafe(self._answer_thread)
+
+    async def stand_in(self, transport: Transport) -> None:
         """Runs in the thread of the heartbeats, and does the work of a blocked event loop."""
-        self.release_unstarted()
-        for run in self._runs:
-            run.time_out_if_stuck()
+        self._end_delays()
         await self._report(transport)
-        self._is_loop_silent = True
-        self.task.get_loop().call_soon_threadsafe(self.report_soon)
+        self.call_loop()
+
+    def _answer_thread(self) -> None:
+        self._end_delays()
+        self.report_soon()
+
+    def _end_delays(self) -> None:
+        for run in self._runs:
+            run.release_unstarted()
+            run.time_out_if_stuck()
 
     async def _report_until_closed(self) -> None:
-        while self.is_open:
-            await self._has_news.wait()
-            self._has_news.clear()
-            if self._n_reported < len(self.outcomes):
-                await self._register_schemas()
-                async with self.process.report_slots:
-                    await self._report(self.process.transport)
-        self.cancel_handlers()
-        # The runs refer to the lease, and its payloads should not wait for the garbage collector.
-        self._runs = []
+        process = self.process
+        try:
+            for run in self._runs:
+                run.watch()
+            while self.is_open:
+                if not self._has_news:
+                    self._news = self.task.get_loop().create_future()
+                    await self._news
+                self._has_news = False
+                has_outcomes = self._n_reported < len(self.outcomes)
+                if not has_outcomes and monotonic() < self.reported_at + HEARTBEAT_AFTER:
+                    continue
+                if self.scope.emitted_types:
+                    await self._register_schemas()
+                process.n_reports += 1
+                try:
+                    async with process.report_slots:
+                        await self._report(process.transport, process.may_report_lazily)
+                finally:
+                    process.n_reports -= 1
+            self.cancel_handlers()
+            # The runs refer to the lease, whose payloads should not wait for the garbage collector.
+            self._runs = []
+        finally:
+            self._on_end(self)
 
     async def _register_schemas(self) -> None:
         # The next lease that emits the type tries again.
@@ -114,16 +160,17 @@ class Lease:
                 model = self.scope.emitted_types.pop()
                 await self.process.schemas.register_publisher(model, monotonic() + PATIENCE)
 
-    async def _report(self, transport: Transport) -> None:
+    async def _report(self, transport: Transport, may_be_lazy: bool = False) -> None:
         if not self.is_open:
             return
         began, n_outcomes = monotonic(), len(self.outcomes)
         outcomes = self.outcomes[self._n_reported : n_outcomes]
         try:
-            if self._withheld or any(outcome.outcome == "timeout" for outcome in outcomes):
+            if self._withheld or "timeout" in map(_kind_of, outcomes):
                 await self._send_withholding(outcomes, transport)
             else:
-                await self._send(outcomes, transport)
+                # After any report but the last one, the next report would wait for the response.
+                await self._send(outcomes, transport, may_be_lazy and n_outcomes == self._n_events)
             self._n_reported = max(self._n_reported, n_outcomes)
         except Refused as error:
             self._lose(error)
@@ -149,13 +196,15 @@ class Lease:
         for event in pending.keys() - running.keys():
             self._withheld.pop(event, None)
 
-    async def _send(self, outcomes: list[Outcome], transport: Transport) -> None:
+    async def _send(
+        self, outcomes: list[Outcome], transport: Transport, is_lazy: bool = False
+    ) -> None:
         """Halves a report that is too large or refused, until the outcome at fault is alone."""
         body = msgspec.json.encode({"outcomes": outcomes})
         if len(body) <= _REPORT_BYTES_MAX or len(outcomes) == 1:
             try:
                 check_size(body)
-                return await self._post(body, transport)
+                return await self._post(body, transport, is_lazy)
             except Refused as refused:
                 if refused.status not in _BAD_REPORT or not outcomes:
                     raise
@@ -171,11 +220,13 @@ class Lease:
         await self._send(outcomes[:middle], transport)
         await self._send(outcomes[middle:], transport)
 
-    async def _post(self, body: bytes, transport: Transport) -> None:
+    async def _post(self, body: bytes, transport: Transport, is_lazy: bool = False) -> None:
         sent_at = monotonic()
         # `valid_until` is cautious, so even a late report is worth a try.
         deadline = max(self.valid_until, sent_at + 1)
-        receipt = await transport.request("POST", self._path, body, Receipt, deadline=deadline)
+        receipt = await transport.request(
+            "POST", self._path, body, Receipt, deadline=deadline, is_lazy=is_lazy
+        )
         self.reported_at = sent_at
         self.valid_until = max(self.valid_until, sent_at + receipt.expires_in_ms / 1000)
         # A run is reported only when it has no unstarted events, so none must be released here.

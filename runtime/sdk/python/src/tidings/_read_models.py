@@ -17,5 +17,7 @@ class ReadModels:
         self._current_until[group] = until
 
     def first_behind(self) -> str | None:
+        if not self._current_until:
+            return None
         now = monotonic()
         return next((group for group, until in self._current_until.items() if until < now), None)

@@ -61,6 +61,8 @@ class Run:
         self._timeout = 0.0
         self._deadline = 0.0
         self._has_timed_out = False
+        self._slow_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
 
     @property
@@ -68,9 +70,16 @@ class Run:
         """Whether a call is running that has not been given up."""
         return bool(self._running)
 
+    def watch(self) -> None:
+        """Sets the timer after the first step of the task. Most runs have ended by then."""
+        if not self.task.done():
+            self._timer = self.task.get_loop().call_later(
+                self._slow_at - monotonic(), self._on_slow
+            )
+
     def release_unstarted(self) -> None:
         with self._lock:
-            self._lease.outcomes.extend([released(delivery) for delivery in self._unstarted])
+            self._lease.outcomes.extend(map(released, self._unstarted))
             self._unstarted.clear()
 
     def time_out_if_stuck(self) -> None:
@@ -88,12 +97,12 @@ class Run:
     async def _work(self) -> None:
         lease, caller, scope = self._lease, self._lease.caller, self._lease.scope
         calls = range(2 if lease.process.repeats_every_event else 1)
-        self._timer = asyncio.get_running_loop().call_later(_SLOW_AFTER, self._on_slow)
         try:
             last_start = lease.valid_until - _EXPIRY_MARGIN
             call = self._start_next(last_start)
+            self._slow_at = self._call_began + _SLOW_AFTER
             # The timer cannot fire between handlers that never wait.
-            last_start = min(self._call_began + _SLOW_AFTER, last_start)
+            last_start = min(self._slow_at, last_start)
             while call:
                 handler, deliveries = call
                 first = deliveries[0]
@@ -113,9 +122,10 @@ class Run:
                 if first.given_up and outcomes[0].outcome == "unavailable":
                     await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline - monotonic()) / 4))
                 self._finish(outcomes)
-                call = self._start_next(last_start)
+                call = self._start_next(last_start) if self._unstarted else None
         finally:
-            self._timer.cancel()
+            if self._timer:
+                self._timer.cancel()
             self.release_unstarted()
             if self._has_timed_out:
                 self._time_out()

@@ -28,13 +28,13 @@ class Schemas(ABC):
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._published: set[type[Event]] = set()
+        self.published: set[type[Event]] = set()
 
     async def register_publisher(self, model: type[Event], deadline: float) -> None:
         """Registers each type once."""
-        if model not in self._published:
+        if model not in self.published:
             await self._put(model, declaration_of(model).topic, "serialization", "", deadline)
-            self._published.add(model)
+            self.published.add(model)
 
     @abstractmethod
     async def offer(self, *models: type) -> None:
@@ -52,7 +52,7 @@ class Schemas(ABC):
     async def _try_to_register(self, model: type[Event], timeout: float) -> bool:
         with suppress(Unavailable):
             await self.register_publisher(model, monotonic() + timeout)
-        return model in self._published
+        return model in self.published
 
     async def _put(
         self, model: type[Event], topic: str, mode: JsonSchemaMode, query: str, deadline: float
@@ -84,7 +84,7 @@ class AsyncSchemas(Schemas):
         self._offered: dict[type[Event], tuple[asyncio.Task[None], float]] = {}
 
     async def register_publisher(self, model: type[Event], deadline: float) -> None:
-        if model in self._published:
+        if model in self.published:
             return
         task = self._requests.get(model)
         if task is None or not _is_running_here(task):
@@ -100,7 +100,7 @@ class AsyncSchemas(Schemas):
 
     async def offer(self, *models: type) -> None:
         for model in models:
-            if not issubclass(model, Event) or model in self._published:
+            if not issubclass(model, Event) or model in self.published:
                 continue
             task, deadline = self._offered.get(model, (None, monotonic() + _OFFER_WAIT))
             if task is None or not _is_running_here(task):

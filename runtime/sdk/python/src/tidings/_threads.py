@@ -79,7 +79,7 @@ class HandlerThreads:
         self._n_threads = 0
         self._n_threads_max = n_workers + _ABANDONED_MAX
         self._is_closed = False
-        self._idle = threading.Semaphore(0)
+        self._n_idle = 0
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
 
     def call(self, function: Callable[..., object], *arguments: object) -> Future[object]:
@@ -87,7 +87,9 @@ class HandlerThreads:
         with self._lock:
             if self._is_closed:
                 raise ServiceError(f"{self._group} has stopped, and so have its threads")
-            if not self._idle.acquire(blocking=False):
+            if self._n_idle:
+                self._n_idle -= 1
+            else:
                 self._start_thread()
             self._jobs.put(job)
         return job.result
@@ -107,4 +109,8 @@ class HandlerThreads:
     def _work(self) -> None:
         while job := self._jobs.get():
             # If the next call found no idle thread, it would start one that may open a connection.
-            job.run(on_return=self._idle.release)
+            job.run(on_return=self._count_idle)
+
+    def _count_idle(self) -> None:
+        with self._lock:
+            self._n_idle += 1

@@ -3,19 +3,20 @@
 import logging
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import lru_cache
 from time import monotonic
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
+from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused
 from ._wire import Problem, Response
 from .duration import millis
 from .errors import Refused, TooManyRequests, Unavailable
 from .failure import describe
-from .settings import Nodes
+from .settings import Access, Nodes
 
 log = logging.getLogger("tidings")
 
@@ -25,26 +26,19 @@ Body = TypeVar("Body", bound=Response)
 PATIENCE = 3.0
 _PAUSE_FIRST = 0.05
 _PAUSE_MAX = 1.0
+# A URL that passes no socket is asked for one again after so many seconds.
+_FALLBACK_TIME = 300.0
 
 # A node refuses a retry if the cluster may have forgotten the ids of an attempt of this age.
 _RETRY_AGE = "tidings-retry-age-ms"
 _IDS_FORGOTTEN = "T0139"
 
 
-class RawResponse(NamedTuple):
-    status: int
-    content: bytes
-
-
-class NotSent(Exception):
-    """There was no connection, so the node has not seen the request."""
-
-
 class Slots(Protocol):
     """Limits the number of concurrent requests."""
 
-    def hold(self, deadline: float) -> AbstractAsyncContextManager[None]:
-        """Waits for a slot, and raises `Unavailable` at the deadline."""
+    async def take(self, deadline: float) -> AbstractContextManager[None]:
+        """Waits for a slot, which `with` gives back. Raises `Unavailable` at the deadline."""
 
 
 class Transport(ABC):
@@ -66,8 +60,14 @@ class Transport(ABC):
     async def sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
-    async def _exchange(
-        self, method: str, url: str, body: bytes | None, headers: Mapping[str, str], limit: float
+    def _over_socket(
+        self, node: str, access: Access, request: RawRequest, limit: float
+    ) -> Awaitable[RawResponse]:
+        """Raises the errors of `_over_http`, `UpgradeRefused` or `NoSocket`."""
+
+    @abstractmethod
+    async def _over_http(
+        self, node: str, access: Access, request: RawRequest, limit: float
     ) -> RawResponse:
         """Raises `NotSent`, `TimeoutError` after `limit` seconds, or another `OSError`."""
 
@@ -81,28 +81,30 @@ class Transport(ABC):
         deadline: float,
         wait: float = 0,
         headers: Mapping[str, str] | None = None,
+        is_lazy: bool = False,
     ) -> Body:
-        """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer."""
+        """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer.
+
+        The success of a lazy request arrives with the next other response, or after 100 ms.
+        """
         n_failures, n_nodes = 0, len(self.nodes.urls)
         reason = "too many other requests were waiting"
         # When the first attempt with an unknown outcome was sent.
         unknown_since: float | None = None
         status = 0
-        while (time_left := deadline - monotonic()) > 0:
-            node, n_rounds = self.nodes.current, n_failures // n_nodes
-            url = node + (path if isinstance(path, str) else path())
-            limit = min(time_left, wait + PATIENCE * (1 + n_rounds))
-            own_headers = self.nodes.headers()
-            all_headers = {**own_headers, **(headers or {})}
-            sent_at = monotonic()
+        while (sent_at := monotonic()) < deadline:
+            node, access, n_rounds = self.nodes.current, self.nodes.access(), n_failures // n_nodes
+            limit = min(deadline - sent_at, wait + PATIENCE * (1 + n_rounds))
             if unknown_since is not None:
-                all_headers[_RETRY_AGE] = str(millis(sent_at - unknown_since))
-            status, answer = await self._attempt(method, url, body, all_headers, expected, limit)
+                headers = {**(headers or {}), _RETRY_AGE: str(millis(sent_at - unknown_since))}
+            route = path if isinstance(path, str) else path()
+            request = RawRequest(method, route, headers or None, body, wait, is_lazy)
+            status, answer = await self._attempt(node, access, request, expected, limit)
             if not isinstance(answer, Problem):
                 for warning in answer.warnings:
                     warn_once(warning)
                 return answer
-            if status == 401 and self.nodes.headers(max_age=0) != own_headers:
+            if status == 401 and self.nodes.access(max_age=0) is not access:
                 continue
             if status < 500 and answer.retry in ("never", "after_refresh"):
                 refusal = _refusal(status, answer)
@@ -110,7 +112,7 @@ class Transport(ABC):
                 raise refusal
             if answer.code == _IDS_FORGOTTEN:
                 raise Unavailable(f"the request may have been carried out: {answer.detail}", True)
-            log.debug("%s %s has failed: %s", method, url, answer.detail)
+            log.debug("%s %s%s has failed: %s", method, node, route, answer.detail)
             reason = f"{node}: {answer.detail}"
             if unknown_since is None and (answer.retry == "unknown" or status == 500):
                 unknown_since = sent_at
@@ -125,25 +127,40 @@ class Transport(ABC):
         raise error(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
 
     async def _attempt(
-        self,
-        method: str,
-        url: str,
-        body: bytes | None,
-        headers: Mapping[str, str],
-        expected: type[Body],
-        limit: float,
+        self, node: str, access: Access, request: RawRequest, expected: type[Body], limit: float
     ) -> tuple[int, Body | Problem]:
+        began = monotonic()
+        send = self._over_http if began < self.nodes.http_until[node] else self._over_socket
         try:
-            status, content = await self._exchange(method, url, body, headers, limit)
-            if status < 300:
-                return status, msgspec.json.decode(content, type=expected)
-            return status, _problem(status, content)
+            try:
+                response = await send(node, access, request, limit)
+            except UpgradeRefused as refused:
+                response = refused.response
+            except NoSocket as reason:
+                response = await self._over_http(node, access, request, began + limit - monotonic())
+                # If both ways fail, a proxy has lost its node, or the URL is wrong.
+                if response.status < 300:
+                    self._fall_back(node, reason)
+            if response.status < 300:
+                return response.status, msgspec.json.decode(response.content, type=expected)
+            return response.status, _problem(response.status, response.content)
         except NotSent as error:
             return 0, Problem("", str(error), "same")
         except TimeoutError:
             return 0, Problem("", f"no answer within {limit:.1f} s", "unknown")
         except (OSError, msgspec.DecodeError) as error:
             return 0, Problem("", describe(error), "unknown")
+
+    def _fall_back(self, node: str, reason: NoSocket) -> None:
+        self.nodes.http_until[node] = monotonic() + _FALLBACK_TIME
+        warn_once(
+            f"{node} gets plain HTTP requests, which cost more, because {reason}; let the proxy "
+            "pass the headers Upgrade and Connection, or set TIDINGS_CLIENT__TRANSPORT=http"
+        )
+
+
+def http_headers(access: Access, request: RawRequest) -> dict[str, str]:
+    return {"content-type": "application/json", **access.headers, **(request.headers or {})}
 
 
 def no_slot() -> Unavailable:
@@ -160,7 +177,7 @@ def _pause(n_rounds: int, problem: Problem) -> float:
     return max(back_off, (problem.retry_after_ms or 0) / 1000)
 
 
-def _problem(status: int, content: bytes) -> Problem:
+def _problem(status: int, content: bytes | bytearray) -> Problem:
     try:
         return msgspec.json.decode(content, type=Problem)
     except ValueError:

@@ -3,11 +3,11 @@
 import json
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol, Self, Unpack, overload
 from urllib.parse import quote, urlencode
 
@@ -175,8 +175,12 @@ class AsyncClient:
             await self._schemas.offer(type(event))
             await publication.write(within)
             return publication.id
-        [published] = await self.publish_all([event], ids=[id or new_id()], headers=headers)
-        return published
+        id = id or new_id()
+        new = encode(event, id, headers)
+        deadline = time.monotonic() + self._timeout
+        with await self._admit([event], self._requests, deadline):
+            stored = await self._post(new, _wire.Position, deadline)
+        return Published(id, new.topic, stored.offset, stored.duplicate)
 
     async def publish_all(
         self,
@@ -195,7 +199,7 @@ class AsyncClient:
         if others:
             raise ValueError(f"the events must have one topic, but have {topic} and {others[0]}")
         deadline = time.monotonic() + self._timeout
-        async with self._admit(events, self._requests, deadline):
+        with await self._admit(events, self._requests, deadline):
             stored = await self._post(new, _wire.Positions, deadline)
         positions = stored.events or [
             _wire.Position(stored.first_offset + n) for n in range(len(new))
@@ -223,7 +227,7 @@ class AsyncClient:
         else:
             raise ValueError(f"the time {when} needs a time zone")
         deadline = time.monotonic() + self._timeout
-        async with self._admit([event], self._requests, deadline):
+        with await self._admit([event], self._requests, deadline):
             stored = await self._post(new, _wire.Schedule, deadline)
         return Scheduled(id, new.topic, datetime.fromisoformat(stored.deliver_at), stored.duplicate)
 
@@ -238,7 +242,7 @@ class AsyncClient:
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"
         deadline = time.monotonic() + self._timeout
-        async with self._admit([], self._requests, deadline):
+        with await self._admit([], self._requests, deadline):
             try:
                 await self._transport.request(
                     "DELETE", path, None, _wire.Response, deadline=deadline
@@ -278,7 +282,7 @@ class AsyncClient:
         new = encode(request, id, headers)
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
-        async with self._admit([request], self._asks, end + _WAIT_MARGIN):
+        with await self._admit([request], self._asks, end + _WAIT_MARGIN):
             query = partial(_wait_query, {"reply_from": name}, end)
             answer = await self._post(new, _wire.Answer, end + _WAIT_MARGIN, query)
             stored = _StoredRequest(name, new.topic, answer.offset, id)
@@ -305,13 +309,13 @@ class AsyncClient:
         stored = _StoredRequest(name, declaration_of(request_type).topic, offset, id)
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
-        async with self._admit([], self._asks, end + _WAIT_MARGIN):
+        with await self._admit([], self._asks, end + _WAIT_MARGIN):
             answer = await self._wait(stored, end)
         return _reply_of(answer, request_type, stored, limit)
 
     async def _wait(self, request: _StoredRequest, end: float) -> _wire.Answer:
         """Waits by the position of the request, until it has an answer or `end` has passed."""
-        route = f"/v1/topics/{quote(request.topic, safe='')}/events/{request.offset}/reply"
+        route = f"{_path_of_events(request.topic)}/{request.offset}/reply"
 
         def path() -> str:
             return route + _wait_query({"reply_from": request.group, "id": request.id}, end)
@@ -419,7 +423,7 @@ class AsyncClient:
         get = partial(
             self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX if after else 0
         )
-        async with self._admit([], self._asks if after else self._requests, deadline):
+        with await self._admit([], self._asks if after else self._requests, deadline):
             while True:
                 try:
                     return await get(f"{path}/state?{urlencode(query)}", None, _wire.KeyState)
@@ -462,21 +466,20 @@ class AsyncClient:
         timeout: float | None = None,
     ) -> Body:
         deadline = time.monotonic() + (timeout or self._timeout)
-        async with self._requests.hold(deadline):
+        with await self._requests.take(deadline):
             return await self._transport.request(method, path, body, expected, deadline=deadline)
 
-    @asynccontextmanager
     async def _admit(
         self, events: Sequence[Event | RawEvent], slots: Slots, deadline: float
-    ) -> AsyncIterator[None]:
-        """Registers the schemas of the events, and holds one of the slots."""
+    ) -> AbstractContextManager[None]:
+        """Registers the schemas of the events, and takes one of the slots."""
         try:
-            for model in {type(event) for event in events if isinstance(event, Event)}:
-                await self._schemas.register_publisher(model, deadline)
+            for model in set(map(type, events)) - self._schemas.published:
+                if issubclass(model, Event):
+                    await self._schemas.register_publisher(model, deadline)
         except Unavailable as error:
             raise Unavailable(f"no event was sent; for its schema, {error}", False) from None
-        async with slots.hold(deadline):
-            yield
+        return await slots.take(deadline)
 
     async def _post(
         self,
@@ -492,14 +495,12 @@ class AsyncClient:
         else:
             topic, body = new.topic, _encoder.encode(new)
         _wire.check_size(body)
-
-        def path() -> str:
-            return f"/v1/topics/{quote(topic, safe='')}/events{query() if query else ''}"
-
+        route = _path_of_events(topic)
+        path = (lambda: route + query()) if query else route
         post = partial(
             self._transport.request, "POST", deadline=deadline, wait=_WAIT_MAX if query else 0
         )
-        with _naming_ids(new if isinstance(new, list) else [new]):
+        try:
             try:
                 return await post(path, body, expected, headers=headers)
             except Refused as refused:
@@ -507,6 +508,9 @@ class AsyncClient:
                     raise
             await post("/v1/topics", _encoder.encode({"name": topic}), _wire.Response)
             return await post(path, body, expected, headers=headers)
+        except Unavailable as error:
+            error.event_ids = [it.id for it in (new if isinstance(new, list) else [new]) if it.id]
+            raise
 
 
 class _Listing:
@@ -545,13 +549,9 @@ def _path_of(group: str) -> str:
     return f"/v1/groups/{quote(group, safe='')}"
 
 
-@contextmanager
-def _naming_ids(events: list[_wire.NewEvent]) -> Iterator[None]:
-    try:
-        yield
-    except Unavailable as error:
-        error.event_ids = [event.id for event in events if event.id]
-        raise
+@lru_cache(maxsize=1024)
+def _path_of_events(topic: str) -> str:
+    return f"/v1/topics/{quote(topic, safe='')}/events"
 
 
 def _refuse_in_handler(group: str) -> None:

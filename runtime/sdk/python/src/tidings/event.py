@@ -1,7 +1,7 @@
 """Event types are Pydantic models with a topic, a name and a key."""
 
 import json
-import secrets
+import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from functools import cache
 from types import EllipsisType
 from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
-from uuid import UUID
 
 from msgspec import Raw
 from pydantic import BaseModel, ConfigDict
@@ -199,16 +198,19 @@ def decode_reply(request: type, encoded: bytes) -> Any:
 
 def new_id() -> str:
     """A UUIDv7, whose time lets `tidings event show` find old events. Python has one from 3.14."""
-    high = (time.time_ns() // 1_000_000) << 16 | 0x7000 | secrets.randbits(12)
-    return str(UUID(int=high << 64 | 0b10 << 62 | secrets.randbits(62)))
+    ms, noise = time.time_ns() // 1_000_000, os.urandom(10)
+    head, tail, variant = f"{ms:012x}", noise.hex(), "89ab"[noise[0] >> 6]
+    return f"{head[:8]}-{head[8:]}-7{tail[1:4]}-{variant}{tail[4:7]}-{tail[7:19]}"
 
 
 def _key_of(event: Event, declared: Declaration) -> str | None:
     if fields := declared.key_fields:
         # A node compares the key with the JSON of its field, which for an enum is not its `str`.
-        dumped = event.model_dump(mode="json", include=set(fields), by_alias=False)
-        values = tuple(dumped.get(name, getattr(event, name)) for name in fields)
-        key: object = values if len(values) > 1 else values[0]
+        dumped = event.__pydantic_serializer__.to_python(
+            event, mode="json", include=set(fields), by_alias=False
+        )
+        values = [dumped.get(name, getattr(event, name)) for name in fields]
+        key: object = tuple(values) if len(values) > 1 else values[0]
     else:
         key = declared.key(event) if callable(declared.key) else None
     if not isinstance(key, tuple):

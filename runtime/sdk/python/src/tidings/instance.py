@@ -21,12 +21,12 @@ from typing import Protocol, Self, Unpack
 import msgspec
 
 from ._consumer import Consumer
-from ._heartbeats import send_heartbeats
+from ._heartbeats import Heartbeats
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
 from ._stop import on_stop, register_hooks
-from ._threads import background_loop, require_real_threads
+from ._threads import require_real_threads
 from ._wire import Response
 from .blocking import Client
 from .client import AsyncClient
@@ -104,12 +104,11 @@ class Instance:
                 raise ServiceError(f"{service._plan.group} is running already in this process")
         async with AsyncExitStack() as stack:
             self._process = process = await self._open_process(stack)
-            self._consumers = [Consumer(service._plan, process) for service in self._services]
-            leases = [consumer.leases for consumer in self._consumers]
-            heartbeats = send_heartbeats(
-                process.transport.nodes, leases, threading.get_ident(), self._owns_process
-            )
-            stack.callback(asyncio.run_coroutine_threadsafe(heartbeats, background_loop()).cancel)
+            heartbeats = Heartbeats(process.transport.nodes, self._owns_process)
+            self._consumers = [
+                Consumer(service._plan, process, heartbeats) for service in self._services
+            ]
+            stack.enter_context(heartbeats.running())
             for service, consumer in zip(self._services, self._consumers, strict=True):
                 service._consumer = consumer
                 stack.callback(setattr, service, "_consumer", None)
@@ -175,6 +174,7 @@ class Instance:
             log.error("a task has ended the process, which counts as a crash")
             return
         deadline = monotonic() + self._drain_timeout
+        self._process.is_stopping = True
         for consumer in self._consumers:
             consumer.stop_taking_events()
         await self._announce("draining")

@@ -1,16 +1,19 @@
 """Where the nodes are, and how this program introduces itself to them."""
 
 import logging
+import math
 import os
 import random
 import re
 import ssl
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
 from time import monotonic
-from typing import Generic, TypedDict, TypeVar, Unpack
+from typing import Generic, Literal, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
 
 log = logging.getLogger("tidings")
@@ -35,6 +38,9 @@ class Settings(TypedDict, total=False):
         ca_file: The authorities for HTTPS in a PEM file. The default is
             `TIDINGS_CLIENT__CA_FILE`, or else the authorities of the system.
         program: The name that operators see. The default is the name of the main script.
+        transport: With `auto`, requests share a WebSocket, unless a proxy does not pass it. With
+            `http`, each is a plain HTTP request. The default is `TIDINGS_CLIENT__TRANSPORT`, or
+            else `auto`.
 
     Both files may be replaced while the program runs.
     """
@@ -43,6 +49,28 @@ class Settings(TypedDict, total=False):
     token: str
     ca_file: str | Path
     program: str
+    transport: Literal["auto", "http"]
+
+
+@dataclass(frozen=True)
+class Access:
+    """What a connection is opened with. A change of the secret or the authorities makes another."""
+
+    user_agent: str
+    token: str | None = field(repr=False)
+    # `None` stands for the authorities of the system.
+    authorities: ssl.SSLContext | None
+
+    @cached_property
+    def headers(self) -> dict[str, str]:
+        """The headers of an upgrade, and of each plain request."""
+        secret = {"authorization": f"Bearer {self.token.strip()}"} if self.token else {}
+        return {"user-agent": self.user_agent, **secret}
+
+    @cached_property
+    def tls(self) -> ssl.SSLContext:
+        """The context for HTTPS."""
+        return self.authorities or ssl.create_default_context()
 
 
 class Nodes:
@@ -56,23 +84,26 @@ class Nodes:
         self.current = random.choice(self.urls)
         self.program = settings.get("program") or program_name()
         product = re.sub(r"[^A-Za-z0-9._-]", "-", self.program)[:64]
-        self._user_agent = f"{product} tidings-python/{VERSION}"
-        self._token = settings.get("token", _token_of_environment())
-        token_file = os.getenv("TIDINGS_CREDENTIAL_FILE") if self._token is None else None
+        token = settings.get("token", _token_of_environment())
+        token_file = os.getenv("TIDINGS_CREDENTIAL_FILE") if token is None else None
         self._token_file = _RotatedFile(token_file, Path.read_text) if token_file else None
         ca_file = settings.get("ca_file", os.getenv("TIDINGS_CLIENT__CA_FILE"))
         self._ca_file = _RotatedFile(ca_file, _load_authorities) if ca_file else None
+        self._access = Access(f"{product} tidings-python/{VERSION}", token, None)
+        transport = settings.get("transport") or os.getenv("TIDINGS_CLIENT__TRANSPORT") or "auto"
+        if transport not in ("auto", "http"):
+            raise ValueError(f"the transport is {transport!r}, but it must be 'auto' or 'http'")
+        # The time until which a URL gets plain HTTP instead of a socket.
+        self.http_until = dict.fromkeys(self.urls, math.inf if transport == "http" else -math.inf)
 
-    def headers(self, max_age: float = _REREAD_AFTER) -> dict[str, str]:
-        """The headers of each request, with a secret that was read at most `max_age` ago."""
-        headers = {"content-type": "application/json", "user-agent": self._user_agent}
-        if token := self._token_file.value(max_age) if self._token_file else self._token:
-            headers["authorization"] = f"Bearer {token.strip()}"
-        return headers
-
-    def tls(self) -> ssl.SSLContext | None:
-        """`None` stands for the authorities of the system."""
-        return self._ca_file.value(_REREAD_AFTER) if self._ca_file else None
+    def access(self, max_age: float = _REREAD_AFTER) -> Access:
+        """The same object until a file changes. The files were read at most `max_age` ago."""
+        access = self._access
+        token = self._token_file.value(max_age) if self._token_file else access.token
+        authorities = self._ca_file.value(max_age) if self._ca_file else None
+        if token != access.token or authorities is not access.authorities:
+            self._access = access = Access(access.user_agent, token, authorities)
+        return access
 
     def leave(self, url: str) -> None:
         """Moves on to the next node, unless another request has done that already."""

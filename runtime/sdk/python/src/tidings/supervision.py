@@ -61,6 +61,8 @@ class Supervisor:
 
     def crash_reason(self) -> str:
         """The last error of each part that has not recovered yet, as operators see it."""
+        if not self._crashes:
+            return ""
         return "; ".join(
             f"{name}: {error}"
             for name, (error, stable_at) in self._crashes.items()

@@ -1,0 +1,347 @@
+"""The rules of the socket, and the fallback to plain HTTP."""
+
+import asyncio
+import gc
+import json
+import signal
+import socket
+import threading
+import time
+import warnings
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fake_node import STORED, Call, fake_node, forward_to, hang, store
+from support import Add, Job, python, until
+
+import tidings
+from tidings import RawEvent, Service
+from tidings._socket import SocketProtocol
+from tidings.testing import StartNode
+
+RAW = RawEvent("jobs", "job.v1", {})
+SLOW = RawEvent("slow", "job.v1", {})
+
+INTERRUPTED = """
+import sys, tidings
+client = tidings.Client()
+try:
+    client.publish(tidings.RawEvent("slow", "job.v1", {}))
+except KeyboardInterrupt:
+    print(client.publish(tidings.RawEvent("jobs", "job.v1", {})).offset, "aiohttp" in sys.modules)
+"""
+
+FORKED = """
+import os, sys, tidings
+client, event = tidings.Client(), tidings.RawEvent("jobs", "job.v1", {})
+client.publish(event)
+if os.fork() == 0:
+    client.publish(event)
+    client.close()
+    sys.exit()
+os.wait()
+client.publish(event)
+"""
+
+GREENLETS = """
+import gevent.monkey, tidings
+gevent.monkey.patch_all()
+client, event = tidings.Client(), tidings.RawEvent("jobs", "job.v1", {})
+gevent.joinall([gevent.spawn(client.publish, event) for _ in range(100)], raise_error=True)
+"""
+
+NGINX = """
+daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off; client_body_temp_path t; proxy_temp_path t;
+    fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+    server {
+        listen 127.0.0.1:PORT;
+        location /plain/ { proxy_pass NODE/; }
+        location /upgrading/ { return 500; }
+        location = /upgrading/v1/socket {
+            proxy_pass NODE/v1/socket;
+            proxy_http_version 1.1;
+            proxy_set_header Upgrade $http_upgrade;
+            proxy_set_header Connection upgrade;
+        }
+    }
+}
+"""
+
+Publish = Callable[[RawEvent], Awaitable[tidings.Published]]
+Connect = Callable[..., Publish]
+
+
+@pytest.fixture(params=["async", "blocking"])
+def connect(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Connect:
+    """Makes a client of each kind, which starts at its first URL."""
+    monkeypatch.setattr("random.choice", lambda urls: urls[0])
+
+    def connect(*urls: str, **settings: Any) -> Publish:
+        if request.param == "async":
+            return tidings.AsyncClient(server=urls, **settings).publish
+        client = tidings.Client(server=urls, **settings)
+        return lambda event: asyncio.to_thread(client.publish, event)
+
+    return connect
+
+
+async def hang_if_slow(call: Call) -> tuple[int, Any]:
+    return await hang(call) if "/slow/" in call.path else STORED
+
+
+async def test_a_request_that_is_given_up_is_cancelled_and_ends_no_other() -> None:
+    async with (
+        fake_node(hang_if_slow) as node,
+        tidings.AsyncClient(server=node.url, timeout=1) as client,
+    ):
+        timed_out, aborted = (asyncio.create_task(client.publish(SLOW)) for _ in range(2))
+        await until(lambda: len(node.calls) == 2)
+        aborted.cancel()
+        await asyncio.gather(*(client.publish(RAW) for _ in range(100)))
+        with pytest.raises(tidings.Unavailable, match="may have been carried out"):
+            await timed_out
+        await until(lambda: node.calls[0].is_cancelled and node.calls[1].is_cancelled)
+        await client.publish(RAW)
+        assert node.n_upgrades == 1
+
+
+async def test_a_silent_socket_is_replaced(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        return await hang(call) if call.socket is node.sockets[0] else STORED
+
+    monkeypatch.setattr("tidings._transport.PATIENCE", 0.3)
+    async with fake_node(answer) as node:
+        assert (await connect(node.url)(RAW)).offset == 7
+        assert ["tidings-retry-age-ms" in call.headers for call in node.calls] == [False, True]
+        await until(lambda: node.calls[0].is_cancelled)
+
+
+async def test_a_broken_socket_leaves_a_written_request_in_doubt(connect: Connect) -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        assert call.socket
+        node.refusal = 503, {"code": "T0001", "detail": "it is stopping", "retry": "same"}
+        await call.socket.close()
+        return STORED
+
+    async with fake_node(answer) as node:
+        publish = connect(node.url, timeout=0.5)
+        for is_written in (True, False):
+            with pytest.raises(tidings.Unavailable) as raised:
+                await publish(RAW)
+            assert raised.value.is_outcome_unknown == is_written
+        assert len(node.calls) == 1
+
+
+async def test_a_draining_node_finishes_its_requests_and_gets_no_more(connect: Connect) -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        assert call.socket
+        await call.socket.ping()
+        await call.socket.send_str('{"notice":"unknown"}\nanything')
+        await call.socket.send_str('{"notice":"draining"}')
+        await asyncio.sleep(0.05)
+        return 200, {"offset": 1}
+
+    async with fake_node(answer) as first, fake_node(store) as second:
+        publish = connect(first.url, second.url)
+        assert [(await publish(RAW)).offset for _ in range(2)] == [1, 7]
+        await until(lambda: first.sockets[0].closed)
+
+
+async def test_a_request_that_would_end_the_socket_is_not_sent() -> None:
+    async with fake_node(store) as node, tidings.AsyncClient(server=node.url) as client:
+        with pytest.raises(tidings.Refused, match="may take 16384"):
+            await client.state("worker", "k" * 20_000)
+        assert node.calls == []
+
+
+async def test_a_proxy_without_upgrades_gets_plain_http_for_a_while(
+    connect: Connect, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with fake_node(store) as node:
+        node.refusal, publish = (426, {}), connect(node.url, timeout=430)
+        await publish(RAW)
+        node.refusal = None
+        await publish(RAW)
+        monkeypatch.setattr("tidings._transport.monotonic", lambda: time.monotonic() + 400)
+        await publish(RAW)
+        assert [call.socket is not None for call in node.calls] == [False, False, True]
+        assert node.n_upgrades == 2
+    assert caplog.text.count("pass the headers Upgrade and Connection") == 1
+
+
+async def test_an_outage_behind_a_proxy_is_no_reason_to_fall_back(connect: Connect) -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        node.refusal = None
+        return STORED if call.socket else (502, "Bad Gateway")
+
+    async with fake_node(answer) as node:
+        node.refusal = 502, "Bad Gateway"
+        assert (await connect(node.url)(RAW)).offset == 7
+
+
+async def test_the_setting_turns_the_socket_off(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", "http")
+    async with fake_node(store) as node:
+        await connect(node.url)(RAW)
+        assert node.n_upgrades == 0
+        with pytest.raises(ValueError, match="'auto' or 'http'"):
+            await connect(node.url, transport="tcp")(RAW)
+
+
+@pytest.fixture
+async def nginx(tidings_node: StartNode, tmp_path: Path) -> AsyncIterator[str]:
+    """Under `/upgrading` it passes nothing but the socket, and under `/plain` all but that."""
+    node = await tidings_node()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    (tmp_path / "nginx.conf").write_text(NGINX.replace("PORT", port).replace("NODE", node.url))
+    options = ["-e", "stderr", "-p", str(tmp_path), "-c", "nginx.conf"]
+    process = await asyncio.create_subprocess_exec("nginx", *options)
+    try:
+        await until((tmp_path / "nginx.pid").exists)
+        yield f"http://127.0.0.1:{port}"
+    finally:
+        process.kill()
+        await process.wait()
+
+
+@pytest.mark.parametrize("prefix", ["upgrading", "plain"])
+async def test_all_parts_work_behind_nginx(
+    nginx: str, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    service, url = Service("echo"), f"{nginx}/{prefix}/"
+
+    @service.on
+    async def echo(add: Add) -> int:
+        return add.by
+
+    async with tidings.Instance(service, server=url) as instance:
+        await instance.wait_until_ready()
+        assert await service.client.ask(service, Add(key="a", by=3)) == 3
+        with tidings.Client(server=url) as client:
+            assert await asyncio.to_thread(client.ask, service, Add(by=4)) == 4
+            large = RawEvent("large", "large.v1", "x" * 500_000)
+            assert (await asyncio.to_thread(client.publish, large)).offset == 0
+    assert ("gets plain HTTP" in caplog.text) == (prefix == "plain")
+
+
+async def test_a_job_takes_one_write_and_only_a_blocked_loop_needs_a_second_socket(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service, writes = Service("worker"), list[bytes]()
+    take_output = SocketProtocol.take_output
+
+    def record(protocol: Any) -> bytes:
+        if (output := take_output(protocol)) and protocol.uri.port == int(proxy.url.split(":")[2]):
+            writes.append(output)
+        return output
+
+    def reports() -> list[Call]:
+        return [call for call in proxy.calls if call.path.startswith("/v1/leases/")]
+
+    @service.on
+    async def work(job: Job) -> None:
+        if job.action == "wait":
+            await until(lambda: len(reports()) == 2)
+        elif job.action == "block":
+            time.sleep(1.5)
+
+    node = await tidings_node()
+    async with (
+        fake_node(forward_to(node.url)) as proxy,
+        tidings.Instance(service, server=proxy.url) as instance,
+    ):
+        await instance.wait_until_ready()
+        await until(lambda: b'"wait_ms":3000' in proxy.calls[-1].body)
+        monkeypatch.setattr("tidings._socket.SocketProtocol.take_output", record)
+        await node.publish(Job())
+        await until(reports)
+        assert len(writes) == 1
+        assert [call.path.split("/")[2] for call in proxy.calls[-2:]] == ["groups", "leases"]
+
+        await node.publish(Job(action="wait"))
+        await until(lambda: len(reports()) == 3)
+        shapes = [(len(json.loads(call.body)["outcomes"]), call.is_lazy) for call in reports()]
+        assert shapes == [(1, True), (0, False), (1, True)]
+        assert proxy.n_upgrades == 1
+
+        await node.publish(Job(action="block"))
+        await until(lambda: proxy.n_upgrades == 2 and proxy.sockets[1].closed)
+
+
+async def test_the_thread_of_the_heartbeats_sleeps_until_there_is_a_lease(
+    tidings_node: StartNode,
+) -> None:
+    service, may_return = Service("worker"), threading.Event()
+
+    @service.on
+    def work(job: Job) -> None:
+        may_return.wait(60)
+
+    node = await tidings_node(service)
+    consumer = service._consumer
+    assert consumer
+    await until(lambda: consumer._heartbeats._is_asleep)
+    await node.publish(Job())
+    await until(lambda: consumer.leases)
+    [lease] = consumer.leases
+    granted_at = lease.reported_at
+    await until(lambda: lease.reported_at > granted_at)
+    may_return.set()
+
+
+async def test_each_event_loop_closes_its_socket_without_a_warning() -> None:
+    def publish() -> list[warnings.WarningMessage]:
+        gc.collect()
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            client = tidings.AsyncClient(server=node.url)
+            for _ in range(3):
+                asyncio.run(client.publish(RAW))
+            del client
+            gc.collect()
+        return caught or []
+
+    async with fake_node(store) as node:
+        assert await asyncio.to_thread(publish) == []
+        await until(lambda: [socket.closed for socket in node.sockets] == [True] * 3)
+
+
+async def test_a_blocking_client_goes_on_after_an_interrupt_and_loads_no_aiohttp() -> None:
+    async with (
+        fake_node(hang_if_slow) as node,
+        python("-c", INTERRUPTED, TIDINGS_CLIENT__SERVER=node.url) as program,
+    ):
+        await until(lambda: node.calls)
+        program.send_signal(signal.SIGINT)
+        assert (await program.communicate())[0] == b"7 False\n"
+        await until(lambda: node.calls[0].is_cancelled)
+
+
+async def test_a_child_leaves_the_socket_of_its_parent_alone() -> None:
+    async with (
+        fake_node(store) as node,
+        python("-c", FORKED, TIDINGS_CLIENT__SERVER=node.url) as program,
+    ):
+        assert await program.wait() == 0
+        assert [call.socket is node.sockets[0] for call in node.calls] == [True, False, True]
+
+
+async def test_greenlets_wait_side_by_side() -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        await until(lambda: len(node.calls) >= 64)
+        return STORED
+
+    async with (
+        fake_node(answer) as node,
+        python("-c", GREENLETS, TIDINGS_CLIENT__SERVER=node.url) as program,
+    ):
+        assert await program.wait() == 0
+        assert (len(node.calls), node.n_upgrades) == (100, 64)
