@@ -154,19 +154,24 @@ pub(super) fn the_kill_of_a_node_loses_nothing(language: Language) {
     kill_during_series(&it, &leader, 0);
 }
 
-/// Three nodes behind nginx, which sends each request to the next node, or for Rust each connection.
-fn behind_a_proxy(language: Language) -> (Deployment, Process) {
+/// The rules with which nginx passes WebSockets on. Without them, the libraries use plain HTTP.
+const UPGRADES: &str = "proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; \
+                        proxy_set_header Connection upgrade;";
+
+/// Three nodes behind nginx, which sends each request, socket or connection to the next node.
+fn behind_a_proxy(language: Language, http_rules: &str) -> (Deployment, Process) {
     let mut it = Deployment::on(&NODES, language);
     let port = free_port();
     let servers =
         it.program_ports.iter().map(|port| format!("server 127.0.0.1:{port} max_fails=0;"));
     let upstream = format!("upstream nodes {{ {} }}", servers.collect::<Vec<_>>().join(" "));
-    let blocks = |rules| format!("{upstream} server {{ listen 127.0.0.1:{port}; {rules} }}");
+    let blocks = |rules: &str| format!("{upstream} server {{ listen 127.0.0.1:{port}; {rules} }}");
     let proxy = match language {
         Language::Rust => tcp_proxy(&it.cluster.folder, &blocks("proxy_pass nodes;")),
         Language::Python | Language::TypeScript => {
-            let location = "location / { proxy_pass http://nodes; proxy_set_header Host $host; }";
-            http_proxy(&it.cluster.folder, &blocks(location))
+            let forward = "proxy_pass http://nodes; proxy_set_header Host $host;";
+            let location = format!("location / {{ {forward} {http_rules} }}");
+            http_proxy(&it.cluster.folder, &blocks(&location))
         }
     };
     it.program_ports = vec![port];
@@ -174,7 +179,7 @@ fn behind_a_proxy(language: Language) -> (Deployment, Process) {
 }
 
 pub(super) fn a_round_robin_proxy_repeats_nothing(language: Language) {
-    let (it, _proxy) = behind_a_proxy(language);
+    let (it, _proxy) = behind_a_proxy(language, "");
     let [mut blue] = it.start(["blue"]);
     it.publish_series(0..100);
     assert_eq!(it.check_series(100), 0);
@@ -184,7 +189,7 @@ pub(super) fn a_round_robin_proxy_repeats_nothing(language: Language) {
 }
 
 pub(super) fn kills_of_all_nodes_behind_a_proxy_lose_nothing(language: Language) {
-    let (it, _proxy) = behind_a_proxy(language);
+    let (it, _proxy) = behind_a_proxy(language, UPGRADES);
     let _processes = it.start(["blue", "green"]);
     for (round, node) in (0..).zip(NODES) {
         kill_during_series(&it, node, round * 200);

@@ -277,6 +277,22 @@ async def test_a_job_takes_one_write_and_only_a_blocked_loop_needs_a_second_sock
         await until(lambda: proxy.n_upgrades == 2 and proxy.sockets[1].closed)
 
 
+async def test_a_quick_def_handler_that_turns_slow_does_not_hold_up_the_loop(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidings._call._QUICK", 60)
+    service, loop = Service("worker"), asyncio.get_running_loop()
+
+    @service.on
+    def work(add: Add) -> int:
+        if add.by > 1:
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result(30)
+        return add.by
+
+    node = await tidings_node(service)
+    assert [await node.ask(service, Add(by=by)) for by in (1, 1, 2, 1)] == [1, 1, 2, 1]
+
+
 async def test_the_thread_of_the_heartbeats_sleeps_until_there_is_a_lease(
     tidings_node: StartNode,
 ) -> None:

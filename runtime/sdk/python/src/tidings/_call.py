@@ -33,7 +33,9 @@ log = logging.getLogger("tidings")
 
 _RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
 # The seconds within which a `def` handler counts as quick.
-_QUICK = 0.001
+_QUICK = 0.0005
+# The seconds for which the event loop waits for such a handler, whose thread must wake up first.
+_QUICK_WAIT = 0.002
 _FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no reply"
 
 _Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
@@ -188,21 +190,25 @@ class Caller:
 
     async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
         threads = _django.current_thread.get() or self.threads
-        began = monotonic()
-        running = threads.call(function.call, *offered[function.taken])
-        if self.is_calm and self._was_thread_quick:
+        is_quick, self._was_thread_quick = self._was_thread_quick, False
+        running = threads.call(self._call_timed, function, offered)
+        if is_quick and self.is_calm:
             # Waiting here saves three turns of the event loop, and a write to the node.
             with suppress(TimeoutError):
-                running.exception(_QUICK)
+                running.exception(_QUICK_WAIT)
         try:
             result = running.result() if running.done() else await wrap_future(running)
         except CancelledError:
             self.stragglers.add((cx._delivery for cx in _contexts(offered)), running)
             raise
-        finally:
-            self._was_thread_quick = monotonic() < began + _QUICK
         # A decorator can hide an `async def` behind a plain function.
         return await result if result is not None and inspect.isawaitable(result) else result
+
+    def _call_timed(self, function: Function, offered: tuple[object, ...]) -> object:
+        began = monotonic()
+        result = function.call(*offered[function.taken])
+        self._was_thread_quick = monotonic() < began + _QUICK
+        return result
 
 
 def _contexts(offered: tuple[object, ...]) -> list[Cx]:
