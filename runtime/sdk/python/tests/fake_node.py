@@ -36,6 +36,7 @@ class FakeNode:
     # If it is set, it is the status and the body of the response to each upgrade.
     refusal: tuple[int, Any] | None = None
     n_upgrades: int = 0
+    n_pongs: int = 0
     sockets: list[web.WebSocketResponse] = field(default_factory=list)
     calls: list[Call] = field(default_factory=list)
 
@@ -50,7 +51,7 @@ class FakeNode:
         self.n_upgrades += 1
         if self.refusal:
             return web.json_response(self.refusal[1], status=self.refusal[0])
-        socket = web.WebSocketResponse(protocols=["tidings.v1"])
+        socket = web.WebSocketResponse(protocols=["tidings.v1"], autoping=False)
         await socket.prepare(request)
         self.sockets.append(socket)
         await self._read(socket, {"content-type": "application/json"} | headers)
@@ -60,6 +61,9 @@ class FakeNode:
         tasks: dict[int, asyncio.Task[None]] = {}
         try:
             async for message in socket:
+                if message.type is aiohttp.WSMsgType.PONG:
+                    self.n_pongs += 1
+                    continue
                 line, _, body = message.data.partition(b"\n")
                 head = json.loads(line)
                 if "cancel" in head:

@@ -153,6 +153,13 @@ async def test_a_draining_node_finishes_its_requests_and_gets_no_more(connect: C
         await until(lambda: first.sockets[0].closed)
 
 
+async def test_an_idle_socket_answers_a_ping() -> None:
+    async with fake_node(store) as node, tidings.AsyncClient(server=node.url) as client:
+        await client.publish(RAW)
+        await node.sockets[0].ping()
+        await until(lambda: node.n_pongs == 1)
+
+
 async def test_a_request_that_would_end_the_socket_is_not_sent() -> None:
     async with fake_node(store) as node, tidings.AsyncClient(server=node.url) as client:
         with pytest.raises(tidings.Refused, match="may take 16384"):

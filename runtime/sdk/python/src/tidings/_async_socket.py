@@ -4,7 +4,9 @@ import asyncio
 import contextvars
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from time import monotonic
+
+import msgspec
 
 from . import _transport
 from ._socket import NoSocket, NotSent, RawRequest, RawResponse, SocketProtocol, UpgradeRefused
@@ -14,8 +16,7 @@ from .settings import Access, Nodes
 _READ_BYTES_MAX = 64 * 1024
 
 
-@dataclass(slots=True)
-class _Open:
+class _Open(msgspec.Struct):
     """A request that has no response yet."""
 
     response: asyncio.Future[RawResponse]
@@ -58,7 +59,8 @@ class AsyncSocket(asyncio.BufferedProtocol):
 
     async def exchange(self, request: RawRequest, limit: float) -> RawResponse:
         id, message = self._protocol.encode(request)
-        now, response = self._loop.time(), self._loop.create_future()
+        now = monotonic()
+        response: asyncio.Future[RawResponse] = asyncio.Future(loop=self._loop)
         self._open[id] = _Open(response, now, now + limit)
         self._unsent[id] = message
         if now + limit < self._timer_due:
@@ -69,8 +71,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         else:
             self._write()
         try:
-            result: RawResponse = await response
-            return result
+            return await response
         except asyncio.CancelledError:
             self._give_up(id)
             raise
@@ -118,7 +119,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         protocol = self._protocol
         if protocol.error:
             return
-        self._heard_at = self._loop.time()
+        self._heard_at = monotonic()
         for id, response in protocol.receive(data).items():
             if (request := self._open.pop(id, None)) and not request.response.done():
                 request.response.set_result(response)
@@ -126,7 +127,8 @@ class AsyncSocket(asyncio.BufferedProtocol):
             return self._end(protocol.error)
         if protocol.is_open and self._opened_at == math.inf:
             self._opened_at = self._heard_at
-        self._write()
+        if self._unsent or protocol.is_pinged:
+            self._write()
         if protocol.is_draining and not self.is_retired:
             self._nodes.leave(self._node)
             self.is_retired = True
@@ -143,7 +145,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         if self._stream is None or self._stream.is_closing():
             return
         if self._unsent and self._protocol.is_open:
-            now = self._loop.time()
+            now = monotonic()
             for id, message in self._unsent.items():
                 self._protocol.send(message)
                 # A handler may have blocked the event loop, which is not the fault of the node.
@@ -164,10 +166,12 @@ class AsyncSocket(asyncio.BufferedProtocol):
         if self._timer:
             self._timer.cancel()
         self._timer_due = due
-        self._timer = None if due == math.inf else self._loop.call_at(due, self._expire)
+        self._timer = (
+            None if due == math.inf else self._loop.call_later(due - monotonic(), self._expire)
+        )
 
     def _expire(self) -> None:
-        now = self._loop.time()
+        now = monotonic()
         for id, request in list(self._open.items()):
             if request.due > now or request.response.done():
                 continue

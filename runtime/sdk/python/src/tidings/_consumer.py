@@ -4,7 +4,7 @@ import asyncio
 import logging
 import random
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import lru_cache, partial
 from time import monotonic
 
 import msgspec
@@ -58,6 +58,7 @@ class Consumer:
             self._inbox = Inbox(plan.database, emitter, process.schemas, self._caller.stragglers)
         self._supervisor = Supervisor(plan.group, plan.escalate_after)
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
+        self._cached_request = lru_cache(maxsize=1)(self._encode_request)
         self._instance: str | None = None
         self._is_draining = False
         self._is_read_model = bool(plan.options["broadcast"])
@@ -192,6 +193,9 @@ class Consumer:
             self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
 
     def _request(self, wait_ms: int, is_down: bool = False) -> bytes:
+        return self._cached_request(wait_ms, self._supervisor.crash_reason(), is_down)
+
+    def _encode_request(self, wait_ms: int, crash_reason: str, is_down: bool) -> bytes:
         request = {
             "client": self.process.identity,
             "plan": self._plan_json,
@@ -199,8 +203,8 @@ class Consumer:
             "lease_ms": _LEASE_MS,
             "wait_ms": wait_ms,
         }
-        if reason := self._supervisor.crash_reason():
-            request["crash"] = {"reason": reason, "is_down": is_down}
+        if crash_reason:
+            request["crash"] = {"reason": crash_reason, "is_down": is_down}
         return msgspec.json.encode(request)
 
     async def _lease(self, request: bytes) -> Grant:

@@ -12,7 +12,7 @@ import msgspec
 
 from ._call import Caller
 from ._postgres.inbox import Inbox
-from ._process import Process
+from ._process import REPORTS_MAX, Process
 from ._run import Run
 from ._transport import PATIENCE, Transport
 from ._wire import Grant, Outcome, OutcomeKind, Receipt, check_size
@@ -127,7 +127,6 @@ class Lease:
             run.time_out_if_stuck()
 
     async def _report_until_closed(self) -> None:
-        process = self.process
         try:
             for run in self._runs:
                 run.watch()
@@ -141,17 +140,24 @@ class Lease:
                     continue
                 if self.scope.emitted_types:
                     await self._register_schemas()
-                process.n_reports += 1
-                try:
-                    async with process.report_slots:
-                        await self._report(process.transport, process.may_report_lazily)
-                finally:
-                    process.n_reports -= 1
+                await self._report_in_turn()
             self.cancel_handlers()
             # The runs refer to the lease, whose payloads should not wait for the garbage collector.
             self._runs = []
         finally:
             self._on_end(self)
+
+    async def _report_in_turn(self) -> None:
+        """A report is lazy if neither a later one nor a stop waits for its response."""
+        process, is_last = self.process, len(self.outcomes) == self._n_events
+        if not is_last or process.is_stopping or process.n_lazy_reports == REPORTS_MAX:
+            async with process.report_slots:
+                return await self._report(process.transport)
+        process.n_lazy_reports += 1
+        try:
+            await self._report(process.transport, is_lazy=True)
+        finally:
+            process.n_lazy_reports -= 1
 
     async def _register_schemas(self) -> None:
         # The next lease that emits the type tries again.
@@ -160,7 +166,7 @@ class Lease:
                 model = self.scope.emitted_types.pop()
                 await self.process.schemas.register_publisher(model, monotonic() + PATIENCE)
 
-    async def _report(self, transport: Transport, may_be_lazy: bool = False) -> None:
+    async def _report(self, transport: Transport, is_lazy: bool = False) -> None:
         if not self.is_open:
             return
         began, n_outcomes = monotonic(), len(self.outcomes)
@@ -169,8 +175,7 @@ class Lease:
             if self._withheld or "timeout" in map(_kind_of, outcomes):
                 await self._send_withholding(outcomes, transport)
             else:
-                # After any report but the last one, the next report would wait for the response.
-                await self._send(outcomes, transport, may_be_lazy and n_outcomes == self._n_events)
+                await self._send(outcomes, transport, is_lazy)
             self._n_reported = max(self._n_reported, n_outcomes)
         except Refused as error:
             self._lose(error)

@@ -21,16 +21,11 @@ class Process:
     blocking_client: Client
     journal: Journal | None
     repeats_every_event: bool
+    # A report that is not lazy needs a slot.
     report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
-    # The reports that hold a slot or wait for one.
-    n_reports: int = 0
+    n_lazy_reports: int = 0
     is_stopping: bool = False
     read_models: ReadModels = field(default_factory=ReadModels)
-
-    @property
-    def may_report_lazily(self) -> bool:
-        """Whether nothing waits for the response to a report: no stop, and no other report."""
-        return not self.is_stopping and self.n_reports <= REPORTS_MAX // 2
 
     @property
     def transport(self) -> Transport:

@@ -11,7 +11,7 @@ from typing import cast
 
 import msgspec
 from websockets.client import ClientProtocol
-from websockets.frames import BINARY, CLOSE, CONT, TEXT, CloseCode, Frame
+from websockets.frames import BINARY, CLOSE, CONT, PING, TEXT, CloseCode, Frame
 from websockets.http11 import Response
 from websockets.protocol import OPEN
 from websockets.typing import Subprotocol
@@ -88,6 +88,8 @@ class SocketProtocol:
         self.is_open = False
         # The node will stop, and wants no further requests.
         self.is_draining = False
+        # The output has the answer to a ping.
+        self.is_pinged = False
         # The reason why nothing more will arrive.
         self.error: Exception | None = None
         self._ids = count(1)
@@ -125,13 +127,14 @@ class SocketProtocol:
         self.is_open = False
 
     def take_output(self) -> bytes:
-        """The bytes to write. `receive` can add some, such as the answer to a ping."""
+        """The bytes to write."""
+        self.is_pinged = False
         return b"".join(self._websocket.data_to_send())
 
     def receive(self, data: bytes | memoryview) -> dict[int, RawResponse]:
         """Takes the next bytes, or none at the end, and returns the responses by their ids."""
         if data:
-            self._websocket.receive_data(cast(bytes, data))
+            self._websocket.receive_data(bytes(data))
         else:
             self._websocket.receive_eof()
         responses: dict[int, RawResponse] = {}
@@ -142,6 +145,8 @@ class SocketProtocol:
                 self._fragments += event.data
                 if event.fin:
                     self._read_message(responses)
+            elif event.opcode is PING:
+                self.is_pinged = True
             elif event.opcode is CLOSE:
                 self._end(ConnectionError(f"the socket was closed: {self._websocket.close_rcvd}"))
         if fault := self._websocket.parser_exc or self._websocket.handshake_exc:
