@@ -4,13 +4,14 @@ import asyncio
 import logging
 import random
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import lru_cache, partial
 from time import monotonic
 
 import msgspec
 
 from . import _tracing
 from ._call import Caller
+from ._heartbeats import Heartbeats
 from ._lease import Lease
 from ._postgres.emitted import Emitter
 from ._postgres.inbox import Inbox
@@ -42,10 +43,12 @@ _DOWN_INTERVAL = 2.0
 
 
 class Consumer:
-    def __init__(self, plan: Plan, process: Process) -> None:
+    def __init__(self, plan: Plan, process: Process, heartbeats: Heartbeats) -> None:
         self.plan = plan
         self.process = process
         self.leases: set[Lease] = set()
+        self._heartbeats = heartbeats
+        heartbeats.leases_of_services.append(self.leases)
         # The reason why the service is not ready.
         self.obstacle: str | None = "it has not started"
         self._caller = Caller(plan)
@@ -55,6 +58,7 @@ class Consumer:
             self._inbox = Inbox(plan.database, emitter, process.schemas, self._caller.stragglers)
         self._supervisor = Supervisor(plan.group, plan.escalate_after)
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
+        self._cached_request = lru_cache(maxsize=1)(self._encode_request)
         self._instance: str | None = None
         self._is_draining = False
         self._is_read_model = bool(plan.options["broadcast"])
@@ -80,10 +84,10 @@ class Consumer:
 
     async def drain(self, deadline: float) -> None:
         """Lets the running handlers finish until the deadline, and cancels the rest."""
-        while self.leases and monotonic() < deadline:
-            await asyncio.wait(
-                [lease.task for lease in self.leases], timeout=deadline - monotonic()
-            )
+        while monotonic() < deadline and (
+            reporting := [lease.task for lease in self.leases if not lease.task.done()]
+        ):
+            await asyncio.wait(reporting, timeout=deadline - monotonic())
         if handlers := [task for lease in self.leases for task in lease.cancel_handlers()]:
             log.warning("%s cancels %d handlers in order to stop", self.plan.group, len(handlers))
             await asyncio.wait(handlers, timeout=CLEAN_UP)
@@ -189,6 +193,9 @@ class Consumer:
             self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
 
     def _request(self, wait_ms: int, is_down: bool = False) -> bytes:
+        return self._cached_request(wait_ms, self._supervisor.crash_reason(), is_down)
+
+    def _encode_request(self, wait_ms: int, crash_reason: str, is_down: bool) -> bytes:
         request = {
             "client": self.process.identity,
             "plan": self._plan_json,
@@ -196,8 +203,8 @@ class Consumer:
             "lease_ms": _LEASE_MS,
             "wait_ms": wait_ms,
         }
-        if reason := self._supervisor.crash_reason():
-            request["crash"] = {"reason": reason, "is_down": is_down}
+        if crash_reason:
+            request["crash"] = {"reason": crash_reason, "is_down": is_down}
         return msgspec.json.encode(request)
 
     async def _lease(self, request: bytes) -> Grant:
@@ -210,9 +217,12 @@ class Consumer:
             self._follow_read_model(grant, asked_at)
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
-            lease = Lease(grant, asked_at, self._caller, self._inbox, self.process)
+            self._caller.is_calm = len(grant.events) == 1
+            lease = Lease(
+                grant, asked_at, self._caller, self._inbox, self.process, self.leases.discard
+            )
             self.leases.add(lease)
-            lease.task.add_done_callback(lambda _: self.leases.discard(lease))
+            self._heartbeats.note(lease)
             if self._is_draining or self._awaited_read_model():
                 lease.release_unstarted()
         return grant

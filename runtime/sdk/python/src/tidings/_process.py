@@ -21,7 +21,10 @@ class Process:
     blocking_client: Client
     journal: Journal | None
     repeats_every_event: bool
+    # A report that is not lazy needs a slot.
     report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
+    n_lazy_reports: int = 0
+    is_stopping: bool = False
     read_models: ReadModels = field(default_factory=ReadModels)
 
     @property
