@@ -1,5 +1,6 @@
 // The maps of a key in one handler call: its own writes lie over those of its run, and these over the store.
 
+import { utf8Length } from "#platform";
 import { ENTRY_NAME_BYTES_MAX, Entries, type MapReader, type Overlay } from "./entries.js";
 import { DataError, Unstorable } from "./errors.js";
 import type { MapType } from "./map.js";
@@ -115,7 +116,7 @@ export class CallMap<Name, Value> extends Entries<Name, Value> implements KeyMap
   #write(name: Name, entryOf: (text: string) => StoredEntry | undefined): void {
     try {
       const text = this.type.encodeName(name);
-      const nBytes = Buffer.byteLength(text);
+      const nBytes = utf8Length(text);
       if (nBytes > ENTRY_NAME_BYTES_MAX)
         throw new DataError(`its name has ${nBytes} bytes; the limit is ${ENTRY_NAME_BYTES_MAX}`);
       const entry = entryOf(text);

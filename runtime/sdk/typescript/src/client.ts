@@ -14,6 +14,7 @@ import {
 } from "./event.js";
 import { type Json, stringify } from "./json.js";
 import { type Key, keyText, prefixText } from "./key.js";
+import type { Request } from "./link.js";
 import type { MapType } from "./map.js";
 import { Permits } from "./permits.js";
 import type { PgClient } from "./postgres.js";
@@ -35,7 +36,7 @@ import type { StateCodec } from "./state.js";
 import { type Group, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs } from "./time.js";
 import { injectTrace } from "./tracing.js";
-import { type Request, Transport } from "./transport.js";
+import { Transport } from "./transport.js";
 
 /** An `ask` waits in parts of this length, so that it notices a node that hangs. */
 const ASK_WAIT_MS = 2_000;
@@ -43,7 +44,7 @@ const ASK_WAIT_MS = 2_000;
 const ASK_GRACE_MS = 1_000;
 /** How long a node waits for the event in `after`. */
 const STATE_WAIT_MS = 3_000;
-/** Each request takes a connection, and a node has only so many for one client. */
+/** A node takes only so many open requests on a socket, and only so many connections of one client. */
 const PUBLISHES_MAX = 128;
 const WAITS_MAX = 512;
 

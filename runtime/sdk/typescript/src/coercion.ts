@@ -1,6 +1,6 @@
 // Finds the values that a coercion of JavaScript has made up. `z.coerce.date()` turns `null` into the year 1970.
 
-import { isDeepStrictEqual } from "node:util";
+import { isDeepStrictEqual } from "#platform";
 import { type Json, type Path, at, copy, put } from "./json.js";
 
 const NULL_AS_COERCED: unknown[] = [0, false, "null", new Date(0)];

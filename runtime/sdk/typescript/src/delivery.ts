@@ -1,5 +1,6 @@
 // One event in a handler: the object behind `cx`, which collects the effects of the call.
 
+import { utf8Length } from "#platform";
 import { type Ask, AskBuilder } from "./ask.js";
 import { CallMap, type KeyMap } from "./call-maps.js";
 import type { Client } from "./client.js";
@@ -324,7 +325,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   #editTimer(name: string, delayMs: number | null): void {
-    const nBytes = Buffer.byteLength(name);
+    const nBytes = utf8Length(name);
     if (nBytes < 1 || nBytes > TIMER_NAME_BYTES_MAX) {
       throw new Unstorable(
         `the name of a timer has ${nBytes} bytes; it must have 1 to ${TIMER_NAME_BYTES_MAX}`,

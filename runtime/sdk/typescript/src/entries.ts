@@ -1,5 +1,6 @@
 // Reads the entries of one map of one key in pages, and lays uncommitted writes over them.
 
+import { utf8Length } from "#platform";
 import { compareUtf8, successor } from "./key.js";
 import type { Bounds, MapType, Range } from "./map.js";
 import {
@@ -51,7 +52,7 @@ export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
     for (const text of texts) {
       const layer = layers.findLast((layer) => layer.has(text));
       if (layer) found.set(text, layer.get(text));
-      else if (nStored !== 0 && Buffer.byteLength(text) <= ENTRY_NAME_BYTES_MAX) missing.add(text);
+      else if (nStored !== 0 && utf8Length(text) <= ENTRY_NAME_BYTES_MAX) missing.add(text);
     }
     for (const page of await this.#readNames([...missing]))
       for (const entry of page.entries) found.set(entry.name, entry);

@@ -1,6 +1,6 @@
 // The errors that handlers throw, and the errors that the library throws.
 
-import { inspect } from "node:util";
+import { inspect } from "#platform";
 import { type Duration, millis } from "./time.js";
 
 /** Thrown by a handler: the event becomes a dead letter at once. Any other error retries it. */

@@ -1,13 +1,14 @@
 // Event types: a topic, a name, a key and a schema.
 
-import { randomUUID } from "node:crypto";
-import { isAnyArrayBuffer, isUint8Array } from "node:util/types";
+import { randomUUID, toBase64 } from "#platform";
 import { DataError, PlanError } from "./errors.js";
 import { encodeInput } from "./input.js";
 import { type Json, isRecord, toJson } from "./json.js";
 import { KEY_FIELDS_MAX, type KeyPart, isKeyPart, joinKey } from "./key.js";
 import type { NewEvent } from "./protocol.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
+
+const BYTES_TAG = /^\[object (Uint8Array|ArrayBuffer|SharedArrayBuffer)]$/;
 
 type Several<T> = readonly [T, T, ...T[]];
 type KeyValue = KeyPart | Several<KeyPart>;
@@ -144,9 +145,10 @@ export function encodeEvent(
 
 export function encodeRaw(topic: string, { type, key, id, headers, data }: RawEvent): NewEvent {
   const event = { topic, type, key, id, headers: headers && Object.entries(headers) };
-  const bytes = isAnyArrayBuffer(data) ? new Uint8Array(data) : data;
-  return isUint8Array(bytes)
-    ? { ...event, data_base64: Buffer.from(bytes).toString("base64") }
+  // Unlike `instanceof`, the tag also holds for a value from another context, as under Jest.
+  const isBytes = BYTES_TAG.test(Object.prototype.toString.call(data));
+  return isBytes
+    ? { ...event, data_base64: toBase64(new Uint8Array(data as ArrayBuffer)) }
     : { ...event, data: toJson(data, "data") };
 }
 

@@ -1,6 +1,6 @@
 // Encodes the values that an author gives in the input type of a schema: events and replies.
 
-import { isDeepStrictEqual } from "node:util";
+import { isDeepStrictEqual } from "#platform";
 import { DataError } from "./errors.js";
 import { type Json, toJson } from "./json.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";

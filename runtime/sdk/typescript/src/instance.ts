@@ -1,9 +1,6 @@
 // Starts and stops the services of a process, which operators see as one instance.
 
-import { randomUUID } from "node:crypto";
-import { setMaxListeners } from "node:events";
-import { hostname } from "node:os";
-import { setTimeout } from "node:timers";
+import { builtin, env, randomUUID, setTimeout } from "#platform";
 import { Client } from "./client.js";
 import { PlanError, describe } from "./errors.js";
 import { Journal } from "./journal.js";
@@ -62,26 +59,26 @@ export class Instance implements AsyncDisposable {
     options: InstanceOptions,
     { isRepeating = false, ownsProcess = false } = {},
   ) {
+    const host = builtin("node:os").hostname();
     const groups = services.map((service) => service.group);
     const twice = groups.find((group, index) => groups.indexOf(group) !== index);
     if (twice) throw new PlanError(`two services have the group ${twice}`);
     if (groups.length === 0) throw new PlanError("there is no service to run");
 
     const settings = new Settings(options);
-    const version =
-      options.version ?? (process.env.TIDINGS_PROGRAM_VERSION || process.env.npm_package_version);
+    const version = options.version ?? (env.TIDINGS_PROGRAM_VERSION || env.npm_package_version);
     const nWorkers = services.reduce((sum, { plan }) => sum + plan.workers, 0);
     this.client = new Client(options);
     this.#drainMs = drainMs(options);
     this.#transport = new Transport(settings);
     this.#watchdog = new Watchdog(settings, nWorkers);
-    setMaxListeners(0, this.#draining.signal);
+    builtin("node:events").setMaxListeners(0, this.#draining.signal);
     const shared: Shared = {
       identity: {
         id: this.#id,
         program: settings.program,
         version,
-        host: hostname(),
+        host,
         pid: process.pid,
         groups,
       },
@@ -180,7 +177,7 @@ export class Instance implements AsyncDisposable {
 }
 
 function drainMs({ drainTimeout }: InstanceOptions): number {
-  return millis(drainTimeout ?? (process.env.TIDINGS_NODE__DRAIN_TIMEOUT || "10s"));
+  return millis(drainTimeout ?? (env.TIDINGS_NODE__DRAIN_TIMEOUT || "10s"));
 }
 
 /**

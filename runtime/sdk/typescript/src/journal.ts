@@ -1,7 +1,7 @@
 // Tells `tidings verify` when each handler starts and ends, through the socket in `TIDINGS_LOG__HANDLERS`.
 
-import { once } from "node:events";
-import { type Socket, connect } from "node:net";
+import type { Socket } from "node:net";
+import { builtin, env } from "#platform";
 import type { LeasedEvent, Outcome } from "./protocol.js";
 import { monotonicMs } from "./time.js";
 
@@ -29,13 +29,13 @@ export class Journal {
 
   /** The one journal of this process, if it has any. */
   static open(): Promise<Journal> | undefined {
-    const path = process.env.TIDINGS_LOG__HANDLERS;
+    const path = env.TIDINGS_LOG__HANDLERS;
     return path ? (Journal.#shared ??= Journal.#connect(path)) : undefined;
   }
 
   static async #connect(path: string): Promise<Journal> {
-    const socket = connect({ path, allowHalfOpen: true });
-    await once(socket, "connect");
+    const socket = builtin("node:net").connect({ path, allowHalfOpen: true });
+    await builtin("node:events").once(socket, "connect");
     // A line must have left the process before its handler starts. Node.js has no public way to ensure that.
     (socket as unknown as { _handle: { setBlocking(is: boolean): void } })._handle.setBlocking(
       true,

@@ -1,14 +1,15 @@
 // One lease: it starts its runs, reports their outcomes, and sends heartbeats.
 
-import { clearTimeout, setImmediate, setTimeout } from "node:timers";
+import { clearTimeout, setImmediate, setTimeout, utf8Length } from "#platform";
 import { RELEASE } from "./call.js";
 import { logOf } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
 import { stringify } from "./json.js";
+import { PATIENCE_MS } from "./link.js";
 import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from "./protocol.js";
 import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { type Cursor, PATIENCE_MS, type Transport } from "./transport.js";
+import type { Cursor, Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
 const HEARTBEAT_MS = 1_000;
@@ -22,6 +23,9 @@ const OVERDUE = { outcome: "overdue" } as const;
 export interface LeaseHost extends RunHost {
   readonly transport: Transport;
   readonly watchdog: Watchdog;
+  readonly isDraining: boolean;
+  /** Asks for a `tick` of all leases at this time, or earlier. */
+  wakeBy(time: number): void;
   remove(lease: Lease): void;
 }
 
@@ -68,10 +72,12 @@ export class Lease implements RunOwner {
     }
   }
 
+  /** Does what is due, and asks for the next tick. */
   tick(now: number): void {
-    if (now - this.#slot.confirmedAt >= this.#lengthMs) {
+    const expiresAt = this.#slot.confirmedAt + this.#lengthMs;
+    if (now >= expiresAt)
       return this.cancel(`no node has confirmed the lease for ${this.#lengthMs} ms`);
-    }
+    this.wakeBy(expiresAt);
     for (const run of this.#runs) run.tick(now);
     if (now - this.#reportedAt >= HEARTBEAT_MS) void this.#flush();
   }
@@ -93,6 +99,11 @@ export class Lease implements RunOwner {
 
   holdUntil(deadline: number): void {
     this.#slot.holdUntil(deadline);
+    this.wakeBy(deadline);
+  }
+
+  wakeBy(time: number): void {
+    this.host.wakeBy(time);
   }
 
   report(finished: Finished[]): void {
@@ -143,8 +154,11 @@ export class Lease implements RunOwner {
       const outcomes = this.#encodeReport();
       const body = `{"outcomes":[${outcomes.join(",")}]}`;
       this.#reportedAt = monotonicMs();
+      // Nothing waits for the answer to the last report, so it can come with the next lease.
+      const isLast = this.#nUnfinished === 0 && outcomes.length === this.#queue.length;
+      const isLazy = isLast && !this.host.isDraining;
       try {
-        const request = { method: "POST", path: this.#path, body } as const;
+        const request = { method: "POST", path: this.#path, body, isLazy } as const;
         this.#accepted(
           outcomes.length,
           await transport.sendOnce(request, PATIENCE_MS, this.#cursor),
@@ -177,7 +191,7 @@ export class Lease implements RunOwner {
         duration_us: durationUs,
         ...(isVoid ? RELEASE : outcome),
       });
-      nBytes += Buffer.byteLength(json);
+      nBytes += utf8Length(json);
       if (outcomes.length > 0 && (nBytes > REPORT_BYTES_MAX || this.#isReportingSingly)) break;
       outcomes.push(json);
     }

@@ -1,5 +1,7 @@
 // Log lines, on standard error or in the logger of the program.
 
+import { env } from "#platform";
+
 const LEVELS = ["trace", "debug", "info", "warn", "error", "off"];
 
 type Level = "debug" | "info" | "warn" | "error";
@@ -23,9 +25,9 @@ export function logWith(logger: Logger, context: Fields): Log {
 
 /** Writes to standard error, as `TIDINGS_LOG__LEVEL` and `TIDINGS_LOG__FORMAT` say. */
 export function defaultLogger(defaultLevel: Level = "info"): Logger {
-  const directives = process.env.TIDINGS_LOG__LEVEL?.split(",") ?? [];
+  const directives = env.TIDINGS_LOG__LEVEL?.split(",") ?? [];
   const lowest = directives.find((directive) => LEVELS.includes(directive)) ?? defaultLevel;
-  const format = process.env.TIDINGS_LOG__FORMAT === "json" ? jsonLine : textLine;
+  const format = env.TIDINGS_LOG__FORMAT === "json" ? jsonLine : textLine;
   return forEachLevel<Logger[Level]>((level) => (fields, message) => {
     if (LEVELS.indexOf(level) < LEVELS.indexOf(lowest)) return;
     console.error(format(new Date().toISOString(), level.toUpperCase(), message, fields));

@@ -1,5 +1,6 @@
 // Map types: the sorted collections that a key has beside its state, and the texts of their names.
 
+import { utf8Length } from "#platform";
 import { DataError, PlanError } from "./errors.js";
 import { compareUtf8, endOfPrefix, joinKey, prefixText, splitKey, successor } from "./key.js";
 import type { Output, Schema } from "./schema.js";
@@ -155,7 +156,7 @@ export function map<Value extends Schema, const Kind extends NameKind = "string"
   options: MapOptions<Kind, Value>,
 ): MapType<NoInfer<NameOf<Kind>>, NoInfer<Output<Value>>> {
   const { name: kind = "string", value: schema, version, upgrade } = options;
-  const nBytes = Buffer.byteLength(name);
+  const nBytes = utf8Length(name);
   if (nBytes < 1 || nBytes > MAP_NAME_BYTES_MAX) {
     throw new PlanError(
       `the name of the map "${name}" has ${nBytes} bytes; it must have 1 to ${MAP_NAME_BYTES_MAX}`,

@@ -1,12 +1,12 @@
 // A service as a member of its group: it keeps one lease request waiting, and looks after its leases.
 
-import { clearInterval, setInterval } from "node:timers";
 import type { Client } from "./client.js";
 import { RequestError, describe } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Journal } from "./journal.js";
 import { stringify } from "./json.js";
 import { Lease, type LeaseHost } from "./lease.js";
+import { PATIENCE_MS, type Request } from "./link.js";
 import type { Logger } from "./log.js";
 import { Permits } from "./permits.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
@@ -15,8 +15,8 @@ import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
 import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
-import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { PATIENCE_MS, type Request, type Transport } from "./transport.js";
+import { Alarm, endsWithin, monotonicMs, sleep } from "./time.js";
+import type { Transport } from "./transport.js";
 import type { Watchdog } from "./watchdog.js";
 
 const LEASE_MS = 10_000;
@@ -27,11 +27,11 @@ const WAIT_MS_OF_LINK = { down: 0, "catching up": 100, up: WAIT_MS };
 const CURRENT_FOR_MS = WAIT_MS + 2_000;
 /** The time between two looks at the read models, while one of them is behind. */
 const READ_MODEL_PAUSE_MS = 20;
-/** One timer serves all handlers, and runs only while there are leases. */
-const TICK_MS = 10;
+/** While there are leases, the watchdog learns this often that the event loop runs. */
+const PULSE_MS = 250;
 /** How long a stop waits for the answer to the last lease request. */
 const LAST_ANSWER_MS = 1_000;
-/** Each read of a handler takes a connection, and a node has only so many for one client. */
+/** Over plain HTTP, each read of a handler takes a connection, and a node has only so many for one client. */
 const READS_MAX = 64;
 
 /** The parts that the services of one instance share. */
@@ -62,12 +62,15 @@ export class Member implements LeaseHost {
   readonly #declared: ReturnType<Plan["seal"]>;
   readonly #leases = new Set<Lease>();
   readonly #reads = new Permits(READS_MAX);
+  /** One timer serves all leases and handlers. */
+  readonly #alarm = new Alarm((now) => this.#tick(now));
   #link: "down" | "catching up" | "up" = "down";
   #instance: string | undefined;
   #hasSchemas = false;
   #lastError: string | undefined;
   #clockOffsetMs = Date.now() - monotonicMs();
-  #ticker: NodeJS.Timeout | undefined;
+  /** The latest request for a lease, whose text rarely changes. */
+  #lastRequest: { waitMs: number; request: Request } | undefined;
   #polling: Promise<void> | undefined;
   #onIdle: (() => void) | undefined;
 
@@ -92,6 +95,10 @@ export class Member implements LeaseHost {
     return this.#link === "up" && this.#hasSchemas;
   }
 
+  get isDraining(): boolean {
+    return this.shared.draining.aborted;
+  }
+
   now(): Date {
     return new Date(monotonicMs() + this.#clockOffsetMs);
   }
@@ -114,6 +121,10 @@ export class Member implements LeaseHost {
 
   offerSchema(type: EventType): void {
     void this.registry.offer(type);
+  }
+
+  wakeBy(time: number): void {
+    this.#alarm.ringBy(time);
   }
 
   remove(lease: Lease): void {
@@ -158,8 +169,9 @@ export class Member implements LeaseHost {
   /** Shows operators why a resource does not open. These requests get no events. */
   async #reportDown(signal: AbortSignal): Promise<void> {
     while (!signal.aborted && !this.shared.draining.aborted) {
-      if (this.supervisor.crashReason) {
-        const request = { ...this.#request({ isDown: true }), signal };
+      const reason = this.supervisor.crashReason;
+      if (reason) {
+        const request = { ...this.#newRequest(0, { reason, is_down: true }), signal };
         // The first request for events deals with any error.
         await this.transport.sendOnce(request, PATIENCE_MS).catch(() => {});
       }
@@ -205,18 +217,26 @@ export class Member implements LeaseHost {
     else readModels.setBehind(this.plan.group);
   }
 
-  #request({ isDown = false } = {}) {
-    const reason = this.supervisor.crashReason;
+  #request(): Request {
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
+    const waitMs = WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
+    const reason = this.supervisor.crashReason;
+    if (reason) return this.#newRequest(waitMs, { reason, is_down: false });
+    if (this.#lastRequest?.waitMs !== waitMs)
+      this.#lastRequest = { waitMs, request: this.#newRequest(waitMs) };
+    return this.#lastRequest.request;
+  }
+
+  #newRequest(waitMs: number, crash?: { reason: string; is_down: boolean }): Request {
     const body = stringify({
       client: this.shared.identity,
       plan: this.#declared,
       max_events: LEASE_EVENTS_MAX,
-      wait_ms: WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link],
+      wait_ms: waitMs,
       lease_ms: LEASE_MS,
-      crash: reason ? { reason, is_down: isDown } : undefined,
+      crash,
     });
-    return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body } as const;
+    return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body };
   }
 
   /** Throws if the cluster has never accepted the plan. A refused secret may still be replaced in its file. */
@@ -261,17 +281,15 @@ export class Member implements LeaseHost {
 
   #open(lease: Lease): void {
     this.#leases.add(lease);
-    this.#ticker ??= setInterval(() => this.#tick(), TICK_MS);
+    this.wakeBy(monotonicMs() + PULSE_MS);
     if (this.shared.draining.aborted || this.#awaitsReadModel) lease.drain();
     else lease.start();
   }
 
-  #tick(): void {
-    const now = monotonicMs();
+  #tick(now: number): void {
+    if (this.#leases.size === 0) return;
     this.watchdog.pulse(now);
+    this.wakeBy(now + PULSE_MS);
     for (const lease of this.#leases) lease.tick(now);
-    if (this.#leases.size > 0) return;
-    clearInterval(this.#ticker);
-    this.#ticker = undefined;
   }
 }

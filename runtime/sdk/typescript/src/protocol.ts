@@ -1,7 +1,7 @@
 // The JSON of leases, reports and events, as docs/reference/http.md describes it.
 
 import { type Json, stringify } from "./json.js";
-import type { Request } from "./transport.js";
+import type { Request } from "./link.js";
 
 export const TIMER_TYPE = "tidings.timer.v1";
 /** With the type of the first request of an ask, it is the type of the event with the answers. */
@@ -205,5 +205,8 @@ export function entriesRequest(
 
 /** Builds the path of a route, and escapes each value in it. */
 export function route(parts: TemplateStringsArray, ...values: (string | number)[]): string {
-  return String.raw(parts, ...values.map(encodeURIComponent));
+  let path = parts[0]!;
+  for (let index = 0; index < values.length; index++)
+    path += encodeURIComponent(values[index]!) + parts[index + 1];
+  return path;
 }

@@ -16,6 +16,7 @@ export class ReadModels {
   }
 
   get areBehind(): boolean {
+    if (this.#currentUntil.size === 0) return false;
     const now = monotonicMs();
     for (const until of this.#currentUntil.values()) if (until < now) return true;
     return false;

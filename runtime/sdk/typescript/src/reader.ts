@@ -2,7 +2,7 @@
 
 import { RequestError } from "./errors.js";
 import type { Outcome } from "./protocol.js";
-import type { Request } from "./transport.js";
+import type { Request } from "./link.js";
 
 /** A read gets half the timeout of its handler, so that an outage uses no attempt, but at least this time. */
 const READ_MS_MIN = 1_000;

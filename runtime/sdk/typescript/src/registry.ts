@@ -1,6 +1,6 @@
 // Registers the JSON Schemas of event types, so that the nodes can refuse wrong events.
 
-import { clearTimeout, setTimeout } from "node:timers";
+import { clearTimeout, setTimeout } from "#platform";
 import { RequestError, describe } from "./errors.js";
 import type { EventType } from "./event.js";
 import { stringify } from "./json.js";
@@ -82,7 +82,10 @@ export class Registry {
   #repeatSoon(): void {
     const repeat = () => this.#unanswered.forEach((type) => this.offer(type));
     clearTimeout(this.#repeat);
-    if (this.pending.size === 0) this.#repeat = setTimeout(repeat, REPEAT_MS).unref();
+    if (this.pending.size > 0) return;
+    this.#repeat = setTimeout(repeat, REPEAT_MS);
+    // In an edge runtime, a timer is a number.
+    this.#repeat.unref?.();
   }
 
   async #put(path: string, schema: object | true, signal: AbortSignal | undefined): Promise<void> {

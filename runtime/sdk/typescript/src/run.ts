@@ -29,6 +29,8 @@ export interface Finished {
 export interface RunOwner {
   /** Announces a handler that may block the event loop until this deadline. */
   holdUntil(deadline: number): void;
+  /** Asks for a `tick` at this time, or earlier. */
+  wakeBy(time: number): void;
   report(finished: Finished[]): void;
 }
 
@@ -62,6 +64,7 @@ export class Run {
     if (!call) return;
     if (now >= call.deadline) this.#end(call, call.timeOut());
     if (!this.#call || now - this.#startedAt >= RUN_MS_MAX) this.releaseRest();
+    this.#askForTick();
   }
 
   /** Reports the finished events and gives the unstarted ones back. A running handler goes on. */
@@ -128,10 +131,19 @@ export class Run {
     this.owner.holdUntil(call.deadline);
     const result = call.start(this.#row);
     if (Array.isArray(result)) return this.#returned(call, result, isDiscarded);
+    this.#askForTick();
     void result.then((outcomes) => {
       this.#returned(call, outcomes, isDiscarded);
       this.#advance();
     });
+  }
+
+  /** A handler that waits has a deadline, and may hold up the other events of its run only briefly. */
+  #askForTick(): void {
+    if (!this.#call) return;
+    this.owner.wakeBy(this.#call.deadline);
+    if (this.#next < this.events.length || this.#finished.length > 0)
+      this.owner.wakeBy(this.#startedAt + RUN_MS_MAX);
   }
 
   #returned(call: Work, outcomes: Outcome[], isDiscarded: boolean): void {

@@ -1,6 +1,6 @@
 // Decodes and encodes values with any library that implements Standard Schema.
 
-import { isDeepStrictEqual } from "node:util";
+import { isDeepStrictEqual } from "#platform";
 import { lossyCoercions } from "./coercion.js";
 import { DataError, describe } from "./errors.js";
 import { type Json, type Path, at, copy, isRecord, toJson } from "./json.js";

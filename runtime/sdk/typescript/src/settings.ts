@@ -1,7 +1,6 @@
 // The settings of a client, from its options and the environment.
 
-import { readFileSync } from "node:fs";
-import { basename, parse, resolve } from "node:path";
+import { builtin, env, programName } from "#platform";
 import { type Logger, defaultLogger } from "./log.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 
@@ -19,6 +18,11 @@ export interface ClientOptions {
   caFile?: string | undefined;
   /** How long a call may take with all its repeats. Default: `TIDINGS_CLIENT__TIMEOUT`, or 10 s. */
   timeout?: Duration | undefined;
+  /**
+   * With `auto`, all requests share one WebSocket, unless a proxy or the runtime allows only plain HTTP. With `http`,
+   * no socket is tried. Default: `TIDINGS_CLIENT__TRANSPORT`, or `auto`.
+   */
+  transport?: "auto" | "http" | undefined;
   /** The name of this program for operators. Default: the name of its main file, or for `index.js` of its package. */
   program?: string | undefined;
   /** Default: lines on standard error, as `TIDINGS_LOG__LEVEL` and `TIDINGS_LOG__FORMAT` say. */
@@ -36,6 +40,7 @@ export class Settings {
   /** Without a final slash. */
   readonly urls: string[];
   readonly timeoutMs: number;
+  readonly transport: "auto" | "http";
   readonly program: string;
   readonly logger: Logger;
   readonly #caFile: RotatedFile | undefined;
@@ -44,10 +49,12 @@ export class Settings {
   #access: Access;
 
   constructor(options: ClientOptions) {
-    const { env } = process;
     const server = options.server ?? (env.TIDINGS_CLIENT__SERVER || "http://127.0.0.1:7270");
     this.urls = String(server).split(",").map(checkedUrl);
     this.timeoutMs = millis(options.timeout ?? (env.TIDINGS_CLIENT__TIMEOUT || "10s"));
+    this.transport = checkedTransport(
+      options.transport ?? (env.TIDINGS_CLIENT__TRANSPORT || "auto"),
+    );
     this.program = options.program ?? programName();
     this.logger = options.logger ?? defaultLogger();
     const open = (path?: string) => (path ? new RotatedFile(path, this.logger) : undefined);
@@ -89,15 +96,15 @@ class RotatedFile {
     path: string,
     private readonly logger: Logger,
   ) {
-    this.#path = resolve(path);
-    this.#text = readFileSync(this.#path, "utf8");
+    this.#path = builtin("node:path").resolve(path);
+    this.#text = builtin("node:fs").readFileSync(this.#path, "utf8");
   }
 
   text(maxAgeMs: number): string {
     if (monotonicMs() - this.#readAt < maxAgeMs) return this.#text;
     this.#readAt = monotonicMs();
     try {
-      const text = readFileSync(this.#path, "utf8");
+      const text = builtin("node:fs").readFileSync(this.#path, "utf8");
       if (text.trim()) this.#text = text;
       this.#isBroken = false;
     } catch (error) {
@@ -109,11 +116,9 @@ class RotatedFile {
   }
 }
 
-/** Many programs have a main file with the same name, so their package or working directory tells them apart. */
-function programName(): string {
-  const { name } = parse(process.argv[1] ?? "node");
-  if (!["index", "main", "app", "server"].includes(name)) return name;
-  return basename(process.env.npm_package_name ?? process.cwd()) || name;
+function checkedTransport(text: string): "auto" | "http" {
+  if (text === "auto" || text === "http") return text;
+  throw new TypeError(`the transport "${text}" is neither "auto" nor "http"`);
 }
 
 function checkedUrl(text: string): string {

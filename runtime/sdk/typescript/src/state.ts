@@ -1,6 +1,6 @@
 // The state of a key and its entries: their versions, and whether a handler has changed the state.
 
-import { isDeepStrictEqual } from "node:util";
+import { isDeepStrictEqual, utf8Length } from "#platform";
 import { DataError } from "./errors.js";
 import { type Json, copy, stringify } from "./json.js";
 import type { StoredState } from "./protocol.js";
@@ -114,7 +114,7 @@ export class Codec<Value = unknown> {
       // The handler may have chosen a variant that forbids unknown fields.
       decode(schema, json, subject);
     }
-    const nBytes = Buffer.byteLength(stringify(json));
+    const nBytes = utf8Length(stringify(json));
     if (nBytes > VALUE_BYTES_MAX) {
       throw new DataError(
         `the new ${subject} has ${nBytes} bytes; the limit is ${VALUE_BYTES_MAX}`,

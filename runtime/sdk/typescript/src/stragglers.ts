@@ -3,7 +3,7 @@
 // After a timeout, its lease keeps the event open, so that no process gets the key. After the loss of a lease, only
 // this process can postpone the key.
 
-import { clearTimeout, setTimeout } from "node:timers";
+import { clearTimeout, setTimeout } from "#platform";
 import type { LeasedEvent, Outcome } from "./protocol.js";
 
 /** A promise may never settle, so its key goes on after this time. */

@@ -40,6 +40,7 @@ export class Supervisor {
 
   /** The last error of each part that has not recovered yet, as operators see it. */
   get crashReason(): string {
+    if (this.#crashes.size === 0) return "";
     return [...this.#crashes]
       .filter(([, { stableAt }]) => monotonicMs() < stableAt)
       .map(([part, { error }]) => `${part}: ${error}`)

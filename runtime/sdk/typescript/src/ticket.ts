@@ -1,5 +1,6 @@
 // Tickets: the names of open requests, with which later handlers reply.
 
+import { toBase64 } from "#platform";
 import type { Duration } from "./time.js";
 
 /** The ticket of an event for which nobody waits. */
@@ -50,15 +51,16 @@ export function isTicket<Reply = never>(value: unknown): value is Ticket<Reply> 
   if (typeof value !== "string") return false;
   const [, name, deadline = "0"] = TICKET.exec(value) ?? [];
   if (!name) return value === VOID_TICKET;
-  const text = textOfTicket(Buffer.from(name, "base64url").subarray(0, NAME_BYTES));
+  const binary = atob(name.replaceAll("-", "+").replaceAll("_", "/")).slice(0, NAME_BYTES);
+  const text = textOfTicket(Uint8Array.from(binary, (byte) => byte.charCodeAt(0)));
   return value.startsWith(text) && BigInt(deadline) < 2n ** 64n;
 }
 
 /** The ticket for the bytes that name a request, without a deadline. */
 export function textOfTicket(name: Uint8Array): string {
-  const check = Buffer.alloc(4);
-  check.writeInt32LE(crc32c(name));
-  return `t1.${Buffer.concat([name, check]).toString("base64url")}`;
+  const bytes = Uint8Array.of(...name, 0, 0, 0, 0);
+  new DataView(bytes.buffer).setInt32(name.length, crc32c(name), true);
+  return `t1.${toBase64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`;
 }
 
 /** The time at which a ticket expires, in milliseconds since 1970. */

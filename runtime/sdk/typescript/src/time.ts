@@ -1,9 +1,9 @@
 // Durations, the monotonic clock, and waiting.
 
-import { hrtime } from "node:process";
-import { clearTimeout, setTimeout } from "node:timers";
-import { setTimeout as delay } from "node:timers/promises";
+import { clearTimeout, readClock, setTimeout } from "#platform";
 
+/** A timer for a longer time would fire at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
 const UNIT_MS = { ms: 1, s: 1e3, m: 60e3, h: 3_600e3, d: 86_400e3, w: 604_800e3 };
 type Unit = keyof typeof UNIT_MS;
 
@@ -32,11 +32,8 @@ function parseDuration(text: string): number {
   return Math.round(total);
 }
 
-/** Milliseconds of the system's monotonic clock, which all threads and processes share. */
-export function monotonicMs(): number {
-  const time = hrtime();
-  return time[0] * 1e3 + time[1] / 1e6;
-}
+/** Milliseconds of a monotonic clock. In Node.js it is the system's, which all processes share. */
+export const monotonicMs: () => number = readClock;
 
 /** A random delay whose limit doubles from 100 ms with each failure. */
 export function backoffMs(nFailures: number, maxMs: number): number {
@@ -45,7 +42,16 @@ export function backoffMs(nFailures: number, maxMs: number): number {
 
 /** Waits until the time has passed or the signal is aborted. */
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  return delay(ms, undefined, { signal }).catch(() => {});
+  return new Promise((resolve) => {
+    if (signal?.aborted) return resolve();
+    const end = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", end);
+      resolve();
+    };
+    const timer = setTimeout(end, ms);
+    signal?.addEventListener("abort", end);
+  });
 }
 
 /** Waits for some work, but no longer than `ms`. Returns whether the work has ended. */
@@ -56,5 +62,35 @@ export async function endsWithin(ms: number, work: Promise<unknown>): Promise<bo
     return await Promise.race([work.then(() => true), late]);
   } finally {
     clearTimeout(timer);
+  }
+}
+
+/**
+ * One timer for many deadlines, most of which are never reached. It is set again only for an earlier time, so it may
+ * ring when nothing is due; its callback then names the next time. It keeps no process alive.
+ */
+export class Alarm {
+  #timer: NodeJS.Timeout | undefined;
+  #time = Infinity;
+
+  constructor(private readonly onRing: (now: number) => void) {}
+
+  /** Makes it ring at this time of the monotonic clock, or earlier. */
+  ringBy(time: number): void {
+    if (time >= this.#time) return;
+    clearTimeout(this.#timer);
+    this.#time = time;
+    const delayMs = Math.min(Math.max(Math.ceil(time - monotonicMs()), 1), TIMER_MS_MAX);
+    this.#timer = setTimeout(() => this.#ring(), delayMs).unref();
+  }
+
+  clear(): void {
+    clearTimeout(this.#timer);
+    this.#time = Infinity;
+  }
+
+  #ring(): void {
+    this.#time = Infinity;
+    this.onRing(monotonicMs());
   }
 }

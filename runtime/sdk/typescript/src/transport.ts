@@ -1,64 +1,33 @@
 // Sends requests to one node over open connections, and turns to the next node when that one fails.
 
-import * as http from "node:http";
-import * as https from "node:https";
-import { clearTimeout, setTimeout } from "node:timers";
-import { urlToHttpOptions } from "node:url";
-import { type Problem, RequestError, describe } from "./errors.js";
-import { isRecord, parse } from "./json.js";
-import { linkToText } from "./payload.js";
-import type { LeaseResponse } from "./protocol.js";
-import type { Access, Settings } from "./settings.js";
+import { openLink } from "#link";
+import { utf8Length } from "#platform";
+import { RequestError } from "./errors.js";
+import { type Link, PATIENCE_MS, type Request } from "./link.js";
+import type { Settings } from "./settings.js";
 import { backoffMs, monotonicMs, sleep } from "./time.js";
 
-/** A node that takes longer than this, beyond the time that it was asked to wait, may hang. */
-export const PATIENCE_MS = 3_000;
-/** A timer that is this late was held up by our own process. */
-const STALL_MS = 250;
 const BACKOFF_MS_MAX = 1_000;
 /** No route takes a larger body. */
 const BODY_BYTES_MAX = 3 << 20;
+/** UTF-8 needs at most this many bytes for each unit of a string. */
+const UNIT_BYTES_MAX = 3;
 const WARNINGS_MAX = 1_000;
-const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
-
-export interface Request {
-  method: "GET" | "POST" | "PUT" | "DELETE";
-  path: string;
-  body?: string;
-  contentType?: string;
-  /** How long the node may wait on purpose. */
-  waitMs?: number;
-  /** When the first attempt with an unknown outcome was sent. A node refuses a retry whose ids may be forgotten. */
-  unknownSince?: number;
-  signal?: AbortSignal | undefined;
-}
 
 /** The node that gets the next request. */
 export interface Cursor {
   index: number;
-}
-
-interface Server {
-  url: string;
-  pathPrefix: string;
-  options: http.RequestOptions & { agent: http.Agent };
+  /** When the cursor has turned to that node. */
+  since: number;
 }
 
 export class Transport {
-  readonly #servers: Server[];
+  readonly #links: Link[];
   readonly #warnings = new Set<string>();
-  readonly #cursor: Cursor = { index: 0 };
+  readonly #cursor: Cursor = { index: 0, since: 0 };
 
   constructor(readonly settings: Settings) {
-    this.#servers = settings.urls.map((url) => {
-      const { protocol, hostname, port, path } = urlToHttpOptions(new URL(url));
-      const agent = new (protocol === "https:" ? https : http).Agent({ keepAlive: true });
-      return {
-        url,
-        pathPrefix: path?.replace(/\/$/, "") ?? "",
-        options: { protocol, hostname, port, agent },
-      };
-    });
+    this.#links = settings.urls.map((url) => openLink(url, settings, (text) => this.warn([text])));
   }
 
   /** Repeats an idempotent request until it succeeds, is refused, or reaches its deadline. */
@@ -85,7 +54,7 @@ export class Transport {
 
   /** The pause after some failures in a row. Each node is first tried once without a pause. */
   pauseMs(error: unknown, nFailures: number): number {
-    const nBeyond = nFailures - this.#servers.length;
+    const nBeyond = nFailures - this.#links.length;
     const pauseMs = backoffMs(nBeyond, BACKOFF_MS_MAX);
     if (error instanceof RequestError && error.status === 429)
       return Math.max(error.retryAfterMs, pauseMs);
@@ -94,29 +63,31 @@ export class Transport {
 
   /** A cursor for requests whose failures must not move other requests to the next node. */
   forkCursor(): Cursor {
-    return { ...this.#cursor };
+    return { index: this.#cursor.index, since: this.#cursor.since };
   }
 
-  /** Sends a request to the current node. If that node fails, later requests go to the next one. */
+  /** Sends a request to the current node. If that node fails or will stop, later requests go to the next one. */
   async sendOnce<T>(request: Request, timeoutMs: number, cursor = this.#cursor): Promise<T> {
     checkSize(request.body);
+    request.signal?.throwIfAborted();
+    if ((this.#links[cursor.index]!.drainedAt ?? -Infinity) > cursor.since) this.#advance(cursor);
     const { index } = cursor;
     const access = this.settings.access();
     try {
-      return (await exchange(this.#servers[index]!, request, access, timeoutMs)) as T;
+      return (await this.#links[index]!.exchange(request, access, timeoutMs)) as T;
     } catch (error) {
       const isUnauthorized = error instanceof RequestError && error.status === 401;
       if (isUnauthorized && this.settings.access(0) !== access)
         return this.sendOnce(request, timeoutMs, cursor);
-      if (index === cursor.index && isFaultOfNode(error) && !request.signal?.aborted) {
-        cursor.index = (index + 1) % this.#servers.length;
-      }
+      if (index === cursor.index && isFaultOfNode(error) && !request.signal?.aborted)
+        this.#advance(cursor);
       throw error;
     }
   }
 
   /** Logs warnings, such as those of a response, each text once. */
-  warn(warnings: readonly string[] = []): void {
+  warn(warnings: readonly string[] | undefined): void {
+    if (!warnings) return;
     for (const warning of warnings) {
       if (this.#warnings.has(warning)) continue;
       if (this.#warnings.size === WARNINGS_MAX) this.#warnings.clear();
@@ -127,13 +98,19 @@ export class Transport {
 
   /** Cuts all connections. */
   close(): void {
-    for (const server of this.#servers) server.options.agent.destroy();
+    for (const link of this.#links) link.close();
+  }
+
+  #advance(cursor: Cursor): void {
+    cursor.index = (cursor.index + 1) % this.#links.length;
+    cursor.since = monotonicMs();
   }
 }
 
 /** A node would close the connection in the middle of the body, which looks like a failure of that node. */
 function checkSize(body = ""): void {
-  const nBytes = Buffer.byteLength(body);
+  if (body.length * UNIT_BYTES_MAX <= BODY_BYTES_MAX) return;
+  const nBytes = utf8Length(body);
   if (nBytes <= BODY_BYTES_MAX) return;
   const detail = `the request has ${nBytes} bytes; the events of one call may take 1048576 bytes`;
   throw new RequestError({ detail, status: 413, code: "T0205", retry: "never" });
@@ -141,73 +118,4 @@ function checkSize(body = ""): void {
 
 function isFaultOfNode(error: unknown): boolean {
   return error instanceof RequestError && error.isTransient && error.status !== 429;
-}
-
-function exchange(
-  server: Server,
-  request: Request,
-  access: Access,
-  timeoutMs: number,
-): Promise<unknown> {
-  return new Promise((resolve, reject) => {
-    const { method, signal, contentType, unknownSince } = request;
-    signal?.throwIfAborted();
-    const path = server.pathPrefix + request.path;
-    const outgoing = http.request({ ...server.options, ...access, method, path, signal });
-    if (contentType) outgoing.setHeader("content-type", contentType);
-    if (unknownSince !== undefined)
-      outgoing.setHeader("tidings-retry-age-ms", Math.ceil(monotonicMs() - unknownSince));
-
-    const deadline = monotonicMs() + timeoutMs;
-    const giveUp = () =>
-      outgoing.destroy(new Error(`no answer within ${Math.round(timeoutMs)} ms`));
-    const expire = () => {
-      // After a blocked event loop, timers run before the answers that have arrived meanwhile.
-      if (monotonicMs() - deadline > STALL_MS) timer = setTimeout(giveUp, PATIENCE_MS);
-      else giveUp();
-    };
-    let timer = setTimeout(expire, Math.max(timeoutMs, 1));
-
-    const fail = (cause: NodeJS.ErrnoException) => {
-      clearTimeout(timer);
-      const retry = NOT_SENT.includes(cause.code ?? "") ? "same" : "unknown";
-      reject(new RequestError({ detail: `${server.url}: ${describe(cause)}`, retry }, { cause }));
-    };
-    // If the answer comes before the whole body is sent, a write can fail when Node.js no longer listens.
-    if (!outgoing.reusedSocket) outgoing.once("socket", (socket) => socket.on("error", ignore));
-    outgoing.on("error", fail).on("response", (response) => {
-      const chunks: Buffer[] = [];
-      response.on("error", fail);
-      response.on("data", (chunk: Buffer) => chunks.push(chunk));
-      response.on("end", () => {
-        clearTimeout(timer);
-        const status = response.statusCode ?? 0;
-        const body = parseBody(Buffer.concat(chunks).toString());
-        if (status < 300 && body) resolve(body);
-        else reject(new RequestError(problemOf(server, status, body)));
-      });
-    });
-    outgoing.end(request.body);
-  });
-}
-
-function ignore(): void {}
-
-function parseBody(text: string): unknown {
-  try {
-    const body = parse(text) as Partial<LeaseResponse> | null;
-    if (body?.lease && body.events) linkToText(body.events, text);
-    return body;
-  } catch {
-    return undefined;
-  }
-}
-
-/** An answer that is no problem of tidings comes from a proxy, which may have passed the request on. */
-function problemOf(server: Server, status: number, body: unknown): Problem {
-  if (isRecord(body) && body.code && body.retry) return { ...(body as unknown as Problem), status };
-  const detail = `${server.url} has answered ${status}, but not as a tidings node does`;
-  if (status < 300) return { detail, retry: "unknown" };
-  if (status === 408 || status === 429) return { detail, status, retry: "same" };
-  return { detail, status, retry: status < 500 ? "never" : "unknown" };
 }

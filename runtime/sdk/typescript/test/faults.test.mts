@@ -3,14 +3,13 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { writeFileSync } from "node:fs";
 import { createServer } from "node:net";
-import { tmpdir } from "node:os";
 import { type TestContext, suite, test } from "node:test";
 import { Client, type Cx, Fatal, service } from "tidings";
 import manifest from "../package.json" with { type: "json" };
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
-import { Add, Noted, until } from "./support.mts";
+import { Add, Noted, folder, until } from "./support.mts";
 
 const idle = () => service("counter").on(Add.withoutReply(), () => {});
 
@@ -21,12 +20,6 @@ function waiting(reasons: string[], timeout = 60_000) {
     await once(signal, "abort");
     reasons.push(signal.reason.name);
   });
-}
-
-function folder(t: TestContext): string {
-  const path = mkdtempSync(`${tmpdir()}/tidings-`);
-  t.after(() => rmSync(path, { recursive: true }));
-  return path;
 }
 
 function startBlocking(t: TestContext, node: ScriptedNode, variables: object = {}) {
@@ -297,6 +290,22 @@ suite("faults", { concurrency: true }, () => {
     child.stdin.end();
     assert.deepEqual(await node.settled(), ["ack"]);
     assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));
+  });
+
+  test("the watchdog wakes again after an idle time", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const heartbeats = () => node.requests.filter(({ body, socket }) => body.outcomes && !socket);
+    const child = startBlocking(t, node);
+    // An event of another topic has no handler, so its lease ends at once.
+    node.grant(add("a", 1, { topic: "other" }));
+    await node.settled();
+    const asleepAt = performance.now() + 4_500;
+    await until(() => performance.now() > asleepAt, 100);
+    assert.deepEqual(heartbeats(), []);
+    node.grant(add("a", 1));
+    await until(() => heartbeats().length > 0);
+    child.stdin.end();
+    assert.deepEqual(await node.settled(), ["retry", "ack"]);
   });
 
   test("a handler that blocks beyond its timeout is not taken for a crash", async (t) => {

@@ -4,12 +4,12 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import type { IncomingHttpHeaders } from "node:http";
 import { createServer } from "node:https";
-import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { test } from "node:test";
 import { Client, service } from "tidings";
-import { ScriptedNode, add } from "./scripted-node.mts";
+import { ScriptedNode, add, problem } from "./scripted-node.mts";
 import { Add, execute, recordingLogger } from "./support.mts";
 
 const STOPS_ITSELF = `
@@ -56,45 +56,54 @@ test("after `run`, the listeners are as before, and no handle keeps the process 
   assert.equal(stdout, "own listener\ntrue\n");
 });
 
-test("a client follows its files of the secret and the authorities", async (t) => {
-  const cwd = mkdtempSync(`${tmpdir()}/tidings-`);
-  t.after(() => rmSync(cwd, { recursive: true }));
-  let valid = "";
-  // It closes each connection, so each request sees its current certificate.
-  const server = createServer(({ headers }, response) => {
-    const status = headers.authorization === `Bearer ${valid}` ? 200 : 401;
-    response.writeHead(status, { connection: "close" }).end('{"offset":7}');
+for (const transport of ["auto", "http"] as const)
+  test(`a client follows its files of the secret and the authorities: ${transport}`, async (t) => {
+    const cwd = mkdtempSync(`${tmpdir()}/tidings-`);
+    t.after(() => rmSync(cwd, { recursive: true }));
+    let valid = "";
+    const server = createServer();
+    const node = await ScriptedNode.listen(t, server);
+    const check = ({ headers }: { headers: IncomingHttpHeaders }) =>
+      headers.authorization !== `Bearer ${valid}` && problem(401, "unknown secret");
+    node.interceptUpgrade = check;
+    node.intercept = (request) => check(request) || [200, { offset: 7 }];
+
+    function rotateSecret(name: string): void {
+      valid = name;
+      writeFileSync(`${cwd}/secret`, `${name}\n`);
+    }
+    async function rotateAuthority(name: string): Promise<void> {
+      const options = "-x509 -newkey ed25519 -nodes -addext subjectAltName=IP:127.0.0.1";
+      const words = `req ${options} -subj /CN=${name} -keyout key -out ca`.split(" ");
+      await execute("openssl", words, { cwd });
+      server.setSecureContext({ cert: readFileSync(`${cwd}/ca`), key: readFileSync(`${cwd}/key`) });
+      server.closeAllConnections();
+      for (const socket of node.sockets) socket.terminate();
+    }
+
+    rotateSecret("first");
+    await rotateAuthority("first");
+    process.env.TIDINGS_CREDENTIAL_FILE = `${cwd}/secret`;
+    t.after(() => delete process.env.TIDINGS_CREDENTIAL_FILE);
+    const url = node.url.replace("http", "https");
+    const client = new Client({
+      server: url,
+      caFile: `${cwd}/ca`,
+      transport,
+      logger: recordingLogger(),
+    });
+    const publish = async () =>
+      (await client.publishRaw("notes", { type: "a.v1", data: 1 })).offset;
+
+    assert.equal(await publish(), 7);
+    rotateSecret("at once");
+    assert.equal(await publish(), 7);
+    await rotateAuthority("second");
+    assert.equal(await publish(), 7);
+    rmSync(`${cwd}/secret`);
+    valid = "unknown";
+    await assert.rejects(publish(), { status: 401 });
+    valid = "at once";
+    assert.equal(await publish(), 7);
+    assert.ok(node.requests.every(({ socket }) => Boolean(socket) === (transport === "auto")));
   });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  t.after(() => server.close());
-
-  function rotateSecret(name: string): void {
-    valid = name;
-    writeFileSync(`${cwd}/secret`, `${name}\n`);
-  }
-  async function rotateAuthority(name: string): Promise<void> {
-    const options = "-x509 -newkey ed25519 -nodes -addext subjectAltName=IP:127.0.0.1";
-    const words = `req ${options} -subj /CN=${name} -keyout key -out ca`.split(" ");
-    await execute("openssl", words, { cwd });
-    server.setSecureContext({ cert: readFileSync(`${cwd}/ca`), key: readFileSync(`${cwd}/key`) });
-  }
-
-  rotateSecret("first");
-  await rotateAuthority("first");
-  process.env.TIDINGS_CREDENTIAL_FILE = `${cwd}/secret`;
-  t.after(() => delete process.env.TIDINGS_CREDENTIAL_FILE);
-  const url = `https://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const client = new Client({ server: url, caFile: `${cwd}/ca`, logger: recordingLogger() });
-  const publish = async () => (await client.publishRaw("notes", { type: "a.v1", data: 1 })).offset;
-
-  assert.equal(await publish(), 7);
-  rotateSecret("at once");
-  assert.equal(await publish(), 7);
-  await rotateAuthority("second");
-  assert.equal(await publish(), 7);
-  rmSync(`${cwd}/secret`);
-  valid = "unknown";
-  await assert.rejects(publish(), { status: 401 });
-  valid = "at once";
-  assert.equal(await publish(), 7);
-});

@@ -1,14 +1,22 @@
-// An HTTP server that grants chosen leases and fails in chosen ways, which a real node cannot be told to do.
+// A server with the socket and plain HTTP that grants chosen leases and fails in chosen ways, which a real node cannot be told to do.
 
 import { once } from "node:events";
-import { type IncomingHttpHeaders, createServer } from "node:http";
+import { type IncomingHttpHeaders, type IncomingMessage, createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { type AnyService, type InstanceOptions, start } from "tidings";
+import { type WebSocket, WebSocketServer } from "ws";
 import { recordingLogger, until } from "./support.mts";
 
-type Request = { path: string; headers: IncomingHttpHeaders; body: any };
+/** A request on a socket also has the `socket` and the `head` of its message. */
+type Request = {
+  path: string;
+  headers: IncomingHttpHeaders;
+  body: any;
+  socket?: WebSocket;
+  head?: any;
+};
 type Response = [status: number, body: unknown];
 
 export function problem(status: number, detail: string): Response {
@@ -30,24 +38,45 @@ export class ScriptedNode {
   /** The offsets of the events whose handlers were reported to go on after their timeouts. */
   readonly overdue: number[] = [];
   intercept: (request: Request) => Response | "hang" | false = () => false;
+  /** A response refuses the upgrade to a socket. */
+  interceptUpgrade: (upgrade: IncomingMessage) => Response | false = () => false;
+  nUpgrades = 0;
+  /** All sockets that were opened. */
+  readonly sockets: WebSocket[] = [];
+  readonly cancelled: Request[] = [];
   readonly #leases: object[][] = [];
   readonly #instances: { stop(): Promise<void> }[] = [];
   #nEvents = 0;
   #isDraining = false;
 
-  static async listen(t: TestContext): Promise<ScriptedNode> {
+  static async listen(t: TestContext, server = createServer()): Promise<ScriptedNode> {
     const node = new ScriptedNode();
-    const server = createServer(async (incoming, outgoing) => {
+    server.on("request", async (incoming, outgoing) => {
       const body = JSON.parse((await text(incoming).catch(() => "")) || "{}");
-      const request = { path: incoming.url!, headers: incoming.headers, body };
-      node.requests.push(request);
-      const response = node.intercept(request) || [200, await node.#answer(request)];
+      const response = await node.#respond({
+        path: incoming.url!,
+        headers: incoming.headers,
+        body,
+      });
       if (response !== "hang") outgoing.writeHead(response[0]).end(JSON.stringify(response[1]));
+    });
+    const sockets = new WebSocketServer({ noServer: true });
+    server.on("upgrade", (upgrade, connection, rest) => {
+      node.nUpgrades += 1;
+      const refusal = node.interceptUpgrade(upgrade);
+      if (!refusal)
+        return sockets.handleUpgrade(upgrade, connection, rest, (socket) =>
+          node.#serve(socket, upgrade),
+        );
+      const body = JSON.stringify(refusal[1]);
+      connection.on("error", () => {});
+      connection.end(`HTTP/1.1 ${refusal[0]} No\r\ncontent-length: ${body.length}\r\n\r\n${body}`);
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
     node.url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
     t.after(async () => {
       await Promise.all(node.#instances.map((instance) => instance.stop()));
+      for (const socket of node.sockets) socket.terminate();
       server.close().closeAllConnections();
     });
     return node;
@@ -76,6 +105,38 @@ export class ScriptedNode {
   async settled(): Promise<string[]> {
     await until(() => this.outcomes.filter(Boolean).length === this.#nEvents);
     return this.outcomes.map(({ outcome }) => outcome);
+  }
+
+  #serve(socket: WebSocket, upgrade: IncomingMessage): void {
+    const prefix = upgrade.url!.replace(/\/v1\/socket$/, "");
+    this.sockets.push(socket);
+    socket
+      .on("error", () => {})
+      .on("message", async (message) => {
+        const [line, body] = message.toString().split("\n");
+        const head = JSON.parse(line!);
+        if ("cancel" in head) {
+          this.cancelled.push(
+            this.requests.find((it) => it.socket === socket && it.head.id === head.cancel)!,
+          );
+          return;
+        }
+        const headers = { ...upgrade.headers, ...head.headers };
+        const response = await this.#respond({
+          path: prefix + head.path,
+          headers,
+          body: JSON.parse(body || "{}"),
+          socket,
+          head,
+        });
+        if (response !== "hang")
+          socket.send(`{"id":${head.id},"status":${response[0]}}\n${JSON.stringify(response[1])}`);
+      });
+  }
+
+  async #respond(request: Request): Promise<Response | "hang"> {
+    this.requests.push(request);
+    return this.intercept(request) || [200, await this.#answer(request)];
   }
 
   async #answer({ path, body }: Request): Promise<object> {

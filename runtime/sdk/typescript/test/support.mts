@@ -41,6 +41,12 @@ export async function until(isDone: () => unknown, pauseMs = 5): Promise<void> {
   }
 }
 
+export function folder(t: TestContext): string {
+  const path = mkdtempSync(`${tmpdir()}/tidings-`);
+  t.after(() => rmSync(path, { recursive: true }));
+  return path;
+}
+
 /** Compiles the code of a page into a folder. The first line of each block names its file. */
 export async function compilePage(t: TestContext, name: string): Promise<string> {
   const cwd = mkdtempSync(`${tmpdir()}/tidings-`);

@@ -1,6 +1,6 @@
 // Gives emitted events the ids, the headers and the times that a node gives them at an ack.
 
-import { createHash } from "node:crypto";
+import { builtin } from "#platform";
 import { DataError } from "../errors.js";
 import type { Plan } from "../plan.js";
 import type { LeasedEvent, NewEvent } from "../protocol.js";
@@ -99,7 +99,7 @@ function deriveId(cause: InboxKey, { topic, type }: NewEvent, count: number): st
 }
 
 function hash(...fields: (string | number)[]): Buffer {
-  return createHash("sha256").update(JSON.stringify(fields)).digest();
+  return builtin("node:crypto").createHash("sha256").update(JSON.stringify(fields)).digest();
 }
 
 function header({ headers }: LeasedEvent, name: string): string {

@@ -1,7 +1,6 @@
 // A real node for one test, with services and a clock that the test moves.
 
-import { randomUUID } from "node:crypto";
-import { setTimeout as sleep } from "node:timers/promises";
+import { env, randomUUID } from "#platform";
 import { Client, type PublishOptions } from "../client.js";
 import { AskError, RequestError } from "../errors.js";
 import type { DataOf, EventType } from "../event.js";
@@ -14,7 +13,7 @@ import type { Input, Output, Schema } from "../schema.js";
 import type { AnyService } from "../service.js";
 import type { ClientOptions } from "../settings.js";
 import type { Group } from "../ticket.js";
-import { type Duration, endsWithin, millis } from "../time.js";
+import { type Duration, endsWithin, millis, sleep } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
 
 const REQUEST_MS = 120_000;
@@ -201,7 +200,7 @@ export class TestNode extends Client implements AsyncDisposable {
 export async function testNode(...args: ServicesAnd<TestNodeOptions>): Promise<TestNode> {
   const [services, options] = splitArguments<TestNodeOptions>(args);
   const node = new TestNode(
-    await startServer(options.binary ?? (process.env.TIDINGS_BIN || "tidings"), options.outbox),
+    await startServer(options.binary ?? (env.TIDINGS_BIN || "tidings"), options.outbox),
     options,
   );
   try {
