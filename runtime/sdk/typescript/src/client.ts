@@ -34,7 +34,7 @@ import { type Input, type Output, type Schema, decode } from "./schema.js";
 import { type ClientOptions, Settings } from "./settings.js";
 import type { StateCodec } from "./state.js";
 import { type Group, nameOf } from "./ticket.js";
-import { type Duration, endsWithin, millis, monotonicMs } from "./time.js";
+import { type Duration, endsWithin, millis, monotonicMs, optionalMillis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { Transport } from "./transport.js";
 
@@ -112,6 +112,8 @@ interface Publication {
   ids: string[];
   request: Request;
   deadline: number;
+  /** The registration of their schema, if it still runs. */
+  offer: Promise<void> | undefined;
 }
 
 /** The wait for the reply to a stored request. */
@@ -165,8 +167,10 @@ export class Client {
     options: PublishOptions | WithinOptions = {},
   ): Promise<Published | string> {
     const event = encodeEvent(type, data, options);
-    if (!("within" in options))
-      return this.#publishOne(await this.#prepare(type, [event], options));
+    if (!("within" in options)) {
+      const publication = this.#prepare(type, [event], options);
+      return publishedOf(publication, await this.#store(publication));
+    }
     event.id ??= newEventId();
     injectTrace(event);
     await outbox.write(options.within, outbox.toRows([event]));
@@ -177,7 +181,8 @@ export class Client {
 
   /** Publishes any JSON or bytes to any topic. Only the node checks it. */
   async publishRaw(topic: string, event: RawEvent, options: CallOptions = {}): Promise<Published> {
-    return this.#publishOne(this.#publication(topic, [encodeRaw(topic, event)], options));
+    const publication = this.#publication(topic, [encodeRaw(topic, event)], options);
+    return publishedOf(publication, await this.#store(publication));
   }
 
   /** Publishes all events or none, in order. Together they may take 1 MiB. `ids` has an id for each. */
@@ -191,7 +196,7 @@ export class Client {
       throw new RangeError(`${data.length} events have ${ids.length} ids`);
     if (data.length === 0) return [];
     const events = data.map((one, index) => encodeEvent(type, one, { id: ids?.[index], headers }));
-    const publication = await this.#prepare(type, events, options);
+    const publication = this.#prepare(type, events, options);
     publication.request.contentType = "application/x-ndjson";
     const response = await this.#store(publication);
     return publication.ids.map((id, index) => {
@@ -209,7 +214,7 @@ export class Client {
   ): Promise<Scheduled> {
     const event = encodeEvent(type, data, options);
     event.deliver_at = options.at ? options.at.toISOString() : `${millis(options.delay)}ms`;
-    const publication = await this.#prepare(type, [event], options);
+    const publication = this.#prepare(type, [event], options);
     const { deliver_at, duplicate = false } = await this.#store(publication);
     return { id: publication.ids[0]!, time: new Date(deliver_at), isDuplicate: duplicate };
   }
@@ -252,12 +257,15 @@ export class Client {
     options: PublishOptions = {},
   ): Promise<Output<Reply>> {
     const { group, schema } = checkAsk(service, type);
-    const publication = await this.#prepare(type, [encodeEvent(type, data, options)], options);
+    const publication = this.#prepare(type, [encodeEvent(type, data, options)], options);
     const { topic, ids, request, deadline } = publication;
+    // The wait for the reply depends on the time that the schema leaves.
+    if (publication.offer) await endsWithin((deadline - monotonicMs()) / 2, publication.offer);
     const waitMs = nextWaitMs(deadline);
     const path = request.path + route`?reply_from=${group}&wait_ms=${waitMs}`;
     let response = await this.#store({
       ...publication,
+      offer: undefined,
       request: { ...request, path, waitMs },
       deadline: deadline + ASK_GRACE_MS,
     });
@@ -380,31 +388,27 @@ export class Client {
   protected async beforeRead(): Promise<void> {}
 
   #deadline({ timeout }: CallOptions): number {
-    return monotonicMs() + millis(timeout ?? this.transport.settings.timeoutMs);
+    return monotonicMs() + (optionalMillis(timeout) ?? this.transport.settings.timeoutMs);
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
     if ("within" in options) throw new TypeError("only publish takes the option within");
-    const ids = events.map((event) => (event.id ??= newEventId()));
-    events.forEach(injectTrace);
+    const ids: string[] = [];
+    let body = "";
+    for (const event of events) {
+      ids.push((event.id ??= newEventId()));
+      injectTrace(event);
+      body += body ? `\n${stringify(event)}` : stringify(event);
+    }
     const path = route`/v1/topics/${topic}/events`;
-    const body = events.map(stringify).join("\n");
     const request: Request = { method: "POST", path, body, signal: options.signal };
-    return { topic, ids, request, deadline: this.#deadline(options) };
+    return { topic, ids, request, deadline: this.#deadline(options), offer: undefined };
   }
 
-  /** The schema goes first, because its previous version might refuse the events. */
-  async #prepare(type: EventType, events: NewEvent[], options: CallOptions): Promise<Publication> {
+  #prepare(type: EventType, events: NewEvent[], options: CallOptions): Publication {
     const publication = this.#publication(type.topic, events, options);
-    const offered = this.#registry.offer(type);
-    if (this.#registry.pending.has(offered))
-      await endsWithin((publication.deadline - monotonicMs()) / 2, offered);
+    publication.offer = this.#registry.offer(type);
     return publication;
-  }
-
-  async #publishOne(publication: Publication): Promise<Published> {
-    const { offset, duplicate = false } = await this.#store(publication);
-    return { id: publication.ids[0]!, topic: publication.topic, offset, isDuplicate: duplicate };
   }
 
   /** Waits by the position of the request, until it has an answer or the deadline has passed. */
@@ -428,17 +432,22 @@ export class Client {
     }
   }
 
-  async #store({ topic, ids, request, deadline }: Publication): Promise<PublishResponse> {
+  async #store({ topic, ids, request, deadline, offer }: Publication): Promise<PublishResponse> {
+    // The schema goes first, because its previous version might refuse the events.
+    if (offer) await endsWithin((deadline - monotonicMs()) / 2, offer);
     try {
-      const response = await this.#send<PublishResponse>(request, deadline).catch(async (error) => {
+      let response;
+      try {
+        response = await this.#send<PublishResponse>(request, deadline);
+      } catch (error) {
         if (!hasCode(error, NO_SUCH_TOPIC)) throw error;
         const body = stringify({ name: topic });
         await this.#send(
           { method: "POST", path: "/v1/topics", body, signal: request.signal },
           deadline,
         );
-        return this.#send<PublishResponse>(request, deadline);
-      });
+        response = await this.#send<PublishResponse>(request, deadline);
+      }
       this.transport.warn(response.warnings);
       return response;
     } catch (error) {
@@ -454,6 +463,10 @@ export class Client {
       throw new RequestError({ detail, retry: "same" });
     });
   }
+}
+
+function publishedOf({ ids, topic }: Publication, response: PublishResponse): Published {
+  return { id: ids[0]!, topic, offset: response.offset, isDuplicate: response.duplicate ?? false };
 }
 
 function stateOf<State>(

@@ -8,6 +8,7 @@ import { KEY_FIELDS_MAX, type KeyPart, isKeyPart, joinKey } from "./key.js";
 import type { NewEvent } from "./protocol.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 
+const HEX_DIGITS = "0123456789abcdef";
 const BYTES_TAG = /^\[object (Uint8Array|ArrayBuffer|SharedArrayBuffer)]$/;
 
 type Several<T> = readonly [T, T, ...T[]];
@@ -165,6 +166,14 @@ function keyOf({ key, data: schema, type }: EventType, data: Json): string | und
 
 /** A UUIDv7, whose time lets `tidings event show ID` find an event of any age. */
 export function newEventId(): string {
-  const time = Date.now().toString(16).padStart(12, "0");
-  return `${time.slice(0, 8)}-${time.slice(8)}-7${randomUUID().slice(15)}`;
+  const now = Date.now();
+  return `${hex(Math.floor(now / 2 ** 16), 8)}-${hex(now % 2 ** 16, 4)}-7${randomUUID().slice(15)}`;
+}
+
+/** For an id, `toString(16)` costs more than all the rest. */
+function hex(value: number, nDigits: number): string {
+  let text = "";
+  for (let digit = nDigits - 1; digit >= 0; digit--)
+    text += HEX_DIGITS[(value >>> (4 * digit)) & 15];
+  return text;
 }

@@ -1,8 +1,7 @@
 // Encodes the values that an author gives in the input type of a schema: events and replies.
 
-import { isDeepStrictEqual } from "#platform";
 import { DataError } from "./errors.js";
-import { type Json, toJson } from "./json.js";
+import { type Json, isSameJson, toJson } from "./json.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";
 import { findUnknown } from "./unknown-fields.js";
 
@@ -13,7 +12,7 @@ import { findUnknown } from "./unknown-fields.js";
 export function encodeInput(schema: Schema, input: unknown, name: string): Json {
   const json = toJson(input, name);
   const output = decode(schema, json, name);
-  if (isDeepStrictEqual(output, json)) return json;
+  if (isSameJson(output, json)) return json;
   let known;
   try {
     known = encodeOutput(schema, output, name);

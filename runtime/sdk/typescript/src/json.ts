@@ -5,6 +5,8 @@ import { DataError } from "./errors.js";
 /** A value as a reader of JSON gets it. An integer is a `bigint` if a `number` would round it. */
 export type Json = null | boolean | number | bigint | string | Json[] | { [name: string]: Json };
 
+type Fields = Record<string, Json>;
+
 /** The names and indexes that lead to a value. */
 export type Path = readonly (string | number)[];
 
@@ -106,6 +108,19 @@ export function copy(json: Json): Json {
   const fields = { ...json };
   for (const name of Object.keys(fields)) fields[name] = copy(fields[name]!);
   return fields;
+}
+
+/** Whether a value is plain JSON, and equal to `json`. It is much cheaper than `isDeepStrictEqual`. */
+export function isSameJson(value: unknown, json: Json): boolean {
+  if (typeof json !== "object" || json === null) return value === json;
+  if (typeof value !== "object" || value === null) return false;
+  if (Object.getPrototypeOf(value) !== Object.getPrototypeOf(json)) return false;
+  const names = Object.keys(json);
+  if (names.length !== Object.keys(value).length) return false;
+  for (const name of names) {
+    if (!isSameJson((value as Fields)[name], (json as Fields)[name]!)) return false;
+  }
+  return true;
 }
 
 /** The value at a path, or `undefined`. */

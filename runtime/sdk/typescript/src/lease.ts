@@ -32,13 +32,13 @@ export interface LeaseHost extends RunHost {
 export class Lease implements RunOwner {
   readonly #path: string;
   readonly #lengthMs: number;
-  readonly #runs: Run[];
+  readonly #runs: Run[] = [];
   readonly #slot: Slot;
   /** If the node with this lease is down, its reports fail at healthy nodes too. */
   readonly #cursor: Cursor;
   /** The outcomes that the node has not confirmed yet. */
   readonly #queue: Finished[] = [];
-  readonly #refusedKeys = new Set<string>();
+  #refusedKeys: Set<string> | undefined;
   #nUnfinished: number;
   #reportedAt = monotonicMs();
   #isReporting = false;
@@ -56,8 +56,8 @@ export class Lease implements RunOwner {
     this.#nUnfinished = response.events.length;
     this.#slot = host.watchdog.watch(this.#path, requestedAt);
     this.#cursor = host.transport.forkCursor();
-    const runs = Map.groupBy(response.events, (event) => event.run);
-    this.#runs = Array.from(runs.values(), (events) => new Run(host, this, events));
+    for (const events of splitIntoRuns(response.events))
+      this.#runs.push(new Run(host, this, events));
   }
 
   /** Starts the runs from this index on. Between handlers that block, the event loop gets a turn. */
@@ -107,9 +107,13 @@ export class Lease implements RunOwner {
   }
 
   report(finished: Finished[]): void {
-    const ended = finished.filter((it) => !this.#withhold(it));
-    this.#nUnfinished -= ended.length;
-    this.#enqueue(ended);
+    const wasEmpty = this.#queue.length === 0;
+    for (const one of finished) {
+      if (this.#withhold(one)) continue;
+      this.#nUnfinished -= 1;
+      this.#queue.push(one);
+    }
+    this.#flushSoon(wasEmpty);
   }
 
   /** A timeout is reported only when its handler has ended, so that no retry runs beside it. */
@@ -117,18 +121,20 @@ export class Lease implements RunOwner {
     const { event, outcome } = finished;
     const ending = outcome.outcome === "timeout" && this.host.stragglers.endingOf(event);
     if (!ending) return false;
-    const timer = setTimeout(() => this.#enqueue([{ event, outcome: OVERDUE }]), OVERDUE_AFTER_MS);
+    const timer = setTimeout(() => this.#enqueue({ event, outcome: OVERDUE }), OVERDUE_AFTER_MS);
     void ending.then(() => {
       clearTimeout(timer);
       this.#nUnfinished -= 1;
-      this.#enqueue([finished]);
+      this.#enqueue(finished);
     });
     return true;
   }
 
-  #enqueue(finished: Finished[]): void {
-    const isFirst = this.#queue.length === 0;
-    this.#queue.push(...finished);
+  #enqueue(finished: Finished): void {
+    this.#flushSoon(this.#queue.push(finished) === 1);
+  }
+
+  #flushSoon(isFirst: boolean): void {
     if (this.#nUnfinished === 0) void this.#flush();
     // Other runs may end in this turn of the event loop, and then share the report.
     else if (isFirst) setImmediate(() => this.#queue.length > 0 && this.#flush());
@@ -184,14 +190,14 @@ export class Lease implements RunOwner {
       if (overdue.includes(event)) break;
       if (outcome === OVERDUE) overdue.push(event);
       const { topic, offset, key = "" } = event;
-      const isVoid = outcome !== OVERDUE && this.#refusedKeys.has(key);
+      const isVoid = outcome !== OVERDUE && this.#refusedKeys?.has(key);
       const json = stringify({
         topic,
         offset,
         duration_us: durationUs,
         ...(isVoid ? RELEASE : outcome),
       });
-      nBytes += utf8Length(json);
+      if (this.#queue.length > 1) nBytes += utf8Length(json);
       if (outcomes.length > 0 && (nBytes > REPORT_BYTES_MAX || this.#isReportingSingly)) break;
       outcomes.push(json);
     }
@@ -209,7 +215,7 @@ export class Lease implements RunOwner {
       if (refusal) this.#logRefusal(event, refusal.detail);
       // The later events of the key have built on a state that was not stored.
       if (event.key && (refusal || outcome.outcome === "retry" || outcome.outcome === "unstorable"))
-        this.#refusedKeys.add(event.key);
+        (this.#refusedKeys ??= new Set()).add(event.key);
     }
   }
 
@@ -233,6 +239,10 @@ export class Lease implements RunOwner {
   #logRefusal(event: LeasedEvent, error: string): void {
     logOf(this.host, event).warn("the node has refused the result of the handler", { error });
   }
+}
+
+function splitIntoRuns(events: LeasedEvent[]): Iterable<LeasedEvent[]> {
+  return events.length === 1 ? [events] : Map.groupBy(events, (event) => event.run).values();
 }
 
 function isUnavailableReaction({ event, outcome }: Finished): boolean {

@@ -11,13 +11,14 @@ export class Permits {
     try {
       return await work();
     } finally {
-      const [next] = this.#waiting;
-      if (next) {
-        this.#waiting.delete(next);
-        next();
-      } else {
-        this.nFree += 1;
-      }
+      if (this.#waiting.size === 0) this.nFree += 1;
+      else this.#passOn();
     }
+  }
+
+  #passOn(): void {
+    const [next] = this.#waiting;
+    this.#waiting.delete(next!);
+    next!();
   }
 }

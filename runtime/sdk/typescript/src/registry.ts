@@ -18,6 +18,8 @@ export class Registry {
   readonly pending = new Set<Promise<void>>();
   /** For each schema, by topic and type. */
   readonly #offered = new WeakMap<object, Map<string, Promise<void>>>();
+  /** The types whose offers are final, so that their events need no name to be looked up. */
+  readonly #settled = new WeakSet<EventType>();
   /** The types of the outbox that no node has answered for, by topic and type. */
   readonly #unanswered = new Map<string, EventType>();
   #repeat: NodeJS.Timeout | undefined;
@@ -25,12 +27,14 @@ export class Registry {
 
   constructor(private readonly transport: Transport) {}
 
-  /** Registers the schema of a publisher with its first event. It never fails. */
-  offer(type: EventType): Promise<void> {
+  /** Registers the schema of a publisher with its first event. Returns that work while it runs; it never fails. */
+  offer(type: EventType): Promise<void> | undefined {
+    if (this.#settled.has(type)) return undefined;
     const name = `${type.topic} ${type.type}`;
     const offers = this.#offered.get(type.data) ?? new Map<string, Promise<void>>();
     const known = offers.get(name);
-    if (known) return known;
+    if (known && this.pending.has(known)) return known;
+    if (known) return void this.#settled.add(type);
     const offered: Promise<void> = this.register(type).then((isFinal) => {
       this.pending.delete(offered);
       if (isFinal) this.#unanswered.delete(name);
@@ -45,8 +49,7 @@ export class Registry {
 
   /** An event in the outbox is published without a further call, so its schema must not wait for one. */
   offerUntilAnswered(type: EventType): void {
-    if (this.pending.has(this.offer(type)))
-      this.#unanswered.set(`${type.topic} ${type.type}`, type);
+    if (this.offer(type)) this.#unanswered.set(`${type.topic} ${type.type}`, type);
   }
 
   /** Lets new schemas arrive before a commit, but holds up no transactions while the nodes are down. */

@@ -72,7 +72,10 @@ export class Run {
     while (this.#next < this.events.length) {
       this.#finished.push({ event: this.events[this.#next++]!, outcome: RELEASE });
     }
-    if (this.#finished.length > 0) this.owner.report(this.#finished.splice(0));
+    const finished = this.#finished;
+    if (finished.length === 0) return;
+    this.#finished = [];
+    this.owner.report(finished);
   }
 
   /** Ends the run without any further report. */

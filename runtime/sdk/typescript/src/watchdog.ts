@@ -33,7 +33,7 @@ function newBoard(nSlots: number): Board {
     confirmedAt: numbers(nSlots),
     deadlines: numbers(nSlots),
     pathLengths: numbers(nSlots),
-    paths: Buffer.from(new SharedArrayBuffer(PATH_BYTES_MAX * nSlots)),
+    paths: new Uint8Array(new SharedArrayBuffer(PATH_BYTES_MAX * nSlots)),
   };
 }
 
@@ -46,11 +46,11 @@ export class Slot {
     confirmedAt: number,
   ) {
     board.confirmedAt[index] = confirmedAt;
-    board.pathLengths[index] = (board.paths as Buffer).write(
-      path,
-      index * PATH_BYTES_MAX,
-      PATH_BYTES_MAX,
-    );
+    // A path is short and has only ASCII, so this loop is cheaper than a call of the encoder.
+    const length = Math.min(path.length, PATH_BYTES_MAX);
+    for (let at = 0; at < length; at++)
+      board.paths[index * PATH_BYTES_MAX + at] = path.charCodeAt(at);
+    board.pathLengths[index] = length;
   }
 
   get confirmedAt(): number {

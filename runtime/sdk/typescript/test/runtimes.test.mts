@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:https";
 import { createRequire } from "node:module";
 import { type TestContext, after, suite, test } from "node:test";
 import { runInNewContext } from "node:vm";
@@ -104,6 +106,24 @@ suite("slow", { skip: Boolean(process.env.QUICK_TESTS), concurrency: true }, () 
   for (const [command, args] of Object.entries(RUNTIMES)) {
     test(`a service and a client work on ${command}`, (t) =>
       runsWholeProgram(t, command, ...args, WHOLE_PROGRAM));
+
+    test(`a socket trusts the authorities of its file on ${command}`, async (t) => {
+      const cwd = folder(t);
+      const request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout key -out ca";
+      const extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+      await execute("openssl", `${request} ${extensions}`.split(" "), { cwd });
+      const [cert, key] = [readFileSync(`${cwd}/ca`), readFileSync(`${cwd}/key`)];
+      const node = await ScriptedNode.listen(t, createServer({ cert, key }));
+      const env = {
+        ...variables(t, node.url.replace("http", "https")),
+        TIDINGS_CLIENT__CA_FILE: `${cwd}/ca`,
+      };
+      await execute(command, [...args, `${import.meta.dirname}/publishing.cjs`], {
+        env,
+        timeout: 50_000,
+      });
+      assert.ok(node.requests[0]?.socket);
+    });
 
     test(`a handler that blocks the event loop keeps its lease on ${command}`, async (t) => {
       const node = await ScriptedNode.listen(t);
