@@ -1,14 +1,15 @@
 // One lease: it starts its runs, reports their outcomes, and sends heartbeats.
 
-import { clearTimeout, setImmediate, setTimeout } from "node:timers";
+import { clearTimeout, setImmediate, setTimeout, utf8Length } from "#platform";
 import { RELEASE } from "./call.js";
 import { logOf } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
 import { stringify } from "./json.js";
+import { PATIENCE_MS } from "./link.js";
 import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from "./protocol.js";
 import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { type Cursor, PATIENCE_MS, type Transport } from "./transport.js";
+import type { Cursor, Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
 const HEARTBEAT_MS = 1_000;
@@ -22,19 +23,22 @@ const OVERDUE = { outcome: "overdue" } as const;
 export interface LeaseHost extends RunHost {
   readonly transport: Transport;
   readonly watchdog: Watchdog;
+  readonly isDraining: boolean;
+  /** Asks for a `tick` of all leases at this time, or earlier. */
+  wakeBy(time: number): void;
   remove(lease: Lease): void;
 }
 
 export class Lease implements RunOwner {
   readonly #path: string;
   readonly #lengthMs: number;
-  readonly #runs: Run[];
+  readonly #runs: Run[] = [];
   readonly #slot: Slot;
   /** If the node with this lease is down, its reports fail at healthy nodes too. */
   readonly #cursor: Cursor;
   /** The outcomes that the node has not confirmed yet. */
   readonly #queue: Finished[] = [];
-  readonly #refusedKeys = new Set<string>();
+  #refusedKeys: Set<string> | undefined;
   #nUnfinished: number;
   #reportedAt = monotonicMs();
   #isReporting = false;
@@ -52,8 +56,8 @@ export class Lease implements RunOwner {
     this.#nUnfinished = response.events.length;
     this.#slot = host.watchdog.watch(this.#path, requestedAt);
     this.#cursor = host.transport.forkCursor();
-    const runs = Map.groupBy(response.events, (event) => event.run);
-    this.#runs = Array.from(runs.values(), (events) => new Run(host, this, events));
+    for (const events of splitIntoRuns(response.events))
+      this.#runs.push(new Run(host, this, events));
   }
 
   /** Starts the runs from this index on. Between handlers that block, the event loop gets a turn. */
@@ -68,10 +72,12 @@ export class Lease implements RunOwner {
     }
   }
 
+  /** Does what is due, and asks for the next tick. */
   tick(now: number): void {
-    if (now - this.#slot.confirmedAt >= this.#lengthMs) {
+    const expiresAt = this.#slot.confirmedAt + this.#lengthMs;
+    if (now >= expiresAt)
       return this.cancel(`no node has confirmed the lease for ${this.#lengthMs} ms`);
-    }
+    this.wakeBy(expiresAt);
     for (const run of this.#runs) run.tick(now);
     if (now - this.#reportedAt >= HEARTBEAT_MS) void this.#flush();
   }
@@ -93,12 +99,21 @@ export class Lease implements RunOwner {
 
   holdUntil(deadline: number): void {
     this.#slot.holdUntil(deadline);
+    this.wakeBy(deadline);
+  }
+
+  wakeBy(time: number): void {
+    this.host.wakeBy(time);
   }
 
   report(finished: Finished[]): void {
-    const ended = finished.filter((it) => !this.#withhold(it));
-    this.#nUnfinished -= ended.length;
-    this.#enqueue(ended);
+    const wasEmpty = this.#queue.length === 0;
+    for (const one of finished) {
+      if (this.#withhold(one)) continue;
+      this.#nUnfinished -= 1;
+      this.#queue.push(one);
+    }
+    this.#flushSoon(wasEmpty);
   }
 
   /** A timeout is reported only when its handler has ended, so that no retry runs beside it. */
@@ -106,18 +121,20 @@ export class Lease implements RunOwner {
     const { event, outcome } = finished;
     const ending = outcome.outcome === "timeout" && this.host.stragglers.endingOf(event);
     if (!ending) return false;
-    const timer = setTimeout(() => this.#enqueue([{ event, outcome: OVERDUE }]), OVERDUE_AFTER_MS);
+    const timer = setTimeout(() => this.#enqueue({ event, outcome: OVERDUE }), OVERDUE_AFTER_MS);
     void ending.then(() => {
       clearTimeout(timer);
       this.#nUnfinished -= 1;
-      this.#enqueue([finished]);
+      this.#enqueue(finished);
     });
     return true;
   }
 
-  #enqueue(finished: Finished[]): void {
-    const isFirst = this.#queue.length === 0;
-    this.#queue.push(...finished);
+  #enqueue(finished: Finished): void {
+    this.#flushSoon(this.#queue.push(finished) === 1);
+  }
+
+  #flushSoon(isFirst: boolean): void {
     if (this.#nUnfinished === 0) void this.#flush();
     // Other runs may end in this turn of the event loop, and then share the report.
     else if (isFirst) setImmediate(() => this.#queue.length > 0 && this.#flush());
@@ -143,8 +160,11 @@ export class Lease implements RunOwner {
       const outcomes = this.#encodeReport();
       const body = `{"outcomes":[${outcomes.join(",")}]}`;
       this.#reportedAt = monotonicMs();
+      // Nothing waits for the answer to the last report, so it can come with the next lease.
+      const isLast = this.#nUnfinished === 0 && outcomes.length === this.#queue.length;
+      const isLazy = isLast && !this.host.isDraining;
       try {
-        const request = { method: "POST", path: this.#path, body } as const;
+        const request = { method: "POST", path: this.#path, body, isLazy } as const;
         this.#accepted(
           outcomes.length,
           await transport.sendOnce(request, PATIENCE_MS, this.#cursor),
@@ -170,14 +190,14 @@ export class Lease implements RunOwner {
       if (overdue.includes(event)) break;
       if (outcome === OVERDUE) overdue.push(event);
       const { topic, offset, key = "" } = event;
-      const isVoid = outcome !== OVERDUE && this.#refusedKeys.has(key);
+      const isVoid = outcome !== OVERDUE && this.#refusedKeys?.has(key);
       const json = stringify({
         topic,
         offset,
         duration_us: durationUs,
         ...(isVoid ? RELEASE : outcome),
       });
-      nBytes += Buffer.byteLength(json);
+      if (this.#queue.length > 1) nBytes += utf8Length(json);
       if (outcomes.length > 0 && (nBytes > REPORT_BYTES_MAX || this.#isReportingSingly)) break;
       outcomes.push(json);
     }
@@ -195,7 +215,7 @@ export class Lease implements RunOwner {
       if (refusal) this.#logRefusal(event, refusal.detail);
       // The later events of the key have built on a state that was not stored.
       if (event.key && (refusal || outcome.outcome === "retry" || outcome.outcome === "unstorable"))
-        this.#refusedKeys.add(event.key);
+        (this.#refusedKeys ??= new Set()).add(event.key);
     }
   }
 
@@ -219,6 +239,10 @@ export class Lease implements RunOwner {
   #logRefusal(event: LeasedEvent, error: string): void {
     logOf(this.host, event).warn("the node has refused the result of the handler", { error });
   }
+}
+
+function splitIntoRuns(events: LeasedEvent[]): Iterable<LeasedEvent[]> {
+  return events.length === 1 ? [events] : Map.groupBy(events, (event) => event.run).values();
 }
 
 function isUnavailableReaction({ event, outcome }: Finished): boolean {

@@ -42,6 +42,12 @@ export async function until(isDone: () => unknown, pauseMs = 5): Promise<void> {
   }
 }
 
+export function folder(t: TestContext): string {
+  const path = mkdtempSync(`${tmpdir()}/tidings-`);
+  t.after(() => rmSync(path, { recursive: true }));
+  return path;
+}
+
 /**
  * Joins the blocks of a page into files. A first line such as `// events.mts` starts a file.
  * Each line keeps its number, so errors point into the page.
