@@ -138,7 +138,7 @@ class Caller:
     def _isolate(
         self, start: _Start, function: Function, offered: tuple[object, ...]
     ) -> Awaitable[object]:
-        if _django.is_in_use():
+        if _django.needs_thread():
             return isolate(self._call_with_django(start, function, offered), self._pid)
         return isolate(start(function, offered), self._pid)
 

@@ -11,6 +11,7 @@ import contextvars
 import logging
 import sys
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
@@ -27,7 +28,7 @@ _Result = TypeVar("_Result")
 # The seconds that the database gets to accept the cancellation of a statement.
 _CANCEL_TIMEOUT = 5.0
 
-current_thread: contextvars.ContextVar["CallThread | None"] = contextvars.ContextVar(
+current_thread: contextvars.ContextVar["CallThread | PinnedThread | None"] = contextvars.ContextVar(
     "tidings.call_thread", default=None
 )
 
@@ -35,6 +36,19 @@ current_thread: contextvars.ContextVar["CallThread | None"] = contextvars.Contex
 def is_in_use() -> bool:
     """The library never imports Django first."""
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
+def needs_thread() -> bool:
+    """Whether a call must borrow a thread. In a transaction, it has the thread of that."""
+    return is_in_use() and not isinstance(current_thread.get(), PinnedThread)
+
+
+class PinnedThread(ABC):
+    """A thread with a transaction, which was chosen before the call and outlasts it."""
+
+    @abstractmethod
+    def call(self, handler: Callable[..., object], *arguments: object) -> Future[object]:
+        """Runs a `def` handler."""
 
 
 class CallThread(Executor):
@@ -55,13 +69,7 @@ class CallThread(Executor):
 
     async def run(self, start: Callable[[], Awaitable[_Result]]) -> _Result:
         """Awaits the call. It changes the current context, which must belong to this call."""
-        from asgiref.sync import SyncToAsync, ThreadSensitiveContext
-
-        # Unlike `async with ThreadSensitiveContext`, this also serves tasks that outlive the call.
-        context = ThreadSensitiveContext()
-        SyncToAsync.context_to_thread_executor[context] = self
-        SyncToAsync.thread_sensitive_context.set(context)
-        current_thread.set(self)
+        self.make_current()
         is_cancelled = False
         try:
             return await start()
@@ -71,11 +79,25 @@ class CallThread(Executor):
                 threading.Thread(target=self._cancel_statements, daemon=True).start()
             raise
         finally:
-            self._has_ended = True
-            self._jobs.put(None)
+            self.end()
             # Without this wait, the next call would start another thread with another connection.
             if self.loan and not (is_cancelled or self._is_busy):
                 await asyncio.wait([asyncio.wrap_future(self.loan)])
+
+    def make_current(self) -> None:
+        """Sends all blocking code of the current context to this thread."""
+        from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+        # Unlike `async with ThreadSensitiveContext`, this also serves tasks that outlive the call.
+        context = ThreadSensitiveContext()
+        SyncToAsync.context_to_thread_executor[context] = self
+        SyncToAsync.thread_sensitive_context.set(context)
+        current_thread.set(self)
+
+    def end(self) -> None:
+        """Gives the thread back after its last job."""
+        self._has_ended = True
+        self._jobs.put(None)
 
     def call(self, handler: Callable[..., object], *arguments: object) -> Future[object]:
         """Runs a `def` handler."""
@@ -94,9 +116,12 @@ class CallThread(Executor):
         # The thread may itself wait for this job, for example in `asyncio.run`.
         if self._has_ended or self._is_in_handler or threading.get_ident() != self._loop_thread:
             return self._threads.call(_checking_connections()(bound))
+        return self.enqueue(bound)
+
+    def enqueue(self, function: Callable[[], object]) -> Future[Any]:
         if self.loan is None:
             self.loan = self._threads.call(self._serve)
-        job = Job(bound)
+        job = Job(function)
         self._jobs.put(job)
         return job.result
 
@@ -144,9 +169,11 @@ def _checking_connections() -> Iterator[None]:
 
 
 def _close_old_connections() -> None:
-    from django.db import close_old_connections
+    from django.db import close_old_connections, reset_queries
 
     try:
+        # With `DEBUG`, each connection keeps the text of its statements.
+        reset_queries()
         close_old_connections()
     except Exception:
         # The effects of the handler have happened, so its event must not come again for this.

@@ -164,11 +164,11 @@ class AsyncClient:
         A missing topic is created. For ten minutes, the topic stores each `id` only once. Raises
         `ValueError` with the name of the field if JSON would change a value.
 
-        `within` takes a session or a connection of SQLAlchemy or psycopg. The event then goes into
-        the outbox, also while no node answers, and is published if that transaction commits. The
-        result is its id. Raises `TransactionError` if there is no transaction or no outbox, and
-        `ValueError` if the event exceeds a limit. The relay leaves out an event that repeats the id
-        and the content of a recent event.
+        `within` takes a session or a connection of SQLAlchemy, psycopg or Django. The event then
+        goes into the outbox, also while no node answers, and is published if that transaction
+        commits. The result is its id. Raises `TransactionError` if there is no transaction or no
+        outbox, and `ValueError` if the event exceeds a limit. The relay leaves out an event that
+        repeats the id and the content of a recent event.
         """
         if within is not ...:
             publication = Publication(event, id, headers)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from asyncio import wrap_future
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from ._postgres.connection import Connection, driver_of
 from ._threads import HandlerThreads
@@ -18,17 +18,26 @@ if TYPE_CHECKING:
     from sqlalchemy import orm
     from sqlalchemy.ext import asyncio as aio
 
+
+class DjangoConnection(Protocol):
+    """The type of `django.db.connection`, which has no hints of its own."""
+
+    alias: str
+    in_atomic_block: bool
+
+
 Source: TypeAlias = """(
     aio.async_sessionmaker[Any] | aio.AsyncEngine | psycopg_pool.AsyncConnectionPool[Any]
     | orm.sessionmaker[Any] | sqlalchemy.Engine | psycopg_pool.ConnectionPool[Any]
 )"""
 AsyncTransaction: TypeAlias = """(
     aio.AsyncSession | aio.async_scoped_session[Any] | aio.AsyncConnection
-    | psycopg.AsyncConnection[Any]
+    | psycopg.AsyncConnection[Any] | DjangoConnection
 )"""
-BlockingTransaction: TypeAlias = (
-    "orm.Session | orm.scoped_session[Any] | sqlalchemy.Connection | psycopg.Connection[Any]"
-)
+BlockingTransaction: TypeAlias = """(
+    orm.Session | orm.scoped_session[Any] | sqlalchemy.Connection | psycopg.Connection[Any]
+    | DjangoConnection
+)"""
 
 _WORKERS_MAX = 1024
 
@@ -62,6 +71,13 @@ class Postgres:
         self.is_async = driver.is_async(source)
         self._source = source
         self._driver = driver
+        self._open_threads()
+
+    def _serves(self, is_async: bool) -> bool:
+        """Whether `async def` handlers, or else `def` handlers, can use this database."""
+        return self.is_async == is_async
+
+    def _open_threads(self) -> None:
         # In the few threads of the event loop, waits for the pool would hold up the commits.
         self._threads = HandlerThreads("postgres", _WORKERS_MAX)
         weakref.finalize(self, self._threads.close)

@@ -1,12 +1,16 @@
-"""The fixture `tidings_node`, which pytest finds once the package is installed."""
+"""The fixtures, which pytest finds once the package is installed."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING
 
 import pytest
 
 from .instance import Runnable
 from .testing import StartNode, TestNode
+
+if TYPE_CHECKING:
+    from .django.testing import CapturedEvents, LiveNode
 
 try:
     from pytest_asyncio import fixture
@@ -36,3 +40,21 @@ async def tidings_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNo
             return node
 
         yield start
+
+
+@pytest.fixture
+def tidings_events() -> Iterator["CapturedEvents"]:
+    """Keeps the events of a Django project in memory; see `tidings.django.testing`."""
+    from .django.testing import capture_events
+
+    with capture_events() as events:
+        yield events
+
+
+@pytest.fixture
+def tidings_live_node(transactional_db: None) -> Iterator["LiveNode"]:
+    """Runs a real node with all services of a Django project. It needs pytest-django."""
+    from .django.testing import live_node
+
+    with live_node() as node:
+        yield node

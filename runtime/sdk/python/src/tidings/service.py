@@ -54,6 +54,7 @@ class Service(Generic[State]):
         group: The durable name under which the cluster keeps positions, state and dead letters.
         workers: The number of keys that this process handles concurrently, from 1 to 1,024.
         database: Gives each handler a transaction in `cx.db`, which commits once for each event.
+            For the ORM of Django, it is a `tidings.django.Database`.
         state: Gives each key a state of this type, which can be any type that Pydantic knows.
         initial: Makes the state of a new key. The default calls `state` without arguments.
         version: Raise it when you rename, remove or convert a field of the state. An older process
@@ -426,7 +427,7 @@ class Service(Generic[State]):
     def _check_fits_database(self, function: Function) -> None:
         # A decorator can hide an `async def` behind a plain function.
         is_async = function.is_async or inspect.iscoroutinefunction(inspect.unwrap(function.call))
-        if (database := self._plan.database) and database.is_async != is_async:
+        if (database := self._plan.database) and not database._serves(is_async):
             kind, form = ("blocks", "def") if is_async else ("is asynchronous", "async def")
             raise PlanError(
                 f"the database of {self.group} {kind}, so write `{form} {name_of(function.call)}`"

@@ -32,6 +32,9 @@ class Connection(Protocol):
 
     async def commit(self) -> None: ...
 
+    async def run_commit_hooks(self) -> None:
+        """Runs the code that the handler has left for after the commit, and logs its errors."""
+
     def cut(self) -> None:
         """Breaks the connection at once, also while a task or a thread uses it."""
 
@@ -54,8 +57,13 @@ class Driver(Protocol):
         """Runs a statement. If `within` is asynchronous, the result must be awaited."""
 
 
+def packages_of(value: object) -> set[str]:
+    """The packages that define the class of a value, and its bases."""
+    return {base.__module__.partition(".")[0] for base in type(value).__mro__}
+
+
 def driver_of(value: object) -> Driver | None:
-    packages = {base.__module__.partition(".")[0] for base in type(value).__mro__}
+    packages = packages_of(value)
     if "sqlalchemy" in packages:
         from . import with_sqlalchemy
 

@@ -201,6 +201,10 @@ class InboxCall:
         )
         await self._inbox.schemas.offer(*scope.emitted_types)
         await connection.commit()
+        # The events have taken effect, so they are acknowledged even if a hook hangs.
+        self._outcomes |= repeats | outcomes
+        self._begin_turn(of_handler=True)
+        await connection.run_commit_hooks()
         return repeats | outcomes
 
     async def _claim(

@@ -12,7 +12,7 @@ from .._wire import EVENTS_BYTES_MAX, NewEvent
 from ..errors import TransactionError
 from ..event import Event, RawEvent, encode, new_id
 from . import sqlstate
-from .connection import driver_of
+from .connection import driver_of, packages_of
 
 Row: TypeAlias = dict[str, object]
 
@@ -55,10 +55,16 @@ class Publication:
             list(self._execute(within, is_async=False))
 
     def _execute(self, within: object, is_async: bool) -> Iterator[Any]:
+        if "django" in packages_of(within):
+            from . import with_django
+
+            write = with_django.write_async if is_async else with_django.write
+            yield write(within, INSERT, self._rows)
+            return
         driver = driver_of(within)
         if driver is None or not driver.is_transaction(within):
             raise TransactionError(
-                "`within` takes a session or a connection of SQLAlchemy or psycopg, "
+                "`within` takes a session or a connection of SQLAlchemy, psycopg or Django, "
                 f"but not a {type(within)}"
             )
         if driver.is_async(within) != is_async:

@@ -1,6 +1,7 @@
 """Sorts the errors of PostgreSQL by their codes, which are the same with all drivers."""
 
 from ..failure import causes, describe
+from .connection import packages_of
 
 NO_TRANSACTION = ("25P01",)
 # A statement has failed earlier in the transaction.
@@ -16,12 +17,22 @@ BAD_VALUE = ("22", "54")
 
 
 def has(error: BaseException, codes: tuple[str, ...]) -> bool:
-    return any(str(getattr(cause, "sqlstate", "")).startswith(codes) for cause in causes(error))
+    return any(_code_of(cause).startswith(codes) for cause in causes(error))
 
 
 def explain(error: BaseException) -> str:
     """The cause of an error in a statement of the library, without that statement."""
     cause = describe(getattr(error, "orig", None) or error).splitlines()[0]
-    if has(error, NOT_SET_UP):
-        return f"{cause}; `tidings bridge outbox-sql` prints the tables and the grants"
-    return cause
+    if not has(error, NOT_SET_UP):
+        return cause
+    if "django" in packages_of(error):
+        return (
+            f'{cause}; add "tidings.django" to INSTALLED_APPS, and run `manage.py migrate` for '
+            "this database; `tidings bridge outbox-sql` prints the grants for other roles"
+        )
+    return f"{cause}; `tidings bridge outbox-sql` prints the tables and the grants"
+
+
+def _code_of(error: BaseException) -> str:
+    # The second name is that of psycopg2.
+    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", ""))

@@ -80,6 +80,9 @@ class _Connection:
     async def commit(self) -> None:
         await self._call(self._connection.commit)
 
+    async def run_commit_hooks(self) -> None:
+        pass
+
     def cut(self) -> None:
         self._is_lent, self._is_cut = False, True
         self._socket.cut()

@@ -97,6 +97,9 @@ class _Connection:
     async def commit(self) -> None:
         await self._call(self._connection.commit)
 
+    async def run_commit_hooks(self) -> None:
+        pass
+
     def cut(self) -> None:
         if self._is_returned or self._core.closed:
             return

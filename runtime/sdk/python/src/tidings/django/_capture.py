@@ -1,0 +1,339 @@
+"""Keeps the events of a test in memory, and calls their handlers in the thread of the test."""
+
+import asyncio
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from time import monotonic, time
+from typing import Any, TypeVar, overload
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.test import TestCase
+
+from .. import _django
+from .._call import Caller
+from .._postgres import with_django
+from .._postgres.emitted import Emitter
+from .._postgres.outbox import to_rows
+from .._row import Row
+from .._wire import Delivery, NewEvent, Outcome, StoredState
+from ..client import Group, Published, Scheduled, name_of_group
+from ..cx import Scope
+from ..duration import Duration, seconds
+from ..errors import ServiceError
+from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
+from ..failure import Skip
+from ..service import Service
+from ..ticket import made_up_text
+from . import _clients
+from ._database import Database
+from ._discovery import find_services
+
+_Event = TypeVar("_Event", bound=Event)
+_Reply = TypeVar("_Reply")
+
+# More calls than this in one `deliver` mean that handlers emit in a cycle.
+_CALLS_MAX = 10_000
+
+
+@dataclass(slots=True, eq=False)
+class _Record:
+    event: NewEvent
+    # The connection, until its transaction has committed.
+    db: Any = None
+    handled_by: set[str] = field(default_factory=set)
+
+    def note_commit(self) -> None:
+        self.db = None
+
+    @property
+    def is_kept(self) -> bool:
+        """Django drops the hooks of a transaction or a savepoint that is rolled back."""
+        return self.db is None or any(it[1] == self.note_commit for it in self.db.run_on_commit)
+
+
+class CapturedEvents:
+    """The events of the shared clients, of `publish_on_commit`, and of the handlers that it calls.
+
+    An event of a transaction counts unless that transaction or its savepoint was rolled back.
+    """
+
+    def __init__(self) -> None:
+        self._records: list[_Record] = []
+        self._rows: dict[str, dict[str, Row]] = defaultdict(dict)
+        self._client = _Client(self)
+        self._async_client = _AsyncClient(self._client)
+
+    def published(self, model: type[_Event]) -> list[_Event]:
+        """The events of a type in order, without those for a later time."""
+        return self._decode(model, is_scheduled=False)
+
+    def scheduled(self, model: type[_Event]) -> list[_Event]:
+        """The events of a type that were scheduled, or emitted with a delay, and not cancelled."""
+        return self._decode(model, is_scheduled=True)
+
+    def deliver(self, *services: Service[Any]) -> None:
+        """Calls the handlers of the published events, and then those of the events that they emit.
+
+        The default is all services of the project. Each service gets each event once, as with
+        `handle`.
+        """
+        chosen = services or find_services().values()
+        index = n_calls = 0
+        while index < len(self._records):
+            record, index = self._records[index], index + 1
+            event = record.event
+            if event.deliver_at or not record.is_kept:
+                continue
+            for service in chosen:
+                is_new = service.group not in record.handled_by
+                if is_new and service._plan.find(event.topic, event.type):
+                    n_calls += 1
+                    if n_calls > _CALLS_MAX:
+                        raise ServiceError(f"the handlers still emit after {_CALLS_MAX} calls")
+                    self._call(service, record)
+
+    @overload
+    def handle(self, service: Service[Any], event: Request[_Reply]) -> _Reply: ...
+
+    @overload
+    def handle(self, service: Service[Any], event: Event | RawEvent) -> Any: ...
+
+    def handle(self, service: Service[Any], event: Event | RawEvent) -> Any:
+        """Calls the handler of an event with its hooks, and returns its reply or `None`.
+
+        It runs in the transaction of the test, also if it is an `async def`. Its exception is
+        raised, and with a `Database` its changes are then rolled back. Otherwise its `on_commit`
+        hooks run. The states of keys last until the end of the test. Timers, the answers to
+        `cx.ask`, resources and retries need a `live_node`.
+        """
+        return self._reply(service, _Record(encode(event, new_id(), None)), type(event))
+
+    def _decode(self, model: type[_Event], is_scheduled: bool) -> list[_Event]:
+        declared = declaration_of(model)
+        return [
+            model.model_validate_json(bytes(it.data))
+            for it in (record.event for record in self._records if record.is_kept)
+            if (it.topic, it.type) == (declared.topic, declared.type)
+            and bool(it.deliver_at) == is_scheduled
+        ]
+
+    def _add(self, event: NewEvent) -> _Record:
+        """Raises `ValueError` for an event that a node would refuse."""
+        to_rows([event])
+        self._records.append(_Record(event))
+        return self._records[-1]
+
+    def _find(self, event: NewEvent) -> _Record | None:
+        """The earlier event with the same id, which makes this one a duplicate."""
+        same = (it for it in self._records if it.event.id == event.id and it.is_kept)
+        return next((it for it in same if it.event.topic == event.topic), None)
+
+    def _reply(self, service: Service[Any], record: _Record, model: type) -> Any:
+        reply = self._call(service, record).reply
+        return decode_reply(model, bytes(reply)) if reply else None
+
+    def _call(self, service: Service[Any], record: _Record) -> Outcome:
+        database = service._plan.database
+        if database and not isinstance(database, Database):
+            raise ServiceError(f"{service.group} has a database outside Django; use live_node")
+        using = database.using if isinstance(database, Database) else DEFAULT_DB_ALIAS
+        delivery = _delivery_of(record.event, len(self._records))
+        with (
+            TestCase.captureOnCommitCallbacks(using=using, execute=True),
+            transaction.atomic(using) if database else nullcontext(),
+        ):
+            db = connections[using] if database else None
+            outcome = async_to_sync(self._call_handler)(service, delivery, db)
+            if db and outcome.outcome == "skip":
+                db.set_rollback(True)
+            elif db:
+                db.validate_no_broken_transaction()
+            emitter = Emitter(service.group, service._plan.propagate)
+            for emitted in emitter.complete(outcome.emit or [], delivery, datetime.now(UTC)):
+                self._add(emitted)
+        record.handled_by.add(service.group)
+        return outcome
+
+    async def _call_handler(self, service: Service[Any], delivery: Delivery, db: object) -> Outcome:
+        plan, caller = service._plan, Caller(service._plan)
+        handler = caller.handler_of(delivery)
+        if handler is None:
+            raise ServiceError(f"{plan.group} has no handler for {delivery.type}")
+        clients: Any = (self._async_client, self._client)
+        scope = Scope(
+            plan.group, clients, time() - monotonic(), plan.handles_timer, None, set(), db, _reraise
+        )
+        row = None
+        if plan.state_type:
+            empty = Row(delivery.key, StoredState(plan.state_type.version))
+            row = self._rows[plan.group].setdefault(delivery.key, empty)
+        token = _django.current_thread.set(_ThreadOfTest())
+        try:
+            [outcome] = await caller.call(handler, [delivery], scope, row)
+        finally:
+            _django.current_thread.reset(token)
+        if outcome.outcome not in ("ack", "skip"):
+            raise ServiceError(f"{plan.group} reports {outcome.outcome}: {outcome.error}")
+        if row and plan.state_type:
+            row.apply(outcome, plan.state_type.version)
+        return outcome
+
+
+@contextmanager
+def capture_events() -> Iterator[CapturedEvents]:
+    """Within the block, the shared clients need no node, and the outbox needs no PostgreSQL.
+
+    Example:
+        class OrderTests(django.test.TestCase):
+            def test_an_order_is_billed(self):
+                with capture_events() as events:
+                    self.client.post("/orders", {"customer": "ada", "cents": 950})
+                    self.assertEqual(len(events.published(OrderPlaced)), 1)
+                    events.deliver()
+                self.assertEqual(Invoice.objects.count(), 1)
+
+    `client.ask` calls the handler at once. Reading a state through a client needs a `live_node`.
+    """
+    events = CapturedEvents()
+    with _clients.replaced(events._client, events._async_client):
+        yield events
+
+
+class _Client:
+    """Has the methods of `tidings.Client` that need no node."""
+
+    def __init__(self, events: CapturedEvents) -> None:
+        self._events = events
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"client.{name} needs a node; use live_node, not capture_events")
+
+    def record_on_commit(self, event: NewEvent, using: str | None) -> None:
+        if not self._events._find(event):
+            record = self._events._add(event)
+            record.db = connections[using or DEFAULT_DB_ALIAS]
+            record.db.on_commit(record.note_commit)
+
+    def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Published | str:
+        id = id or new_id()
+        if within is ...:
+            return self.publish_all([event], ids=[id], headers=headers)[0]
+        alias = with_django.alias_of(within)
+        with_django.require_transaction(connections[alias])
+        self.record_on_commit(encode(event, id, headers), alias)
+        return id
+
+    def publish_all(
+        self,
+        events: Iterable[Event | RawEvent],
+        *,
+        ids: Sequence[str] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> list[Published]:
+        events, results = list(events), []
+        for event, id in zip(events, ids or [new_id() for _ in events], strict=True):
+            new = encode(event, id, headers)
+            earlier = self._events._find(new)
+            offset = self._events._records.index(earlier or self._events._add(new))
+            results.append(Published(id, new.topic, offset, earlier is not None))
+        return results
+
+    def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Scheduled:
+        if not isinstance(when, datetime):
+            when = datetime.now(UTC) + timedelta(seconds=seconds(when))
+        elif not when.tzinfo:
+            raise ValueError(f"the time {when} needs a time zone")
+        id = id or new_id()
+        new = encode(event, id, headers)
+        new.deliver_at = when.isoformat()
+        if not (earlier := self._events._find(new)):
+            self._events._add(new)
+        return Scheduled(id, new.topic, when, earlier is not None)
+
+    def cancel(self, id: str, *, topic: str | None = None) -> bool:
+        for record in self._events._records:
+            event = record.event
+            if event.deliver_at and event.id == id and topic in (None, event.topic):
+                # `deliver` may be walking through the list, so the record keeps its place.
+                record.event = NewEvent(event.topic, "", deliver_at=event.deliver_at)
+                return True
+        return False
+
+    def ask(
+        self,
+        group: str | Group,
+        request: Request[Any],
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        service = group if isinstance(group, Service) else find_services().get(name_of_group(group))
+        if service is None:
+            raise ServiceError(f"{name_of_group(group)} is no service of this project")
+        record = self._events._add(encode(request, id or new_id(), headers))
+        return self._events._reply(service, record, type(request))
+
+    def close(self) -> None:
+        pass
+
+
+class _AsyncClient:
+    def __init__(self, client: _Client) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        return sync_to_async(getattr(self._client, name))
+
+
+class _ThreadOfTest(_django.PinnedThread):
+    """Below `async_to_sync`, `sync_to_async` runs in the thread of the test."""
+
+    def call(self, handler: Callable[..., object], *arguments: object) -> Future[object]:
+        running = sync_to_async(lambda: handler(*arguments))()
+        return asyncio.run_coroutine_threadsafe(running, asyncio.get_running_loop())
+
+
+def _delivery_of(event: NewEvent, offset: int) -> Delivery:
+    return Delivery(
+        topic=event.topic,
+        offset=offset,
+        id=event.id or "",
+        type=event.type,
+        key=event.key or "",
+        time=datetime.now(UTC).isoformat(),
+        headers=tuple(event.headers or ()),
+        data=event.data,
+        data_base64=None if event.data_base64 is None else b64encode(event.data_base64).decode(),
+        attempt=1,
+        fence=1,
+        run=0,
+        wants_reply=True,
+        ticket=made_up_text(),
+        asked_ms=round(time() * 1000),
+    )
+
+
+def _reraise(error: BaseException) -> None:
+    if not isinstance(error, Skip):
+        raise error

@@ -1,0 +1,1 @@
+"""The additions to `manage.py`."""
