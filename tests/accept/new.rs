@@ -65,6 +65,15 @@ fn the_test_in_python_passes_with_the_installed_library() {
 
 #[test]
 #[ignore = "acceptance"]
+fn the_tests_in_django_pass_with_the_installed_library() {
+    let folder = Folder::new();
+    new(&folder, "billing --lang django").text();
+    assert_contains(&text_of(folder.join("billing/README.md")), "manage.py runservices");
+    assert_contains(&shell(&folder, "python3 manage.py test 2>&1"), "Ran 2 tests");
+}
+
+#[test]
+#[ignore = "acceptance"]
 fn the_test_in_typescript_passes_with_the_installed_library() {
     let folder = Folder::new();
     new(&folder, "billing --lang typescript").text();
@@ -94,6 +103,20 @@ mod slow {
     #[ignore = "acceptance"]
     fn a_project_in_python_is_tested_and_runs() {
         follow_the_readme("python", "1 passed");
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_project_in_django_is_tested_and_runs() {
+        let cluster = Cluster::new(&[RELAXED]);
+        new(&cluster.folder, "billing --lang django").text();
+        let readme = text_of(cluster.folder.join("billing/README.md"));
+        let test = format!("{} 2>&1", line_after(&readme, "    "));
+        assert_contains(&shell(&cluster.folder, &test), "Ran 2 tests");
+
+        cluster.up("--project billing/tidings.project.toml").text();
+        shell(&cluster.folder, &format!("curl --fail {}", line_after(&readme, "    curl ")));
+        cluster.wait_for_text("tail totals --from start --no-follow -o jsonl", r#""cents":950"#);
     }
 
     #[test]

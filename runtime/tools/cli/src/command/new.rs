@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Name of the service and of its new folder, such as billing
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Language of the service
+    /// Language of the service, or django for a project in that framework
     #[arg(long)]
     lang: Language,
     /// Leave the node out of a service in Rust, so that it builds faster
@@ -31,11 +31,13 @@ pub(crate) struct Args {
 enum Language {
     Rust,
     Python,
+    Django,
     Typescript,
 }
 
 struct Template {
     /// The name and the text of each file. A final `.in` hides a manifest from tools, and is left out in the project.
+    /// Of two files with one name, the later one counts.
     files: &'static [(&'static str, &'static str)],
     /// The commands that install the dependencies and run the test.
     test: &'static str,
@@ -79,6 +81,18 @@ const PYTHON: Template = Template {
     library_in_checkout: "runtime/sdk/python",
 };
 
+/// A web app with PostgreSQL, which has its own README.
+const DJANGO: Template = Template {
+    files: files!("python": ".gitignore";
+        "django": "README.md.in", "tidings.project.toml", "requirements.txt.in", "postgres.sh",
+        "manage.py", "config/__init__.py", "config/settings.py", "config/test_settings.py",
+        "config/urls.py", "config/wsgi.py", "orders/__init__.py", "orders/events.py",
+        "orders/handlers.py", "orders/models.py", "orders/tests.py", "orders/views.py",
+        "orders/migrations/__init__.py", "orders/migrations/0001_initial.py"),
+    test: "python3 -m venv .venv && .venv/bin/pip install -r requirements.txt && .venv/bin/python3 manage.py test",
+    ..PYTHON
+};
+
 const TYPESCRIPT: Template = Template {
     files: files!("typescript": ".gitignore", "tidings.project.toml", "package.json.in",
         "tsconfig.json", "main.mts", "service.mts", "service.test.mts"),
@@ -99,6 +113,7 @@ pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<
             });
         }
         Language::Python => PYTHON,
+        Language::Django => DJANGO,
         Language::Typescript => TYPESCRIPT,
     };
     let packed = find_packed(&template);

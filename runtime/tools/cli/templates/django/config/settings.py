@@ -1,0 +1,24 @@
+"""The settings for development. Production needs its own key, hosts and database, and no DEBUG."""
+
+import os
+
+DEBUG = True
+SECRET_KEY = "only for development"
+ROOT_URLCONF = "config.urls"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+INSTALLED_APPS = ["tidings.django", "orders"]
+
+# `tidings up` starts this database.
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "HOST": "127.0.0.1",
+        "PORT": os.getenv("DATABASE_PORT", "7432"),
+        "USER": "app",
+        "NAME": "app",
+    }
+}
+
+# SERVER and TOKEN come from TIDINGS_CLIENT__SERVER and TIDINGS_CLIENT__TOKEN, unless you add them.
+TIDINGS = {"PROGRAM": "my-service"}

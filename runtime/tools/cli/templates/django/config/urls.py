@@ -1,0 +1,6 @@
+"""The routes of the web server."""
+
+from django.urls import path
+from orders import views
+
+urlpatterns = [path("orders", views.place), path("totals/<customer>", views.total)]
