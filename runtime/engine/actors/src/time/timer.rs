@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use ractor::{ActorRef, Message};
+use tokio::time::Instant;
+
+/// The gain of the actor's clock on the runtime's clock that counts as a jump.
+const JUMP_MIN: Duration = Duration::from_millis(1);
 
 /// Sends the actor a message when the earliest requested time has come.
 #[derive(Debug, Default)]
@@ -10,6 +14,14 @@ pub(crate) struct Timer {
     /// The times of the messages that are yet to be sent, the earliest last. No message is cancelled, because an extra
     /// message costs less. So a distant message serves again when the earlier ones have been sent.
     pending: Vec<Duration>,
+    last_reading: Option<Reading>,
+}
+
+/// One moment on the actor's clock, and on the clock of the runtime, which sends the messages.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    actor: Duration,
+    runtime: Instant,
 }
 
 impl Timer {
@@ -22,8 +34,18 @@ impl Timer {
         myself: &ActorRef<M>,
         msg: impl FnOnce() -> M + Send + 'static,
     ) {
+        self.forget_after_jump(Reading { actor: now, runtime: Instant::now() });
         if self.add(at, now) {
             myself.send_after(at.saturating_sub(now), msg);
+        }
+    }
+
+    /// Forgets the pending messages if the actor's clock has jumped, in test mode or in a suspend of the machine. They
+    /// would come too late by that jump.
+    fn forget_after_jump(&mut self, now: Reading) {
+        let Some(last) = self.last_reading.replace(now) else { return };
+        if now.actor >= last.actor + now.runtime.duration_since(last.runtime) + JUMP_MIN {
+            self.pending.clear();
         }
     }
 
@@ -53,5 +75,21 @@ mod tests {
         assert!(!add(30, 15));
         assert!(!add(1_020, 20));
         assert!(add(2_000, 1_000));
+    }
+
+    #[test]
+    fn a_message_from_before_a_jump_of_the_clock_does_not_serve() {
+        let mut timer = Timer::default();
+        let start = Instant::now();
+        let mut add = |at, actor, runtime| {
+            let actor = Duration::from_millis(actor);
+            let runtime = start + Duration::from_millis(runtime);
+            timer.forget_after_jump(Reading { actor, runtime });
+            timer.add(Duration::from_millis(at), actor)
+        };
+        assert!(add(10_000, 0, 0));
+        assert!(!add(10_000, 100, 100));
+        assert!(add(10_100, 9_900, 101));
+        assert!(!add(10_100, 9_950, 151));
     }
 }
