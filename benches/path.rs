@@ -270,6 +270,7 @@ fn delivery(n: u64, event: &tidings_types::layout::records::Event) -> Delivery {
         given_up: None,
         event: event.clone(),
         row: None,
+        has_steps: false,
     }
 }
 

@@ -144,6 +144,12 @@ fn case(kind: DataKind) -> Case {
             content: Content::LastAddress,
             limit: Limit::Memory,
         },
+        DataKind::Steps => Case {
+            plant: Shop::record_step,
+            read: |sample| format!("event show {}", sample.id()),
+            content: Content::Address,
+            limit: Limit::Memory,
+        },
     }
 }
 
@@ -221,6 +227,11 @@ impl Shop {
     fn fail(&self, sample: &Sample) {
         self.handle(sample, "fail");
         self.node.wait_for_text(&format!("event show {}", sample.id()), "cannot reach");
+    }
+
+    /// Only the result of the step has the address, because the event has it backwards.
+    fn record_step(&self, Sample { key, address }: &Sample) {
+        self.handle(&Sample { key: key.clone(), address: address.chars().rev().collect() }, "step");
     }
 
     fn ask(&self, sample: &Sample) {

@@ -8,6 +8,7 @@ struct Moved {
     customer: String,
     address: String,
     /// `fatal` and `fail` make the handler fail, and `entry` makes it write an entry.
+    /// With `step`, it records the reversed address in a step, and then fails.
     ending: String,
 }
 
@@ -61,6 +62,12 @@ impl Customers {
         match ending.as_str() {
             "fatal" => return Err(Failure::fatal(format!("nobody lives at {address}"))),
             "fail" => Err(format!("cannot reach {address}"))?,
+            "step" => {
+                let reversed: String = address.chars().rev().collect();
+                let _: String =
+                    cx.step("look up", |_| async move { Ok::<_, Failure>(reversed) }).await?;
+                Err("the courier is away".to_owned())?;
+            }
             "entry" => {
                 cx.map(ADDRESSES).insert(&customer, &address);
             }

@@ -219,6 +219,8 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         added_at: LogIndex::ZERO,
         records: batch(1, 0, 1),
         original: None,
+        steps: Vec::new(),
+        steps_discarded_ms: 0,
     };
     let dead = Command::AddDeadLetter {
         dead_letter,

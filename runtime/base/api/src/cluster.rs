@@ -207,6 +207,7 @@ open_enum! {
         ReadModelBehind = "read_model_behind",
         ReplyWindow = "reply_window",
         RequestsFull = "requests_full",
+        StepsFull = "steps_full",
         AsksFull = "asks_full",
         MissedTickets = "missed_tickets",
         DuplicateWindow = "duplicate_window",
@@ -292,6 +293,7 @@ open_enum! {
         EventsLost = "events_lost",
         EventsMissed = "events_missed",
         BackupNotAudited = "backup_not_audited",
+        StepsUnreached = "steps_unreached",
         /// An operator has changed something, as the audit topic records.
         Change = "change",
     }

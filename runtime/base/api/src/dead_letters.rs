@@ -9,6 +9,7 @@ use tidings_types::layout::dead_letter::DeadReason;
 use crate::events::{AttemptInfo, EventInfo, EventRef};
 use crate::fields::{null_as_default, present};
 use crate::open_enum::open_enum;
+use crate::steps::{StepInfo, StepsChoice};
 
 /// A dead letter: an event that a group stopped retrying.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,6 +32,9 @@ pub struct DeadLetterInfo {
     /// Attempts that this process remembers, oldest first; empty in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempt_history: Vec<AttemptInfo>,
+    /// The recorded steps, oldest first. A redrive does not repeat their calls.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<StepInfo>,
 }
 
 open_enum! {
@@ -164,6 +168,9 @@ pub struct NewPayload {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
     pub data_base64: Option<String>,
+    /// Required if the dead letter has steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steps: Option<StepsChoice>,
 }
 
 /// An event that an operator gives up.

@@ -100,6 +100,7 @@ open_enum! {
         States = "states",
         Entries = "entries",
         Timers = "timers",
+        Steps = "steps",
     }
 }
 

@@ -177,6 +177,12 @@ codes! {
         "restart the process; the detail names the cause, and no event is lost";
     NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"
         "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
+    STEP_FENCED = "T0350" 409 Never "attempt no longer counts"
+        "end the handler, and report the outcome `release`; no step was recorded";
+    NO_ROOM_FOR_STEPS = "T0351" 507 Never "no room for steps"
+        "end the handler, and report the outcome `unavailable`; the event comes again, and uses no attempt";
+    STEPS_TOO_LARGE = "T0352" 413 Never "steps are too large"
+        "report the outcome `unstorable`; keep large results elsewhere, and record where they are";
 }
 
 #[cfg(test)]

@@ -149,6 +149,9 @@ pub struct LeasedEventInfo<'a> {
     /// that page itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answers: Option<AnswerPage>,
+    /// Whether earlier attempts have recorded steps. Absent if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_steps: bool,
     #[serde(flatten)]
     pub event: EventInfo,
 }
@@ -244,6 +247,10 @@ pub struct ReportedOutcome {
     pub expire_in_ms: Option<Option<u64>>,
     /// How long the handler ran. Fast handlers get longer runs.
     pub duration_us: Option<u64>,
+    /// The recorded steps that a successful handler has not reached, of which operators are told. An empty list says
+    /// that the handler has never opened its steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreached_steps: Option<Vec<String>>,
 }
 
 impl ReportedOutcome {
@@ -266,6 +273,7 @@ impl ReportedOutcome {
             timers: BTreeMap::new(),
             expire_in_ms: None,
             duration_us: None,
+            unreached_steps: None,
         }
     }
 

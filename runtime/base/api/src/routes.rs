@@ -12,8 +12,8 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 use crate::{
     asks::*, backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*,
     entries::*, erasures::*, events::*, fields::*, groups::*, instances::*, leases::*, problem::*,
-    publish::*, request::*, schedules::*, schemas::*, services::*, state::*, test_mode::*,
-    topics::*,
+    publish::*, request::*, schedules::*, schemas::*, services::*, state::*, steps::*,
+    test_mode::*, topics::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -63,6 +63,13 @@ routes! {
         Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
         /// Report outcomes, and extend the lease.
         Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
+        /// Read the recorded steps of a leased event before its first step, and extend the lease. The later events of its
+        /// run count as released.
+        OpenSteps(lease) = POST "/v1/leases/{lease}/steps/open" for LeaseHolder,
+            body OpenStepsRequest => 200, json OpenStepsInfo;
+        /// Commit the result of a step of a leased event, and extend the lease.
+        RecordStep(lease) = POST "/v1/leases/{lease}/steps" for LeaseHolder,
+            body RecordStepRequest => 200, json RecordedStepInfo;
         /// Read a page of the answers for which an event of the type `tidings.answers.TYPE` stands. 404 if the ask has not
         /// ended, or is gone.
         ReadAnswers(group, ask) = GET "/v1/groups/{group}/asks/{ask}/answers" for KeyReader,

@@ -61,6 +61,8 @@ data_kinds! {
     Timers = "timers",
     /// The last errors of services, instances, bridges and webhooks. They are only in memory.
     ErrorTexts = "error_texts",
+    /// The results that handlers have recorded for unsettled events. A dead letter takes the steps of its event along.
+    Steps = "steps",
 }
 
 impl DataKind {

@@ -16,6 +16,7 @@ use crate::event::{ID_BYTES, id_time_ms};
 use crate::layout::headers::{CAUSE, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
+use crate::step::EventIdentity;
 use crate::timer::TIMER_TYPE;
 
 /// The ids of the events that one handler call emits.
@@ -59,6 +60,12 @@ impl DerivedIds {
         *count += 1;
         write(hash(of_type, &[&count.to_le_bytes()]), self.time_ms, buffer)
     }
+}
+
+/// What the idempotency keys of an event's steps take from the event. Like a derived id, it differs between two events
+/// for which a publisher has used the same id.
+pub fn event_identity(event: &Event) -> EventIdentity {
+    EventIdentity(DerivedIds::new("", "", event).seed.to_le_bytes())
 }
 
 /// The [`RowTimer::token`] of the timers that `group` sets while it handles the event `cause` of `topic`.

@@ -22,6 +22,7 @@ use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::share::ShareExceeded;
+use crate::step::{OpenSteps, Step};
 use crate::store::StoreWrite;
 
 pub use crate::effect::refused::{OutcomeRefused, Refused};
@@ -47,6 +48,12 @@ impl FailureRecord {
         self.attempts = self.attempts.saturating_add(1);
         self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
         self.next = next;
+    }
+
+    /// Notes that the event has made progress at the cluster time `now_ms`, so that no failure so far counts.
+    pub const fn renew(&mut self, now_ms: u64) {
+        self.n_uncounted = self.attempts;
+        self.since_ms = now_ms;
     }
 }
 
@@ -139,6 +146,11 @@ pub enum Effect {
     TicketMissed { group: GroupId, why: MissedTicket },
     /// A transaction of the key with this hash was refused only because its group has no room for a further ask.
     AskDeferred { group: GroupId, key_hash: u64 },
+    /// A new step has renewed the attempts of an event that had failed or crashed before. No crash counts any more.
+    AttemptsRenewed { group: GroupId, event: TopicOffset, failures: FailureRecord },
+    /// An event with these steps is settled, also as a dead letter. It follows [`Effect::Settled`]. An erasure ends
+    /// steps without this effect.
+    StepsEnded { group: GroupId, event: TopicOffset, steps: Arc<[Step]> },
 }
 
 /// Why the answer to a ticket has done nothing.
@@ -317,4 +329,11 @@ pub enum CommandReply {
     Appended { n_duplicates: u64 },
     /// This entry has recorded the erasure.
     Erased(LogIndex),
+    /// The steps of an attempt are open.
+    StepsOpened(Box<OpenSteps>),
+    /// The event has a step with this name.
+    StepRecorded {
+        /// The step that counts, if it is not the requested one.
+        earlier: Option<Box<Step>>,
+    },
 }

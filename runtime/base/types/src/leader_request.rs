@@ -7,6 +7,7 @@ use crate::id::TopicId;
 use crate::layout::command::Command;
 use crate::layout::scheduled::ScheduleKey;
 use crate::name::CredentialName;
+use crate::step::StepRequest;
 use crate::version::ClusterVersion;
 
 /// What a caller asks of the leader.
@@ -31,6 +32,9 @@ pub enum LeaderRequest {
     Cron(Box<ScheduleRequest>),
     /// Counts the events of an HTTP request towards the publish rate of a credential. The leader replies at once.
     CountPublished { credential: CredentialName, n_events: u32 },
+    /// Opens the steps of a running attempt, or records one. The leader checks the attempt, and proposes a
+    /// [`Command::RecordStep`] for a new step.
+    Steps(Box<StepRequest>),
 }
 
 impl LeaderRequest {
@@ -38,9 +42,10 @@ impl LeaderRequest {
     pub const fn since(&self) -> ClusterVersion {
         match self {
             Self::Propose(command) => command.since(),
-            Self::CancelScheduled { .. } | Self::Cron(_) | Self::CountPublished { .. } => {
-                ClusterVersion::FIRST
-            }
+            Self::CancelScheduled { .. }
+            | Self::Cron(_)
+            | Self::CountPublished { .. }
+            | Self::Steps(_) => ClusterVersion::FIRST,
         }
     }
 }
@@ -54,5 +59,11 @@ impl From<Command> for LeaderRequest {
 impl From<ScheduleRequest> for LeaderRequest {
     fn from(request: ScheduleRequest) -> Self {
         Self::Cron(Box::new(request))
+    }
+}
+
+impl From<StepRequest> for LeaderRequest {
+    fn from(request: StepRequest) -> Self {
+        Self::Steps(Box::new(request))
     }
 }

@@ -167,7 +167,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 668 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 796 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -420,6 +420,41 @@ const _: () = assert!(
     SECTION_BYTES_MAX + DEAD_LETTER_OVERHEAD_BYTES <= DEAD_LETTER_BYTES_MAX
         && DEAD_LETTER_BYTES_MAX <= GROUP_REDRIVEN_BYTES_MAX,
     "it must be possible to redrive the largest event"
+);
+
+// Steps: the results that handlers record while their events are not settled.
+
+/// Longest name of a step.
+pub const STEP_NAME_BYTES_MAX: usize = 128;
+/// Largest result of a step as JSON, and longest text of a failed step.
+pub const STEP_RESULT_BYTES_MAX: usize = 256 * KIB;
+/// Steps of one event.
+pub const EVENT_STEPS_MAX: usize = 1_000;
+/// The names and results of the steps of one event.
+pub const EVENT_STEPS_BYTES_MAX: usize = MIB;
+/// The memory that a step takes besides its name and its result.
+pub const STEP_OVERHEAD_BYTES: usize = 128;
+/// An event together with the memory of its steps. It limits only the steps of events above 300 KiB.
+pub const EVENT_WITH_STEPS_BYTES_MAX: usize = DEAD_LETTER_BYTES_MAX - 32 * KIB;
+/// The memory of the steps of all groups. They are part of the checkpoint.
+pub const ALL_STEPS_BYTES_MAX: usize = 128 * MIB;
+/// Bytes of steps that are on their way between one process and the leader. Further handlers wait.
+pub const PROCESS_STEP_BYTES_MAX: usize = 8 * MIB;
+/// Bytes of steps that a leader has proposed and not applied. Each group has a share of them.
+pub const PROPOSED_STEP_BYTES_MAX: usize = 4 * MIB;
+
+const _: () = assert!(
+    EVENT_STEPS_BYTES_MAX + EVENT_STEPS_MAX * STEP_OVERHEAD_BYTES <= ENTRY_BYTES_MAX,
+    "the steps of an event must fit into one reply"
+);
+const _: () = assert!(
+    SECTION_BYTES_MAX + STEP_RESULT_BYTES_MAX + 2 * KIB <= EVENT_WITH_STEPS_BYTES_MAX,
+    "the largest event must have room for the largest step"
+);
+const _: () = assert!(
+    EVENT_STEPS_BYTES_MAX <= PROCESS_STEP_BYTES_MAX
+        && 2 * PROCESS_STEP_BYTES_MAX as u64 <= LINK_UNCONFIRMED_BYTES_MAX,
+    "the steps of many handlers must not end a link"
 );
 
 // Group members on several nodes: a removed member must have stopped starting events before.

@@ -19,6 +19,7 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, GroupOwner};
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
 use crate::cluster::Cluster;
@@ -88,11 +89,17 @@ pub(crate) struct ProcessParts {
     pub(crate) running: Arc<RunningFile>,
     pub(crate) metrics: Metrics,
     pub(crate) incidents: Arc<dyn IncidentSink>,
+    /// Has a permit for each byte of steps that may be on its way to or from the leader.
+    pub(crate) step_bytes: Semaphore,
 }
 
 impl ProcessHandle {
     pub(crate) fn new(parts: ProcessParts) -> Self {
         Self(Arc::new(parts))
+    }
+
+    pub(crate) fn step_bytes(&self) -> &Semaphore {
+        &self.0.step_bytes
     }
 
     /// The id of this node or instance in its cluster.

@@ -6,6 +6,7 @@ pub mod headers;
 pub(crate) mod policy;
 pub mod row_edits;
 pub(crate) mod spec;
+pub mod steps;
 pub(crate) mod worker_events;
 
 pub use event_source::EventSource;

@@ -215,6 +215,8 @@ pub enum BadMessage {
     NotForInstances,
     #[error("the instance is closed, or its credential is revoked")]
     NotOpen,
+    #[error("the result of a step must be JSON")]
+    InvalidStep,
 }
 
 /// Limit of batch ids. No dispatcher comes near it.

@@ -29,6 +29,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entries::EntryWrites;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
+use tidings_types::offset::TopicOffset;
 
 pub use crate::worker_batches::delivery::{
     Delivery, DeliveryResult, FinalError, Outcome, StateChange,
@@ -192,6 +193,21 @@ impl WorkerBatches {
     /// Sets the row that the running event of a stateful group leaves if it succeeds, and its writes to entries.
     pub fn change_row(&mut self, row: Bytes, entries: EntryWrites) {
         self.run.change_row(row, entries);
+    }
+
+    /// Calls [`Delivery::renew_attempts`] for an event that has no outcome yet.
+    pub fn renew_attempts(&mut self, event: TopicOffset) {
+        let running = self.running.iter_mut().map(|running| &mut running.delivery);
+        if let Some(delivery) = running.chain(&mut self.rest).find(|it| it.address() == event) {
+            delivery.renew_attempts();
+        }
+    }
+
+    /// Reports the finished events and returns the unstarted events, so that the running events are alone in the batch.
+    /// `None` if they are alone already.
+    pub fn report_others(&mut self, now: Duration) -> Option<BatchReport> {
+        let has_others = !self.outcomes.is_empty() || !self.rest.is_empty();
+        has_others.then(|| self.report(now)).flatten()
     }
 
     /// Takes the result of the event that has run longest.

@@ -186,6 +186,8 @@ impl<'a> Principal<'a> {
                 _ => Err(Forbidden::Command.into()),
             },
             LeaderRequest::CountPublished { .. } => Err(Forbidden::Command.into()),
+            // The leader then checks that the instance holds the attempt.
+            LeaderRequest::Steps(request) => self.check_membership(request.group),
         }
     }
 

@@ -31,6 +31,7 @@
 //!   or ignores it on purpose.
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
 
+mod attempts;
 #[cfg(test)]
 mod bounds_test;
 mod breaker;
@@ -106,6 +107,7 @@ use crate::held_keys::HeldKeys;
 use crate::input::StateEdit;
 use crate::task::{EventRead, ReadResult, StoreResult};
 
+pub(crate) use attempts::{AttemptState, EarlierEvents};
 pub(crate) use pending_proposals::is_proposal;
 pub use step::{Clocks, Outbox};
 
@@ -570,6 +572,7 @@ impl Dispatcher {
             | Effect::Failed { group, .. }
             | Effect::CrashCounted { group, .. }
             | Effect::AskDeferred { group, .. }
+            | Effect::AttemptsRenewed { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }
@@ -593,6 +596,7 @@ impl Dispatcher {
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
             | Effect::TicketClosed { .. }
+            | Effect::StepsEnded { .. }
             | Effect::TicketMissed { .. }
             | Effect::Purge { .. } => {}
         }

@@ -49,6 +49,8 @@ mod scheduled;
 
 mod screened_batches;
 
+mod steps;
+
 mod releaser;
 
 mod ticker;
@@ -98,6 +100,7 @@ use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
 use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
+use crate::process::steps::{StepCall, StepCalls};
 use crate::process::sweeper::Sweeper;
 use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};
@@ -137,6 +140,7 @@ pub struct NodeProcess<R> {
     schedules: Schedules,
     delivery: Delivery,
     rest: Rest,
+    steps: StepCalls,
 }
 
 /// The state with which the leader adds nodes and raises the cluster version.
@@ -207,6 +211,7 @@ enum Work {
     /// The next piece of work of this node's member. The process keeps the piece itself.
     MemberTurn,
     Wake,
+    StepCall(StepCall),
 }
 
 /// Maximum delivery work in one piece, as events × groups: about 150 µs. One entry can bring a
@@ -246,6 +251,7 @@ impl<R> NodeProcess<R> {
             schedules: Schedules::default(),
             delivery,
             rest: Rest::Busy,
+            steps: StepCalls::default(),
         };
         node.execute_replica_outputs(now, replica_outputs, out);
         node.exchange_messages(now, out);

@@ -20,6 +20,7 @@ use tidings_types::layout::row::{Row, row_bytes};
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
+use tidings_types::step::StepAction;
 
 /// The highest ratio of compression at which decompressed events are kept. A waiting message counts with its compressed
 /// size, so events that are larger than this multiple are not kept.
@@ -78,6 +79,12 @@ pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
             let events = resume.batches.iter().flat_map(|batch| &batch.events);
             screen_outcomes(events.map(|it| (it.result.as_ref(), it.change.as_deref())))
         }
+        Message::Request { request: LeaderRequest::Steps(request), .. } => match &request.action {
+            StepAction::Record { step, .. } if !step.result.is_well_formed() => {
+                Err(BadMessage::InvalidStep)
+            }
+            _ => Ok(Findings::new()),
+        },
         _ => Ok(Findings::new()),
     }
 }

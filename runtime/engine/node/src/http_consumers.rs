@@ -20,6 +20,7 @@ mod request;
 mod rules;
 mod run;
 mod service_task;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
     LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
 };
+pub use crate::http_consumers::steps::LeasedEventRef;
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;

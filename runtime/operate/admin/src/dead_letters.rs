@@ -11,7 +11,7 @@ pub(crate) mod bulk;
 use std::collections::BTreeSet;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{DeadLetterInfo, EventInfo, time_text};
+use tidings_api::{DeadLetterInfo, EventInfo, StepInfo, StepsChoice, time_text};
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
@@ -70,7 +70,7 @@ impl Admin {
     }
 
     /// Replaces the payload for the next redrive. The original is kept; id, type, key, time and
-    /// headers do not change.
+    /// headers do not change. A dead letter with steps needs a choice about them.
     ///
     /// # Errors
     /// If the dead letter does not exist, its group's quota is used up, both payloads together exceed
@@ -81,6 +81,7 @@ impl Admin {
         topic: &TopicName,
         position: EventPosition,
         payload: &[u8],
+        steps: Option<StepsChoice>,
     ) -> Result<DeadLetterInfo, EditError> {
         let missing = || no_dead_letter(group, topic, position);
         for _ in 0..CONFLICTS_MAX {
@@ -91,7 +92,12 @@ impl Admin {
             event.check()?;
             let n_bytes_before = row.n_bytes();
             let records = single_event(row.topic, &event);
-            let row = row.edited(records);
+            let mut row = row.edited(records);
+            match steps {
+                Some(StepsChoice::Discard) => row.discard_steps(self.node.wall_ms()),
+                None if !row.steps.is_empty() => return Err(EditError::HasSteps),
+                Some(StepsChoice::Keep) | None => {}
+            }
             // The leader would refuse such a command without saying why.
             if row.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 {
                 let refused = Refused::DeadLetterTooLarge { n_bytes: row.n_bytes() };
@@ -210,6 +216,7 @@ impl Admin {
             event: EventInfo::new(position, &event),
             original: original.map(|event| EventInfo::new(position, &event)),
             attempt_history: Vec::new(),
+            steps: dead_letter.steps.iter().map(StepInfo::new).collect(),
         })
     }
 }

@@ -94,13 +94,20 @@ pub enum EditError {
     /// The dead letter does not exist, or the command failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// The operator has not said what happens to the steps.
+    #[error(
+        "the dead letter has recorded steps, whose results belong to its present payload; choose `steps`: `keep` \
+         gives these results to the redrive, and `discard` repeats their calls with new idempotency keys \
+         (--steps in the command)"
+    )]
+    HasSteps,
 }
 
 impl EditError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Bad(_) => RetryClass::Never,
+            Self::Bad(_) | Self::HasSteps => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }

@@ -38,6 +38,7 @@ pub(crate) mod schedule;
 mod schemas;
 mod service;
 mod shares;
+pub(crate) mod steps;
 pub(crate) mod text;
 
 mod upgrade;

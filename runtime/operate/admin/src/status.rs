@@ -31,6 +31,7 @@ use crate::problems::failed_events::with_own_errors;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
+use crate::problems::steps::steps_full;
 use crate::problems::{
     disk, drop_explained, duplicates, problems, retention, sort, unread_sources,
 };
@@ -168,6 +169,8 @@ impl Admin {
         problems.extend(self.duplicate_window_problems().await?);
         let loads = self.node.read_state(StateMachine::caller_loads).await?;
         problems.extend(loads.iter().filter_map(requests_full));
+        let loads = self.node.read_state(StateMachine::step_loads).await?;
+        problems.extend(loads.iter().filter_map(steps_full));
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         let cell = self.node.read_state(|state| state.cell_settings()).await?;
         if let Some(settings) = &cell

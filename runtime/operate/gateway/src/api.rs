@@ -52,6 +52,7 @@ pub(crate) mod schedules;
 pub(crate) mod schemas;
 pub(crate) mod services;
 pub(crate) mod state;
+pub(crate) mod steps;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
 

@@ -87,9 +87,13 @@ pub(crate) fn needs_record(
             let caller = Identity::of(request.extensions()).name;
             backups.admit(route, caller, node.now())
         }
-        Route::Publish | Route::Lease | Route::Report | Route::StopClient | Route::AdvanceTime => {
-            false
-        }
+        Route::Publish
+        | Route::Lease
+        | Route::Report
+        | Route::OpenSteps
+        | Route::RecordStep
+        | Route::StopClient
+        | Route::AdvanceTime => false,
         Route::CreateTopic | Route::RegisterSchema | Route::CancelScheduled => {
             matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
         }

@@ -10,7 +10,7 @@ use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,
-    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo, StepInfo,
 };
 
 use crate::identity::Identity;
@@ -211,6 +211,7 @@ impl Conceal for DeadLetterInfo {
         }
         self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);
         hide([&mut self.message]);
+        hide_steps(&mut self.steps);
         hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
     }
 }
@@ -248,6 +249,15 @@ fn hide_event(event: &mut EventInfo) {
     event.data = hidden_data();
     event.data_base64 = None;
     event.headers = Vec::new();
+}
+
+/// Leaves the names and the times. The hash of an input would confirm a guess of that input.
+fn hide_steps(steps: &mut [StepInfo]) {
+    for step in steps {
+        step.input_hash = None;
+        step.result = step.result.as_ref().and_then(|_| hidden_data());
+        hide(&mut step.error);
+    }
 }
 
 fn hidden_data() -> Option<Box<RawValue>> {

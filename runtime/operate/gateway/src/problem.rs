@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use tidings_actors::cluster::ReadStateError;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::service::asks::BadAsk;
+use tidings_actors::service::steps::StepLogError;
 use tidings_admin::error::{
     EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
     StateError,
@@ -282,6 +283,7 @@ impl From<&EditError> for Problem {
         match error {
             EditError::Bad(bad) => bad.into(),
             EditError::Find(find) => find.into(),
+            EditError::HasSteps => Self::new(error_codes::COMMAND_REFUSED, error.to_string()),
         }
     }
 }
@@ -330,6 +332,11 @@ impl From<&LeaseError> for Problem {
             LeaseError::Ended => error_codes::LEASE_ENDED,
             LeaseError::HostedBy(_) => error_codes::NOT_PROPOSED,
             LeaseError::Command(command) => return command.into(),
+            LeaseError::Step(StepLogError::Fenced) => error_codes::STEP_FENCED,
+            LeaseError::Step(StepLogError::NoRoom(_)) => error_codes::NO_ROOM_FOR_STEPS,
+            LeaseError::Step(StepLogError::TooLarge(_)) => error_codes::STEPS_TOO_LARGE,
+            // The step may be recorded, but a repeat is harmless.
+            LeaseError::Step(StepLogError::Unavailable(_)) => error_codes::NOT_PROPOSED,
         };
         Self::new(code, error.to_string())
     }

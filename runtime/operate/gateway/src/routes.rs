@@ -18,7 +18,7 @@ use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
     erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
-    schedules, schemas, services, state, test_mode, topics,
+    schedules, schemas, services, state, steps, test_mode, topics,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -62,6 +62,8 @@ handlers! {
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;
     Report: NodeOfLease, reports::report;
+    OpenSteps: NodeOfLease, steps::open;
+    RecordStep: NodeOfLease, steps::record;
     // The two reads of handlers catch up by themselves, and only if they must.
     ReadAnswers: AnyNode, answers::read;
     ReadEntries: AnyNode, entries::read;
@@ -159,13 +161,13 @@ pub(crate) struct DirectCall {
 }
 
 impl DirectCall {
-    /// The call for a publish, a lease or a report that this node answers itself. Other requests need the router.
+    /// The call for a publish, a lease, a report or a step that this node answers itself. Other requests need the router.
     pub(crate) fn of(matched: Matched, path: &str, node: NodeId) -> Option<Self> {
         let route = matched.route?;
         let param = match route {
             Route::Publish => "{topic}",
             Route::Lease => "{group}",
-            Route::Report => "{lease}",
+            Route::Report | Route::OpenSteps | Route::RecordStep => "{lease}",
             _ => return None,
         };
         let value = matched.param(path, param);

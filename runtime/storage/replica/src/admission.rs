@@ -83,6 +83,7 @@ fn need_of(command: &Command) -> Need {
         | Command::Redrive { .. } => Need::Growth,
         Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
         Command::FireTimers { .. }
+        | Command::RecordStep(_)
         | Command::ChangeCron(ScheduleChange::Tick { .. })
         | Command::ExpireTickets { .. }
         | Command::DeliverAnswers { .. }

@@ -216,6 +216,11 @@ impl ProposalQueue {
         self.queue.push_back(Queued { proposal, reply_to, since });
     }
 
+    /// Lets the queued sections wait for no further sections. Returns whether that may make an entry ready earlier.
+    pub(crate) fn hurry(&mut self) -> bool {
+        self.queue.front_mut().is_some_and(|it| std::mem::take(&mut it.proposal.may_wait))
+    }
+
     /// When the next entry is ready. `None` if nothing is waiting, or too many entries are
     /// in flight.
     pub(crate) fn ready_at(&self) -> Option<Duration> {
@@ -464,6 +469,8 @@ mod tests {
         proposals.admit(acks(2), NOW).unwrap();
         proposals.admit(proposal(3, SectionKind::Transaction, 9, false), NOW).unwrap();
         assert_eq!(proposals.seal(NOW).unwrap().recipients.len(), 2);
+        proposals.admit(acks(4), NOW).unwrap();
+        assert!(proposals.hurry() && proposals.seal(NOW).is_some());
     }
 
     /// When the queue is full for events, outcomes must still be accepted.

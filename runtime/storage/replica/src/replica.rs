@@ -246,6 +246,11 @@ impl Replica {
         !self.is_leader || self.wipes.is_running() || self.members().len() > 1
     }
 
+    /// Lets the acks that wait for other sections go without them. Returns whether [`Input::Wake`] is needed now.
+    pub fn hurry_acks(&mut self) -> bool {
+        self.proposals.hurry()
+    }
+
     /// Whether an entry waits for [`Input::Gathered`], which the driver must queue behind its waiting inputs.
     pub const fn is_gathering(&self) -> bool {
         self.proposals.is_gathering()

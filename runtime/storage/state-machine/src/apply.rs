@@ -471,6 +471,8 @@ fn apply_dead_letter(
         added_at: state.applied,
         records,
         original: None,
+        steps: Vec::new(),
+        steps_discarded_ms: 0,
     };
     let StateMachine { groups, topics, quota, disk_shares, .. } = state;
     let found = group_mut(groups, group)?;

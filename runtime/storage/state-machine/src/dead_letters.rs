@@ -10,7 +10,8 @@
 //! names the entry after which its proposer has read them. It is refused if any row of the group was
 //! removed or replaced since. Thus each row leaves once, and new dead letters cause no conflict.
 //!
-//! Invariant: a redriven event keeps its quota, so that it can always be dead-lettered again.
+//! Invariant: a redriven event keeps its quota, so that it can always be dead-lettered again. Its steps are
+//! in the step table meanwhile, and return to the row even if that exceeds the quota.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -63,6 +64,8 @@ struct Redriving {
     failures: FailureRecord,
     records: Bytes,
     original: Option<Bytes>,
+    /// See [`DeadLetterRow::steps_discarded_ms`].
+    steps_discarded_ms: u64,
 }
 
 impl Redriving {
@@ -123,9 +126,11 @@ impl DeadLetters {
         if let Some(redriving) = self.end_redrive(TopicOffset::new(row.topic, row.offset), quota) {
             row.records = redriving.records;
             row.original = redriving.original;
+            row.steps_discarded_ms = redriving.steps_discarded_ms;
         } else if !self.has_room(row.n_bytes()) {
             return None;
         }
+        row.cut_steps();
         let rows = self.stored.entry(row.topic).or_default();
         rows.totals = rows.totals.plus(DeadLetterTotals::one(row.n_bytes()));
         rows.end = rows.end.max(row.offset.next());
@@ -182,10 +187,10 @@ impl DeadLetters {
     /// Starts delivering the event of a removed row again, with a new attempt count. It must fit into
     /// [`Self::redrive_room`].
     pub(crate) fn redrive(&mut self, row: DeadLetterRow, quota: &mut Quota) -> RedrivenEvent {
-        let DeadLetterRow { topic, offset, records, original, .. } = row;
+        let DeadLetterRow { topic, offset, records, original, steps_discarded_ms, .. } = row;
         let order = self.n_ever_redriven;
         let failures = FailureRecord::default();
-        let redriving = Redriving { order, failures, records, original };
+        let redriving = Redriving { order, failures, records, original, steps_discarded_ms };
         assert!(quota.reserve_redriven(redriving.n_bytes()), "checked by the caller");
         self.redriven_bytes += redriving.n_bytes();
         self.n_ever_redriven += 1;
@@ -213,6 +218,28 @@ impl DeadLetters {
     /// The payload of a redriven event that is not settled yet.
     pub(crate) fn redriven_records(&self, topic: TopicId, offset: Offset) -> Option<&Bytes> {
         self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| &redriving.records)
+    }
+
+    /// The section of a redriven event as it was published, if an operator has edited it.
+    pub(crate) fn redriven_original(&self, event: TopicOffset) -> Option<&Bytes> {
+        self.redriven.get(&event)?.original.as_ref()
+    }
+
+    /// The quota that a redriven event holds; 0 for any other event.
+    pub(crate) fn redriven_bytes_of(&self, event: TopicOffset) -> usize {
+        self.redriven.get(&event).map_or(0, |redriving| redriving.n_bytes() as usize)
+    }
+
+    /// When an operator has last discarded the steps of a redriven event; otherwise 0.
+    pub(crate) fn steps_discarded_ms(&self, event: TopicOffset) -> u64 {
+        self.redriven.get(&event).map_or(0, |redriving| redriving.steps_discarded_ms)
+    }
+
+    /// See [`FailureRecord::renew`].
+    pub(crate) fn renew_attempts(&mut self, event: TopicOffset, now_ms: u64) {
+        if let Some(redriving) = self.redriven.get_mut(&event) {
+            redriving.failures.renew(now_ms);
+        }
     }
 
     /// The redriven events of these keys and topics.

@@ -19,12 +19,14 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::step::Step;
 
 use crate::balances::Balances;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
 use crate::large_states::LargeStates;
 use crate::quota::Quota;
+use crate::step_table::StepTable;
 use crate::subscription::{MissingEvents, Subscription};
 use crate::topics::Topics;
 use crate::totals::StateTotals;
@@ -80,6 +82,8 @@ pub(crate) struct Group {
     /// Whether a stateful group has emitted an event that it handles itself. A reset would apply that event twice: as
     /// it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
+    /// The steps of its unsettled and redriven events.
+    pub(crate) steps: StepTable,
 }
 
 impl Group {
@@ -105,6 +109,7 @@ impl Group {
             balances: Balances::default(),
             left_topics: BTreeMap::new(),
             handles_own_events: false,
+            steps: StepTable::default(),
         }
     }
 
@@ -151,6 +156,7 @@ impl Group {
         self.left_topics.insert(topic, subscription.cursor().clone());
         // The seek releases the quota of the subscription's failures.
         subscription.seek(Offset::ZERO, quota);
+        self.drop_steps(topic, quota, |_, is_redriven| !is_redriven);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
     }
 
@@ -277,6 +283,46 @@ impl Group {
         self.clear_poison_events(topic, offset..offset.next(), quota);
     }
 
+    /// Removes the steps of an event that is being settled, and returns them. Steps that nobody takes end with
+    /// [`Effect::Settled`].
+    pub(crate) fn take_steps(&mut self, event: TopicOffset, quota: &mut Quota) -> Vec<Step> {
+        self.steps.take(event, quota)
+    }
+
+    /// Drops the steps of some events of a topic. `is_dropped` gets the offset of each, and whether it is redriven.
+    pub(crate) fn drop_steps(
+        &mut self,
+        topic: TopicId,
+        quota: &mut Quota,
+        is_dropped: impl Fn(Offset, bool) -> bool,
+    ) {
+        let all = TopicOffset::range(topic, Offset::ZERO..Offset::new(u64::MAX));
+        for event in self.steps.events_in(all) {
+            if is_dropped(event.offset, self.dead_letters.is_redriven(topic, event.offset)) {
+                self.steps.take(event, quota);
+            }
+        }
+    }
+
+    /// Lets no failure or crash of an event count any more, because it has made progress at the cluster time `now_ms`.
+    /// Returns its failures; `None` if it has neither failed nor crashed.
+    pub(crate) fn renew_attempts(
+        &mut self,
+        event: TopicOffset,
+        now_ms: u64,
+        quota: &mut Quota,
+    ) -> Option<FailureRecord> {
+        let TopicOffset { topic, offset } = event;
+        let has_failed = self.failures_of(topic, offset).attempts > 0;
+        if !has_failed && !self.poison_events.contains_key(&event) {
+            return None;
+        }
+        self.clear_poison_events(topic, offset..offset.next(), quota);
+        self.dead_letters.renew_attempts(event, now_ms);
+        self.subscriptions.get_mut(&topic)?.renew_attempts(offset, now_ms);
+        Some(self.failures_of(topic, offset))
+    }
+
     /// Records an attempt that failed at the cluster time `now_ms`. Returns all failures of the event.
     pub(crate) fn fail(
         &mut self,
@@ -391,7 +437,7 @@ impl Group {
     /// If the outcome does not count or the quota for dead letters is used up.
     pub(crate) fn add_dead_letter(
         &mut self,
-        dead_letter: DeadLetterRow,
+        mut dead_letter: DeadLetterRow,
         epoch: Option<GroupEpoch>,
         topics: &Topics,
         quota: &mut Quota,
@@ -402,6 +448,8 @@ impl Group {
             Some(epoch) => self.check(topic, offset, epoch, topics)?,
             None => self.check_open(topic, offset, topics)?,
         }
+        // A copy, because the event keeps its steps if its dead letter is refused.
+        dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
         self.settle(topic, offset..offset.next(), quota);
@@ -432,6 +480,8 @@ impl Group {
             // The group reaches each gap again.
             subscription.missing.n_gaps = 0;
         }
+        // An event that stays unsettled keeps its steps. Those of a redriven event may belong to an edited payload.
+        self.drop_steps(topic, quota, |offset, is_redriven| (offset >= to) == is_redriven);
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
@@ -508,6 +558,11 @@ impl Group {
             let is_open = self.check_open(topic, offset, topics).is_ok();
             n_crashes > 0 && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)
+            && self.steps.is_sound(quota)
+            && self.steps.events().all(|(TopicOffset { topic, offset }, _)| {
+                self.dead_letters.is_redriven(topic, offset)
+                    || self.check_open(topic, offset, topics).is_ok()
+            })
             && self.left_topics.iter().all(|(&topic, cursor)| cursor.is_sound(topics.end(topic)))
             && self.matched_topics.iter().all(|topic| self.subscriptions.contains_key(topic))
     }

@@ -18,7 +18,7 @@
 //! A panic in [`StateMachine::apply`] would stop every replica, and again after each restart. So bad content of an
 //! entry is refused with an error, and assertions state only what this crate itself guarantees.
 //!
-//! The `README.md` of this crate explains duplicates, replies, asks, dead letters, schemas and retention.
+//! The `README.md` of this crate explains duplicates, replies, asks, dead letters, steps, schemas and retention.
 
 // In reading order; each module uses only the modules above it.
 mod chunked_map;
@@ -32,6 +32,8 @@ mod cursor;
 mod quota;
 
 mod subscription;
+
+mod step_table;
 
 mod dead_letters;
 
@@ -105,6 +107,8 @@ mod disk_usage;
 
 mod overdraft;
 
+mod steps;
+
 mod asks;
 
 mod requests;
@@ -155,6 +159,9 @@ mod requests_test;
 mod asks_test;
 
 #[cfg(test)]
+mod steps_test;
+
+#[cfg(test)]
 mod retention_test;
 
 #[cfg(test)]
@@ -201,5 +208,6 @@ pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;
 pub use sources::Source;
 pub use state::StateMachine;
+pub use steps::StepLoad;
 pub use totals::StateTotals;
 pub use view::{EventState, GroupView, RetryingEventView, SubscriptionView, TopicView};

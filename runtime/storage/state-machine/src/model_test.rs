@@ -705,6 +705,8 @@ fn made_up(topic: u32) -> DeadLetterRow {
         added_at: LogIndex::ZERO,
         records: plain_records(1_000 + topic, 1),
         original: None,
+        steps: Vec::new(),
+        steps_discarded_ms: 0,
     }
 }
 

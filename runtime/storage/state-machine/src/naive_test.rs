@@ -531,6 +531,9 @@ impl Model {
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")
             }
+            Command::RecordStep(_) => {
+                unreachable!("the model has no steps; `steps_test.rs` covers them")
+            }
             Command::ChangeCron(_) => {
                 unreachable!("the model has no cron schedules; `cron_test.rs` covers them")
             }
@@ -1203,6 +1206,8 @@ impl Model {
             added_at,
             records,
             original,
+            steps: Vec::new(),
+            steps_discarded_ms: 0,
         };
         assert_eq!(found.dead.insert(event_ref, row), None, "a dead letter was overwritten");
         found.dead_added.entry(topic).or_default().push((offset.get(), added_at));

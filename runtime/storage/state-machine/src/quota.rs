@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidings_types::limits::{POISON_EVENTS_MAX, REDRIVEN_BYTES_MAX};
+use tidings_types::limits::{ALL_STEPS_BYTES_MAX, POISON_EVENTS_MAX, REDRIVEN_BYTES_MAX};
 
 /// Bytes of error texts of failed attempts over all groups. Beyond it, attempts are stored without
 /// a text.
@@ -14,6 +14,7 @@ pub(crate) struct Quota {
     redriven_bytes: u64,
     message_bytes: usize,
     n_poison_events: usize,
+    step_bytes: usize,
 }
 
 impl Quota {
@@ -48,6 +49,26 @@ impl Quota {
     pub(crate) fn release_poison_events(&mut self, n_poison_events: usize) {
         assert!(n_poison_events <= self.n_poison_events, "more released than reserved");
         self.n_poison_events -= n_poison_events;
+    }
+
+    /// The memory of the steps of all groups.
+    pub(crate) const fn step_bytes(&self) -> usize {
+        self.step_bytes
+    }
+
+    /// Reserves memory for steps. `false`: not enough is left.
+    pub(crate) const fn reserve_steps(&mut self, n_bytes: usize) -> bool {
+        let has_room = self.step_bytes + n_bytes <= ALL_STEPS_BYTES_MAX;
+        if has_room {
+            self.step_bytes += n_bytes;
+        }
+        has_room
+    }
+
+    /// Releases the memory that [`Quota::reserve_steps`] reserved.
+    pub(crate) fn release_steps(&mut self, n_bytes: usize) {
+        assert!(n_bytes <= self.step_bytes, "more released than reserved");
+        self.step_bytes -= n_bytes;
     }
 
     /// Reserves quota for an error text, or returns an empty text if not enough is left.

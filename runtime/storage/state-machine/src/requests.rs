@@ -257,14 +257,17 @@ impl StateMachine {
         }
     }
 
-    /// Draws the consequences for requests and asks from the effects of a section, which begin at the index `first`.
+    /// Draws the consequences for steps, requests and asks from the effects of a section, which begin at the index `first`.
     /// There are many ways to settle an event or to move a group, and each of them has such an effect.
     pub(crate) fn follow_effects(&mut self, first: usize, effects: &mut Vec<Effect>) {
         for idx in first..effects.len() {
             match effects.get(idx) {
-                Some(&Effect::Settled { group, topic, range, dead: false }) => {
+                Some(&Effect::Settled { group, topic, range, dead }) => {
                     let offsets = range.start..range.start.plus(range.len.into());
-                    self.answer_settled(group, topic, offsets, &Answer::NoReply, effects);
+                    self.end_steps(group, TopicOffset::range(topic, offsets.clone()), effects);
+                    if !dead {
+                        self.answer_settled(group, topic, offsets, &Answer::NoReply, effects);
+                    }
                 }
                 Some(Effect::GroupChanged(snapshot) | Effect::SeekApplied(snapshot)) => {
                     let group = snapshot.group;

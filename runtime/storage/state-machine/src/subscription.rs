@@ -123,6 +123,13 @@ impl Subscription {
         true
     }
 
+    /// See [`FailureRecord::renew`].
+    pub(crate) fn renew_attempts(&mut self, offset: Offset, now_ms: u64) {
+        if let Some(failed) = self.failed.get_mut(offset) {
+            failed.failures.renew(now_ms);
+        }
+    }
+
     /// Number of events that wait for an operator.
     pub(crate) const fn n_paused(&self) -> usize {
         self.n_paused

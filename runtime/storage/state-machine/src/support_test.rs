@@ -102,7 +102,7 @@ pub(super) fn add_dead_letter_of(
     let add =
         Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted: Vec::new() };
     match &apply(state, SectionKind::Command, &add.encode())[..] {
-        [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), _] => {
+        [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), ..] => {
             Ok(DeadLetterRow::parse(value).unwrap())
         }
         [Effect::OutcomeRefused { why, .. }, _] => Err(*why),

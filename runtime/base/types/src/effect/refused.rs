@@ -20,6 +20,7 @@ use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
 use crate::retry::RetryClass;
 use crate::share::ShareExceeded;
+use crate::step::StepRefused;
 use crate::version::ClusterVersion;
 
 /// Why the outcome of an event was refused.
@@ -173,7 +174,7 @@ pub enum Refused {
     #[error("the dead letters of the service keep changing; try again")]
     DeadLettersChanged,
     #[error(
-        "the edited event and its original would take {n_bytes} bytes together, which exceeds \
+        "the edited event, its original and its steps would take {n_bytes} bytes together, which exceeds \
          {DEAD_LETTER_BYTES_MAX}; publish the corrected event and discard the dead letter"
     )]
     DeadLetterTooLarge { n_bytes: u64 },
@@ -243,6 +244,8 @@ pub enum Refused {
     /// The leader has to look at the asks again.
     #[error("an ask has changed after the leader has read it")]
     AskChanged,
+    #[error(transparent)]
+    Step(#[from] StepRefused),
 }
 
 impl DiskShares {
@@ -291,6 +294,7 @@ impl Refused {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::ShareExceeded(exceeded) => exceeded.share.retry(),
+            Self::Step(refused) => refused.retry(),
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
             | Self::ScheduleFull

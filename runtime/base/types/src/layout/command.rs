@@ -33,6 +33,7 @@ use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
+use crate::step::StepRecord;
 use crate::version::ClusterVersion;
 
 /// A change of the replicated state, as the log stores it.
@@ -337,6 +338,10 @@ pub enum Command {
     },
     /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
     RaiseVersion(ClusterVersion),
+
+    // Steps
+    /// Records a step of an unsettled event, and renews its attempts. The first record of a name counts.
+    RecordStep(StepRecord),
 }
 
 /// A party that has a [share](crate::share) of the topics. The order is persisted.
@@ -499,6 +504,7 @@ impl Command {
             | Self::Redrive { .. }
             | Self::DiscardDeadLetters { .. }
             | Self::SetDeadLetterQuota { .. }
+            | Self::RecordStep(_)
             | Self::FireTimers { .. }
             | Self::SetStateLimit { .. }
             | Self::ResetState { .. }
@@ -606,6 +612,7 @@ impl Command {
             | Self::Redrive { .. }
             | Self::DiscardDeadLetters { .. }
             | Self::SetDeadLetterQuota { .. }
+            | Self::RecordStep(_)
             | Self::SetStateLimit { .. }
             | Self::ResetState { .. }
             | Self::ChangeCron(ScheduleChange::Store { .. } | ScheduleChange::Remove { .. })
@@ -669,6 +676,8 @@ mod tests {
             added_at: read_at,
             records: vec![5].into(),
             original: None,
+            steps: Vec::new(),
+            steps_discarded_ms: 0,
         };
         let golden = section(17, &[group_and_read_at, &6_u64.to_le_bytes(), &edited.encode()]);
         let edit = Command::EditDeadLetter { group, read_at, n_bytes_before: 6, edited };
@@ -680,7 +689,7 @@ mod tests {
             Command::Seek { group, topic, to: Offset::new(4), dead_letters, keeps_state: false };
         let place = b"\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
         assert_eq!(seek.encode(), section(9, &[place, &[0; 25]]));
-        // It is the last command of the first version, so its number also pins the count of those commands.
+        // Every release must recognize it, so its number never changes.
         let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
         assert_eq!(raise, section(46, &[&[2, 0]]));
         assert_eq!(Command::raised_version(&raise.into()), Some(ClusterVersion::new(2)));

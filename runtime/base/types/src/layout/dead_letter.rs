@@ -17,8 +17,9 @@ use super::byte_reader::Malformed;
 use super::records::only_event;
 use crate::codec;
 use crate::id::TopicId;
-use crate::limits::DEAD_LETTER_OVERHEAD_BYTES;
+use crate::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_OVERHEAD_BYTES};
 use crate::offset::{EventPosition, LogIndex, Offset};
+use crate::step::{Step, steps_bytes};
 use crate::store::{KeyRange, successor};
 
 const KEY_BYTES: usize = 24;
@@ -50,6 +51,11 @@ pub struct DeadLetterRow {
     pub records: Bytes,
     /// The section as it was published, if an operator has edited the payload.
     pub original: Option<Bytes>,
+    /// The steps that its handler has recorded. A redrive does not repeat their calls.
+    pub steps: Vec<Step>,
+    /// When an operator has last discarded its steps, in milliseconds of wall time; 0 if never. The
+    /// [idempotency keys](crate::step::KeyPrefix) of its steps derive from it.
+    pub steps_discarded_ms: u64,
 }
 
 /// Why an event became a dead letter. The order is persisted.
@@ -160,7 +166,19 @@ impl DeadLetterRow {
 
     /// The quota that it holds, which is at least its encoded size.
     pub fn n_bytes(&self) -> u64 {
-        quota_bytes(&self.records, self.original.as_ref())
+        quota_bytes(&self.records, self.original.as_ref()) + steps_bytes(&self.steps) as u64
+    }
+
+    /// Deletes its steps at this wall time, so that a redrive makes their calls with new idempotency keys.
+    pub fn discard_steps(&mut self, wall_ms: u64) {
+        self.steps.clear();
+        self.steps_discarded_ms = wall_ms.max(self.steps_discarded_ms.saturating_add(1));
+    }
+
+    /// Drops the newest steps until a command can redrive it. That does nothing, unless an instance has understated
+    /// the size of the event when it recorded them.
+    pub fn cut_steps(&mut self) {
+        while self.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 && self.steps.pop().is_some() {}
     }
 
     /// The dead letter with another records section. It keeps the section that was published.
@@ -180,7 +198,17 @@ impl DeadLetterRow {
     }
 }
 
-/// The quota of a dead letter with these sections. It does not depend on the error text, so a redriven event
+/// Number of the first rows whose steps together take at most these bytes.
+pub fn n_with_room_for_steps(rows: &[DeadLetterRow], n_bytes_max: usize) -> usize {
+    let mut n_bytes = 0;
+    let fits = |row: &&DeadLetterRow| {
+        n_bytes += steps_bytes(&row.steps);
+        n_bytes <= n_bytes_max
+    };
+    rows.iter().take_while(fits).count()
+}
+
+/// The quota of a dead letter with these sections and no steps. It does not depend on the error text, so a redriven event
 /// that fails again needs no further quota.
 pub fn quota_bytes(records: &Bytes, original: Option<&Bytes>) -> u64 {
     (DEAD_LETTER_OVERHEAD_BYTES + records.len() + original.map_or(0, Bytes::len)) as u64
@@ -243,6 +271,8 @@ mod tests {
             added_at: LogIndex::new(6),
             records: Bytes::from_static(b"r"),
             original: None,
+            steps: Vec::new(),
+            steps_discarded_ms: 0,
         }
     }
 
@@ -250,7 +280,8 @@ mod tests {
     fn rows_have_their_golden_bytes() {
         let key = b"\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02";
         let value = b"\x01\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0m\x04\0\0\0\
-                      \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0";
+                      \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0\
+                      \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!((&*row().key().encode(), &*row().encode()), (&key[..], &value[..]));
         assert_eq!(DeadLetterRow::parse(value), Ok(row()));
     }

@@ -29,6 +29,7 @@ use crate::name::{GroupName, ScheduleName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
 use crate::retention::{Retention, TopicRetention};
 use crate::schema::{RegisteredSchema, SchemaOwner};
+use crate::step::{Step, StepRecord, StepResult};
 
 fn offset() -> impl Strategy<Value = Offset> {
     any::<u64>().prop_map(Offset::new)
@@ -254,6 +255,8 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 added_at,
                 records,
                 original,
+                steps: Vec::new(),
+                steps_discarded_ms: 0,
             }
         })
     };
@@ -324,6 +327,7 @@ fn command() -> impl Strategy<Value = Command> {
         publishing().boxed(),
         instances().boxed(),
         schemas().boxed(),
+        step_records().boxed(),
         Just(Command::Checkpoint).boxed(),
         Just(Command::CreateAuditTopic).boxed(),
         (group_name(), topic_name())
@@ -334,6 +338,18 @@ fn command() -> impl Strategy<Value = Command> {
             .boxed(),
         attachment().prop_map(|records| Command::AppendAudit { records }).boxed(),
     ])
+}
+
+fn step_records() -> impl Strategy<Value = Command> {
+    let fields = any::<(String, Option<u64>, u64, u32)>();
+    (group(), topic(), offset(), content(), fields).prop_map(
+        |(group, topic, offset, value, (name, input_hash, key_hash, attempt))| {
+            let result = StepResult::Value(value.into());
+            let step = Step { name, input_hash, result, started_ms: 1, duration_ms: 2, attempt };
+            let event = TopicOffset { topic, offset };
+            Command::RecordStep(StepRecord { group, event, key_hash, event_bytes: 3, step })
+        },
+    )
 }
 
 fn schemas() -> impl Strategy<Value = Command> {
@@ -425,6 +441,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::Checkpoint => 44,
         Command::Purge { .. } => 45,
         Command::RaiseVersion(_) => 46,
+        Command::RecordStep(_) => 47,
     }
 }
 

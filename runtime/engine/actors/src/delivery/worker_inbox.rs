@@ -182,6 +182,7 @@ mod tests {
             given_up: None,
             event,
             row: None,
+            has_steps: false,
         }
     }
 

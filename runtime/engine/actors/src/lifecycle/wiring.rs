@@ -11,11 +11,11 @@ use ractor::{Actor, ActorCell, ActorRef};
 use tidings_core::producer::OpenBatches;
 use tidings_core::{Input, Parts};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::limits::WORKER_STOP_TIMEOUT;
+use tidings_types::limits::{PROCESS_STEP_BYTES_MAX, WORKER_STOP_TIMEOUT};
 use tidings_types::name::{GroupName, GroupOwner};
 use tidings_types::seam::{Clock, Rng, SplitMix};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tracing::{error, warn};
 
@@ -162,6 +162,7 @@ impl ProcessBuilder {
             member_lease: Arc::default(),
             running: Arc::new(running),
             incidents,
+            step_bytes: Semaphore::new(PROCESS_STEP_BYTES_MAX),
         });
         (Driver::new(process, transport, agreed_clock, batches), parts)
     }

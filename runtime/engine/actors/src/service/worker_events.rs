@@ -1,7 +1,7 @@
 //! The events in a worker's inbox, as its handler takes and finishes them.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,9 +22,11 @@ use crate::delivery::running_file::{self, RunningSlot};
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::error::CommandError;
 use crate::messages::report_sender::ReportSender;
+use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
+use crate::service::steps::StepLog;
 use crate::status::decode_failures::DecodeFailures;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
@@ -55,6 +57,7 @@ pub struct WorkerParts {
     /// The generator for retry jitter. A mutex, because the supervisor also uses it after a crash.
     pub rng: Arc<Mutex<SplitMix>>,
     pub source: Option<Arc<dyn EventSource>>,
+    pub process: ProcessHandle,
 }
 
 impl WorkerParts {
@@ -177,11 +180,19 @@ pub struct WorkerEvents {
     /// Whether the batch has ended. The next batch comes with its own message, and gets its own deadline.
     has_ended: bool,
     spans: ProcessSpans,
+    /// The parts for the logs of steps. Only this worker counts their references, which keeps that cheap.
+    shared_parts: OnceLock<Arc<WorkerParts>>,
 }
 
 impl WorkerEvents {
     pub const fn new(parts: WorkerParts) -> Self {
-        Self { parts, note: Vec::new(), has_ended: false, spans: ProcessSpans::new() }
+        Self {
+            parts,
+            note: Vec::new(),
+            has_ended: false,
+            spans: ProcessSpans::new(),
+            shared_parts: OnceLock::new(),
+        }
     }
 
     pub(crate) const fn begin_batch(&mut self) {
@@ -279,6 +290,20 @@ impl WorkerEvents {
         self.parts.inbox.with_batches(|batches| batches.change_row(row, entries));
     }
 
+    /// The steps of the running event.
+    pub fn step_log(&self, delivery: &Delivery) -> StepLog {
+        let parts = self.shared_parts.get_or_init(|| Arc::new(self.parts.clone()));
+        StepLog::new(Arc::clone(parts), delivery)
+    }
+
+    /// A delivery as the retry policy must see it: a step that its handler has recorded has renewed its attempts.
+    fn renewed(&self, delivery: &Delivery) -> Delivery {
+        self.parts.inbox.with_batches(|batches| {
+            let running = batches.running().map(|running| &running.delivery);
+            running.filter(|it| it.address() == delivery.address()).unwrap_or(delivery).clone()
+        })
+    }
+
     /// Returns the next event without starting it.
     pub fn peek(&self) -> Option<Delivery> {
         self.parts.inbox.with_batches(|batches| batches.peek().cloned())
@@ -306,7 +331,7 @@ impl WorkerEvents {
         class: FailureClass,
         message: String,
     ) -> DeliveryResult {
-        self.parts.failure_result(delivery, class, message)
+        self.parts.failure_result(&self.renewed(delivery), class, message)
     }
 
     /// Result of an attempt whose handler asked to wait: a retry that uses no attempt, until the wait
@@ -318,7 +343,7 @@ impl WorkerEvents {
         message: String,
     ) -> DeliveryResult {
         let class = FailureClass::RetryIn;
-        if delivery.failing_for >= self.parts.policy_of(delivery).wait_limit {
+        if self.renewed(delivery).failing_for >= self.parts.policy_of(delivery).wait_limit {
             return self.parts.stop_retrying(delivery, DeadReason::WaitedTooLong, class, message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }

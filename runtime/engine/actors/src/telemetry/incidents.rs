@@ -32,6 +32,7 @@ pub enum IncidentKind {
     EventIsolated,
     EventsMissed,
     BackupNotAudited,
+    StepsUnreached,
 }
 
 impl From<IncidentKind> for tidings_api::IncidentKind {
@@ -51,6 +52,7 @@ impl From<IncidentKind> for tidings_api::IncidentKind {
             IncidentKind::EventIsolated => Self::EventIsolated,
             IncidentKind::EventsMissed => Self::EventsMissed,
             IncidentKind::BackupNotAudited => Self::BackupNotAudited,
+            IncidentKind::StepsUnreached => Self::StepsUnreached,
         }
     }
 }

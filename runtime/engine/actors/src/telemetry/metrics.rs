@@ -40,6 +40,7 @@ pub struct Metrics {
     pub write_bytes: Gauge,
     pub(crate) child_restarts: Family<GroupLabel, Counter>,
     pub(crate) handlers_blocked: Family<GroupLabel, Counter>,
+    pub(crate) steps_unreached: Family<GroupLabel, Counter>,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
 
@@ -72,6 +73,7 @@ impl Metrics {
             in_flight,
             child_restarts: Family::default(),
             handlers_blocked: Family::default(),
+            steps_unreached: Family::default(),
             clock_offset_seconds: Gauge::default(),
         };
         metrics.register(node);
@@ -95,6 +97,8 @@ impl Metrics {
         r.register("child_restarts", text, self.child_restarts.clone());
         let text = "Times that a handler blocked its thread for 3 s";
         r.register("handlers_blocked", text, self.handlers_blocked.clone());
+        let text = "Events whose handler has succeeded without reaching all recorded steps";
+        r.register("steps_unreached", text, self.steps_unreached.clone());
         let text =
             "How far the clock of this machine is ahead of the time on which the nodes agree";
         r.register("clock_offset_seconds", text, self.clock_offset_seconds.clone());
@@ -109,7 +113,7 @@ impl Metrics {
     /// Removes the counters of a group that was removed.
     pub fn remove_group(&self, group: String) {
         let label = GroupLabel { group };
-        for counters in [&self.child_restarts, &self.handlers_blocked] {
+        for counters in [&self.child_restarts, &self.handlers_blocked, &self.steps_unreached] {
             counters.remove(&label);
         }
     }

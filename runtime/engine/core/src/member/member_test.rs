@@ -40,6 +40,7 @@ fn delivery(offset: u64) -> Delivery {
         given_up: None,
         event,
         row: None,
+        has_steps: false,
     }
 }
 

@@ -38,6 +38,8 @@ pub struct Delivery {
     /// In a stateful group, the encoded [row](tidings_types::layout::row) of the event's key. The leader sets
     /// it for the first event of each key in a batch, and the worker for the other events when they start.
     pub row: Option<Arc<Bytes>>,
+    /// Whether earlier attempts have recorded steps.
+    pub has_steps: bool,
 }
 
 const _: () = assert!(size_of::<Delivery>() <= 128, "each move of a larger value calls `memcpy`");
@@ -46,6 +48,22 @@ impl Delivery {
     /// The position by which users know the event. [`Self::offset`] is its place in the log.
     pub fn position(&self) -> EventPosition {
         self.event.position(self.offset)
+    }
+
+    /// The place of the event in the log.
+    pub const fn address(&self) -> TopicOffset {
+        TopicOffset::new(self.topic, self.offset)
+    }
+
+    /// Whether earlier attempts have recorded steps.
+    pub const fn has_steps(&self) -> bool {
+        self.has_steps
+    }
+
+    /// Makes this attempt the first one for the retry policy, because it has recorded a step.
+    pub const fn renew_attempts(&mut self) {
+        self.n_uncounted = self.attempt.saturating_sub(1);
+        self.failing_for = Duration::ZERO;
     }
 
     /// Describes the events of `n_bytes` that the handler of this delivery has emitted.

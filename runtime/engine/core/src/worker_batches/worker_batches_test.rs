@@ -36,6 +36,7 @@ fn delivery(offset: u64, key: &str) -> Delivery {
         given_up: None,
         event,
         row: None,
+        has_steps: false,
     }
 }
 

@@ -215,6 +215,12 @@ impl GroupMembers {
         self.members.get_mut(member_idx as usize).expect("members are never removed from the list")
     }
 
+    /// Whether a process is a member, and this leader knows all events that it holds.
+    pub(super) fn has_resumed(&self, member_idx: MemberIdx, sessions: &Sessions) -> bool {
+        let member = self.get(member_idx);
+        member.is_member(sessions) && !member.process.must_resume
+    }
+
     /// Whether all members have resumed, and one of them can take events.
     pub(super) fn can_deliver(&self, sessions: &Sessions) -> bool {
         self.not_resumed.is_empty()

@@ -33,6 +33,7 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::GIVEN_UP_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
+use crate::dispatcher::attempts::EarlierEvents;
 use crate::dispatcher::breaker::CircuitBreakers;
 use crate::dispatcher::breaker_names::BreakerNames;
 use crate::dispatcher::budget::Budget;
@@ -287,6 +288,25 @@ impl Scheduler {
         let first = ids.peek().and_then(|&id| self.table.key(self.get(id).key).first());
         let mut queued = self.table.queue_from(first);
         ids.all(|id| queued.next() == Some(id))
+    }
+
+    /// How far the events are that precede an event in flight in its key.
+    pub(super) fn earlier_events(&self, id: TrackedId) -> EarlierEvents {
+        let key = self.table.key(self.get(id).key);
+        let mut is_pending = key.has_uncommitted();
+        if self.get(id).order.is_none() {
+            // An event that is not read yet has no place in the queue of its key.
+            is_pending |= key.n_in_flight() > 1;
+            is_pending |= self.rows.as_ref().is_some_and(|rows| rows.is_locked(key.hash));
+        } else {
+            for earlier in self.table.queue_from(key.first()).take_while(|&other| other != id) {
+                if !matches!(self.get(earlier).stage(), Stage::InFlight | Stage::Reported) {
+                    return EarlierEvents::Repeated;
+                }
+                is_pending = true;
+            }
+        }
+        if is_pending { EarlierEvents::Pending } else { EarlierEvents::Committed }
     }
 
     /// Marks an event as in flight at a resuming member, which holds the event or its outcome.

@@ -11,6 +11,7 @@ use tidings_types::seam::StepTime;
 use crate::input::StateEdit;
 use crate::output::NodeOutput;
 use crate::process::requests::Requester;
+use crate::process::steps::StepCall;
 use crate::process::{NodeProcess, Work};
 use crate::task::scheduled::ScheduledId;
 
@@ -44,6 +45,10 @@ impl<R> NodeProcess<R> {
                     Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
                 };
                 self.reply(now, token, result, out);
+            }
+            LeaderRequest::Steps(request) => {
+                let sender = self.requests.sender_of(token).expect("only a process sends it");
+                self.delivery.work.push_back(Work::StepCall(StepCall { token, sender, request }));
             }
             LeaderRequest::Propose(command) => {
                 self.propose(token, SectionKind::Command, command.encode().into())
@@ -108,6 +113,10 @@ impl<R> NodeProcess<R> {
             Requester::Sweeper => self.schedules.sweeper.replied(now.mono, &result),
             Requester::Ticker => self.schedules.ticker.replied(),
             Requester::Answerer(job) => self.schedules.answerer.replied(now.mono, job, &result),
+            Requester::Step { caller, group, n_bytes } => {
+                self.steps.release(group, n_bytes);
+                self.reply(now, caller, result, out);
+            }
             Requester::Request(to, id) => {
                 self.send(now, to, Message::CommandReply { id, result }, out);
             }

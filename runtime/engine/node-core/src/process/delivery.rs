@@ -62,6 +62,7 @@ impl<R> NodeProcess<R> {
             Work::ReleaseKeys(scope) => {
                 self.dispatch(now, |it, now| it.hold_keys(now, &scope, false))
             }
+            Work::StepCall(call) => self.take_step_call(now, call, out),
             Work::MemberTurn => {
                 self.delivery.n_member_turns -= 1;
                 self.call_process(now, out, |process, out| process.run_member(now, out));
@@ -75,6 +76,7 @@ impl<R> NodeProcess<R> {
         }
         self.exchange_delivery_messages(now, out);
         self.exchange_messages(now, out);
+        self.continue_openings(now, out);
         true
     }
 
@@ -153,10 +155,11 @@ impl<R> NodeProcess<R> {
         now: StepTime,
         out: &mut Vec<NodeOutput<R>>,
     ) {
-        while let Some((to, session, message)) =
+        while let Some((to, session, mut message)) =
             self.delivery.dispatcher.outbox().messages.pop_front()
         {
             if to == self.node() || self.connected_peers.is_connected(to) {
+                self.mark_steps(&mut message);
                 self.send(now, to, Message::ToMember { session, message }, out);
             }
         }

@@ -9,6 +9,9 @@ mod idle_test;
 #[cfg(test)]
 mod objections_test;
 
+#[cfg(test)]
+mod steps_test;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;

@@ -170,6 +170,7 @@ impl<R> NodeProcess<R> {
         self.instances.screened_batches = ScreenedBatches::default();
         self.schedules.releaser.reset(self.replica.state());
         self.schedules.ticker.reset();
+        self.forget_openings();
         self.schedules.sweeper.reset(self.replica.state());
         if !is_leader {
             self.delivery.dispatcher.stop_leading();

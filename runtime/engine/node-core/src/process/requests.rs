@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_types::id::{NodeId, Token};
+use tidings_types::id::{GroupId, NodeId, Token};
 
 use crate::process::answerer::Job;
 
@@ -23,6 +23,8 @@ pub(crate) enum Requester<R> {
     Request(NodeId, Token),
     /// A process, which gave the batch this token.
     Batch(NodeId, Token),
+    /// This node, with a step of `n_bytes` for the request with the token `caller`.
+    Step { caller: Token, group: GroupId, n_bytes: usize },
 }
 
 /// Requests by the token of their proposal. A token is never used twice.
@@ -49,6 +51,12 @@ impl<R> Requests<R> {
         token
     }
 
+    /// The process that has sent a request without a reply.
+    pub(crate) fn sender_of(&self, token: Token) -> Option<NodeId> {
+        let Requester::Request(sender, _) = self.in_flight.get(&token)? else { return None };
+        Some(*sender)
+    }
+
     /// Takes the requester of a reply. Each request has only one reply.
     pub(crate) fn take(&mut self, token: Token) -> Option<Requester<R>> {
         self.in_flight.remove(&token)
@@ -67,6 +75,7 @@ impl<R> Requests<R> {
             | Requester::Releaser
             | Requester::Ticker
             | Requester::Sweeper
+            | Requester::Step { .. }
             | Requester::Answerer(_) => true,
         });
     }

@@ -87,6 +87,7 @@ impl ClientWorker {
             publisher: instance.publisher(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),
             source: None,
+            process: instance.clone(),
         };
         let status = ChildStatus {
             name: format!("worker {}", worker.get()),
@@ -184,6 +185,11 @@ impl ClientWorker {
             outcome => Step::Reported(outcome, duration.map_or(lent_for, |it| it.min(lent_for))),
         };
         self.run.as_mut().expect("a run lasts while an event is leased").set(event.position, step);
+    }
+
+    /// Makes the attempt of a leased event the first one for the retry policy.
+    pub(super) fn renew_attempts(&mut self, event: &LeasedEvent) {
+        self.run.iter_mut().for_each(|run| run.renew_attempts(event.delivery.address()));
     }
 
     /// Reports the outcomes whose turn has come. Returns whether the batch has ended.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::process::ProcessHandle;
+use tidings_actors::service::steps::{StepClient, StepLogError};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
@@ -23,6 +24,7 @@ use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
     LeasedEvent, Outcome, Reply,
 };
+use crate::http_consumers::steps::{LeasedEventRef, StepAccess, StepPurpose};
 
 /// The bytes of events and states at which a lease takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;
@@ -144,6 +146,34 @@ impl<'a> LeaseTable<'a> {
                 .insert(number, OpenLease { holder, expires_at: now + lease.duration, ..lease });
         }
         Ok(state)
+    }
+
+    /// Extends a lease, and returns the client for the steps of one of its open events.
+    pub(super) fn access_steps(
+        &mut self,
+        access: StepAccess,
+        now: Duration,
+    ) -> Result<StepClient, LeaseError> {
+        let StepAccess { event: LeasedEventRef { lease: id, topic, offset }, purpose, holder } =
+            access;
+        let lease = self.find(id.number)?;
+        let is_open = |idx| self.leases.get(&id.number).is_some_and(|it| it.open.contains(&idx));
+        let mut events = lease.events.iter().enumerate();
+        let found =
+            events.find(|(_, it)| it.delivery.offset == offset && it.topic == topic.as_str());
+        let (_, event) = found.filter(|&(idx, _)| is_open(idx)).ok_or(StepLogError::Fenced)?;
+        let mut released = Vec::new();
+        match purpose {
+            StepPurpose::Open => {
+                for (idx, _) in events.take_while(|(_, later)| later.worker == event.worker) {
+                    released.push(EventOutcome { idx, outcome: Outcome::Release, duration: None });
+                }
+            }
+            StepPurpose::Record => {}
+            StepPurpose::RenewAttempts => self.worker(event.worker).renew_attempts(event),
+        }
+        self.report(id.number, holder, released, now)?;
+        Ok(StepClient::new(self.member.instance.clone(), self.member.group, event.delivery.clone()))
     }
 
     pub(super) fn extend_leases(&mut self, by: Duration) {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use thiserror::Error;
 use tidings_actors::error::CommandError;
 use tidings_actors::service::row_edits::RowEdits;
+use tidings_actors::service::steps::{StepClient, StepLogError};
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
 use crate::http_consumers::plan::Plan;
+use crate::http_consumers::steps::StepAccess;
 
 /// The most lease requests of one client and group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;
@@ -170,6 +172,8 @@ pub enum LeaseError {
     Ended,
     #[error(transparent)]
     Command(#[from] CommandError),
+    #[error(transparent)]
+    Step(#[from] StepLogError),
 }
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, LeaseError>>;
@@ -184,6 +188,7 @@ pub(super) enum Request {
     Find { number: u64, reply: Reply<Arc<Lease>> },
     Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
     Stop(ClientState),
+    Steps { access: StepAccess, reply: Reply<StepClient> },
 }
 
 impl fmt::Display for LeaseId {

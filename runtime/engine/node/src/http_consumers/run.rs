@@ -76,6 +76,11 @@ impl<O> Run<O> {
         *current = step;
     }
 
+    /// See [`WorkerBatches::renew_attempts`].
+    pub(super) fn renew_attempts(&mut self, event: TopicOffset) {
+        self.batches.renew_attempts(event);
+    }
+
     /// Replays the events up to the first one that is still leased. `end` gets the position of each reported event,
     /// and the event with its row. Returns the news for the leader; the run ends with the last report.
     pub(super) fn advance(

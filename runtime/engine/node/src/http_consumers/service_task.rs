@@ -238,6 +238,10 @@ impl Service<'_> {
                 hosted.reported_at.send_replace(now);
                 drop(reply.send(self.table.report(number, holder, outcomes, now)));
             }
+            Request::Steps { access, reply } => {
+                hosted.reported_at.send_replace(now);
+                drop(reply.send(self.table.access_steps(access, now)));
+            }
             Request::Stop(state) => {
                 self.drain();
                 self.stop = Some(state);

@@ -12,7 +12,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
-use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, n_with_room_for_steps};
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{EventPosition, LogIndex, Offset};
@@ -223,6 +223,8 @@ impl Admin {
                 let mut room = room.ok_or(CommandError::from(Refused::NoSuchGroup { group }))?;
                 room.n_bytes = room.n_bytes.min(DEAD_LETTER_BYTES_MAX as u64);
                 let (fitting, _) = rows.split_at(room.n_fitting(rows));
+                let step_bytes = self.node.read_state(move |it| it.free_step_bytes(group)).await?;
+                let (fitting, _) = fitting.split_at(n_with_room_for_steps(fitting, step_bytes));
                 if fitting.is_empty() {
                     return Ok(0);
                 }

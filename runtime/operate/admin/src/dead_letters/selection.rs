@@ -72,6 +72,8 @@ mod tests {
             added_at: LogIndex::ZERO,
             records: Bytes::new(),
             original: None,
+            steps: Vec::new(),
+            steps_discarded_ms: 0,
         };
         let filter = DeadLetterFilter {
             topic: None,

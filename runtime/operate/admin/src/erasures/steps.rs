@@ -81,7 +81,9 @@ impl Eraser {
     /// under way. The second round finds the events that it has emitted.
     async fn cut_by_skipping(&self, search: &mut BacklogSearch) -> Result<Cut, FindError> {
         let hold = self.hold().await?;
-        self.skip(self.search(search).await?.1).await?;
+        let (state, unhandled) = self.search(search).await?;
+        self.count_steps(&state);
+        self.skip(unhandled).await?;
         let (cut, unhandled) = self.search(search).await?;
         self.skip(unhandled).await?;
         Ok((cut, hold))
@@ -165,6 +167,8 @@ impl Eraser {
                         self.count(Found::in_subscription(kind, topic, group), 1);
                     }
                 }
+                // Steps end with their events, which the cut has settled. Only a dry run finds any.
+                DataKind::Steps => self.count_steps(cut),
                 DataKind::Asks => {
                     for (group, n_found) in cut.asks_in(&self.scope) {
                         self.count(Found::in_group(kind, group), n_found);
@@ -205,6 +209,13 @@ impl Eraser {
 
     fn counts_events(&self) -> bool {
         self.request.count_events.unwrap_or(self.request.dry_run)
+    }
+
+    /// Counts the events that have steps.
+    fn count_steps(&self, state: &StateMachine) {
+        for (group, TopicOffset { topic, .. }) in state.with_steps_in(&self.scope) {
+            self.count(Found::in_subscription(DataKind::Steps, topic, group), 1);
+        }
     }
 
     fn count_unhandled(&self, unhandled: &Unhandled) {

@@ -123,7 +123,7 @@ pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<Dead
     let clearance = call.request.identity().clear_topic(&of)?;
     let new = api.read_json_up_to(call.request, BODY_BYTES_MAX).await?;
     let payload = payload(new.data.as_deref(), new.data_base64.as_deref())?;
-    ok_cleared(clearance, &api.admin().edit_dead_letter(&name, &of, at, &payload).await?)
+    ok_cleared(clearance, &api.admin().edit_dead_letter(&name, &of, at, &payload, new.steps).await?)
 }
 
 pub(crate) fn event_positions(

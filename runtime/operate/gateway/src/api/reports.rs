@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
+use tidings_actors::service::steps::note_unreached;
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
 use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
@@ -44,8 +45,12 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let mut outcomes = Vec::new();
     let mut warnings = BTreeSet::new();
     let mut refused = Vec::new();
+    let mut unreached = Vec::new();
     let now_ms = api.handle().wall_ms();
-    for Checked { idx, event, body, emitted } in checked {
+    for Checked { idx, event, mut body, emitted } in checked {
+        if let Some(names) = body.unreached_steps.take().filter(|_| event.delivery.has_steps()) {
+            unreached.push((event, names));
+        }
         let duration = body.duration_us.map(Duration::from_micros);
         let mut refuse = |problem: Problem| {
             let topic = event.topic.clone();
@@ -69,6 +74,10 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     }
     let LeaseState { n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;
+    for (event, names) in unreached {
+        let event = format!("{}@{}", event.topic, event.delivery.position());
+        note_unreached(api.handle(), id.group.as_str(), &event, &names);
+    }
     ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
 }
 
@@ -234,6 +243,6 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
     Ack { emitted, state: body.state.map(into_bytes), edits }
 }
 
-fn into_bytes(json: Box<RawValue>) -> Bytes {
+pub(super) fn into_bytes(json: Box<RawValue>) -> Bytes {
     Box::<str>::from(json).into_boxed_bytes().into()
 }

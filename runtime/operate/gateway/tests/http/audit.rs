@@ -25,8 +25,15 @@ fn records(node: &Served, by: &str, is_answered: bool) -> Vec<Value> {
 fn every_route_that_changes_the_cluster_is_recorded_without_data() {
     let node = served();
     let ann = Person::new(&node, "ann", "admin", None);
-    let unrecorded =
-        [Route::Publish, Route::Lease, Route::Report, Route::StopClient, Route::AdvanceTime];
+    let unrecorded = [
+        Route::Publish,
+        Route::Lease,
+        Route::Report,
+        Route::OpenSteps,
+        Route::RecordStep,
+        Route::StopClient,
+        Route::AdvanceTime,
+    ];
     let changes = Route::ALL.iter().filter(|it| !it.is_read() && !unrecorded.contains(it));
     let body =
         r#"{"keys":["Zoe"],"data":"Zoe","state":"Zoe","reason":"Zoe","where":{"error":"Zoe"}}"#;

@@ -111,8 +111,8 @@ fn allowed(route: Route) -> &'static str {
         ShowCaller | DescribeApi | ExplainCode | StopClient => {
             "program stranger metrics viewer reader owner neighbour"
         }
-        Publish | WaitForReply | Lease | Report | CreateTopic | RegisterSchema
-        | CancelScheduled => "program owner",
+        Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | CreateTopic
+        | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
         ShowGroup => "program viewer reader owner neighbour",
         ShowState | ListStates | ReadEntries | ReadAnswers => "program reader owner",

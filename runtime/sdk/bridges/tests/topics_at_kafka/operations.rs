@@ -250,7 +250,7 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     }
     assert_eq!(node.delivery_history(last_id, false).await.unwrap().event.position(), last);
     assert_eq!(
-        node.edit_dead_letter(&group, &orders, last, br#"{"id":"a"}"#)
+        node.edit_dead_letter(&group, &orders, last, br#"{"id":"a"}"#, None)
             .await
             .unwrap()
             .event

@@ -170,6 +170,7 @@ fn execute(
             effects.push(Effect::Discarded { group });
             Ok(CommandReply::Done)
         }
+        Command::RecordStep(record) => state.record_step(record, effects),
         Command::FireTimers { group, index_keys, records } => {
             keyed_state::fire_timers(state, group, index_keys, records, effects)
         }

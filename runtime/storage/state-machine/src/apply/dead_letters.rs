@@ -3,13 +3,16 @@
 //! [`crate::dead_letters`] explains why each row leaves once.
 
 use std::collections::BTreeSet;
+use std::mem;
 
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, DeadLetterTotals};
-use tidings_types::layout::records::Records;
+use tidings_types::layout::dead_letter::{
+    DeadLetterKey, DeadLetterRow, DeadLetterTotals, n_with_room_for_steps,
+};
+use tidings_types::layout::records::{Records, only_event};
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::store::{StoreWrite, Table};
@@ -18,7 +21,7 @@ use crate::dead_letters::DeadLetters;
 use crate::group::group_mut;
 use crate::state::StateMachine;
 
-/// Redrives the first rows, as far as the window of redriven events has room.
+/// Redrives the first rows, as far as the window of redriven events and the memory for steps have room.
 pub(super) fn redrive(
     state: &mut StateMachine,
     group: GroupId,
@@ -35,10 +38,16 @@ pub(super) fn redrive(
     dead_letters.check_read(read_at)?;
     check_rows(dead_letters, rows.iter().map(|row| TopicOffset::new(row.topic, row.offset)))?;
     rows.truncate(dead_letters.redrive_room(&state.quota).n_fitting(&rows));
+    rows.truncate(n_with_room_for_steps(&rows, found.steps.free_bytes(&state.quota)));
     let n_redriven = rows.len() as u32;
-    for row in rows {
+    for mut row in rows {
         dead_letters.remove(row.topic, DeadLetterTotals::one(row.n_bytes()), state.applied);
         effects.push(delete(group, row.key()));
+        let event = TopicOffset::new(row.topic, row.offset);
+        let key_hash = only_event(row.records.clone()).map_or(0, |it| it.key_hash);
+        for step in mem::take(&mut row.steps) {
+            found.steps.add(event, key_hash, step, &mut state.quota);
+        }
         let dead_letter = dead_letters.redrive(row, &mut state.quota);
         effects.push(Effect::Redriven { group, dead_letter });
     }

@@ -37,7 +37,10 @@ pub(super) fn skip(
     for (&id, group) in groups {
         for &TopicOffset { topic, offset } in events {
             if group.check_open(topic, offset, topics).is_ok() {
-                Arc::make_mut(group).settle(topic, offset..offset.next(), quota);
+                let found = Arc::make_mut(group);
+                // No effect may have them.
+                found.take_steps(TopicOffset { topic, offset }, quota);
+                found.settle(topic, offset..offset.next(), quota);
                 effects.push(settled(id, topic, offset, false));
             }
         }
@@ -78,6 +81,7 @@ pub(super) fn drop_redriven(
     let redriven = state.redriven_in(scope);
     for &(group, TopicOffset { topic, offset }) in &redriven {
         let found = group_mut(&mut state.groups, group).expect("it has the event");
+        found.take_steps(TopicOffset { topic, offset }, &mut state.quota);
         found.drop_redriven(topic, offset, &mut state.quota);
         effects.push(settled(group, topic, offset, false));
     }

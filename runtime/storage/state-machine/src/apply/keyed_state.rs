@@ -206,6 +206,7 @@ pub(super) fn reset_state(
     }
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
+        found.drop_steps(topic, quota, |_, _| true);
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic { retained.end } else { retained.start };
         found.seek(TopicOffset::new(topic, to), topics, quota).expect("the offset exists");

@@ -39,17 +39,20 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
             _ => continue,
         };
     }
+    let step_key = dropped_step_key(state, kind, &body, effects);
     let has_only_offsets = || {
         kind == SectionKind::Acks && Acks::parse(body).is_ok_and(|it| it.failed_attempts.is_empty())
     };
-    if keys.is_empty() && (refused_topics.is_empty() || has_only_offsets()) {
+    if keys.is_empty() && step_key.is_none() && (refused_topics.is_empty() || has_only_offsets()) {
         return;
     }
     let now_ms = state.ts_ms;
     state.erasures.note_late_data(state.applied, |erasure| {
         let age_ms = now_ms.saturating_sub(erasure.ts_ms);
         let scope = &erasure.scope;
-        age_ms < KEYS_WATCHED_MS && !scope.keys.is_disjoint(&keys)
+        let has_key =
+            !scope.keys.is_disjoint(&keys) || step_key.is_some_and(|it| scope.has_key_hash(it));
+        age_ms < KEYS_WATCHED_MS && has_key
             || age_ms < OUTCOMES_WATCHED_MS && refused_topics.iter().any(|&it| scope.has_topic(it))
     });
 }
@@ -82,6 +85,21 @@ fn dropped_keys(
     };
     let events = sections.into_iter().flat_map(Records::parse).flat_map(|it| it.events().flatten());
     Some(events.map(|event| KeyDigest::of(event.key())).collect())
+}
+
+/// The hash of the key whose step a section has, if that step was refused.
+fn dropped_step_key(
+    state: &StateMachine,
+    kind: SectionKind,
+    body: &Bytes,
+    effects: &[Effect],
+) -> Option<u64> {
+    let is_refused = matches!(effects, [Effect::CommandApplied { reply: Err(_), .. }]);
+    if kind != SectionKind::Command || !is_refused {
+        return None;
+    }
+    let Ok(Command::RecordStep(record)) = command::parse(state, 0, body) else { return None };
+    Some(record.key_hash)
 }
 
 fn has_duplicates(reply: &CommandReply) -> bool {

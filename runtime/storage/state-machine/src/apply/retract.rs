@@ -99,6 +99,8 @@ impl StateMachine {
                 DataKind::Asks => {
                     erasures.map(|it| self.erase_asks(&it.scope, it.through, effects)).sum()
                 }
+                // They end with their events, for which the caller calls `skip_erased`.
+                DataKind::Steps => erasures.map(|it| self.with_steps_in(&it.scope).len()).sum(),
                 DataKind::Schedules => self.erase_schedules(missed, effects),
                 // The caller leaves them out of the archive, and calls `skip_erased`.
                 DataKind::Events | DataKind::TimerEvents | DataKind::RefusalReports => 0,

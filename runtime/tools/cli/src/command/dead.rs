@@ -4,14 +4,14 @@ mod selection;
 
 mod bulk;
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use tidings::api::routes::{
     EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, ShowDeadLetter,
 };
 use tidings::api::{
     DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, DiscardInfo, EventRef,
-    NewPayload, RedriveInfo,
+    NewPayload, RedriveInfo, StepInfo, StepsChoice,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -57,6 +57,9 @@ pub(crate) enum Command {
         /// The payload is base64, for data that is not JSON
         #[arg(long)]
         base64: bool,
+        /// What happens to the recorded steps; required if the dead letter has any
+        #[arg(long, value_enum)]
+        steps: Option<StepsArg>,
     },
     /// Deliver dead letters again, ahead of queued events of the same key
     Redrive {
@@ -93,6 +96,23 @@ pub(crate) enum Command {
     },
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum StepsArg {
+    /// A redrive gets their results
+    Keep,
+    /// A redrive repeats their calls, with new idempotency keys
+    Discard,
+}
+
+impl From<StepsArg> for StepsChoice {
+    fn from(choice: StepsArg) -> Self {
+        match choice {
+            StepsArg::Keep => Self::Keep,
+            StepsArg::Discard => Self::Discard,
+        }
+    }
+}
+
 /// A dead letter, and the answers if its event stands for some.
 #[derive(Serialize)]
 struct Found {
@@ -125,9 +145,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             })?;
             output.next(&[&remedy(&found.dead_letter)]);
         }
-        Command::Edit { group, event, payload, base64 } => {
+        Command::Edit { group, event, payload, base64, steps } => {
             let offset = event.position().to_string();
-            let body = edit_body(&payload, base64)?;
+            let body = edit_body(&payload, base64, steps.map(StepsChoice::from))?;
             let dead_letter =
                 server.call(EditDeadLetter::request(&group, &event.topic, &offset, &body)).await?;
             output.one(&dead_letter, show)?;
@@ -230,17 +250,35 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
     if let Some(original) = &dead_letter.original {
         text.push_str(&format!("\nedited; published was\n{}", event_text::content(original)));
     }
+    for step in &dead_letter.steps {
+        text.push_str(&format!("\n  {}", step_line(step)));
+    }
     for attempt in &dead_letter.attempt_history {
         text.push_str(&format!("\n  {}", tell(attempt)));
     }
     text
 }
 
-fn edit_body(payload: &str, is_base64: bool) -> Result<NewPayload, CliError> {
+fn step_line(step: &StepInfo) -> String {
+    let StepInfo { name, result, error, duration_ms, attempt, .. } = step;
+    let (verb, text) = match error {
+        Some(error) => ("failed with", error.as_str()),
+        None => ("returned", result.as_ref().map_or("", |json| json.get())),
+    };
+    let shown: String = text.chars().take(MESSAGE_CHARS_SHOWN).collect();
+    let rest = if shown.len() < text.len() { "…" } else { "" };
+    format!("step {name} of attempt {attempt} took {duration_ms} ms and {verb} {shown}{rest}")
+}
+
+fn edit_body(
+    payload: &str,
+    is_base64: bool,
+    steps: Option<StepsChoice>,
+) -> Result<NewPayload, CliError> {
     if is_base64 {
         // The `base64` command wraps its lines.
         let text: String = given(payload)?.split_ascii_whitespace().collect();
-        return Ok(NewPayload { data: None, data_base64: Some(text) });
+        return Ok(NewPayload { data: None, data_base64: Some(text), steps });
     }
-    Ok(NewPayload { data: Some(content(payload)?), data_base64: None })
+    Ok(NewPayload { data: Some(content(payload)?), data_base64: None, steps })
 }

@@ -44,6 +44,7 @@ impl SupervisorContext {
             publisher: self.env.publisher.clone(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),
             source: spec.source.clone(),
+            process: process.clone(),
         };
         Child::worker(group, parts, Arc::clone(&spec.new_handler))
     }

@@ -40,6 +40,7 @@ fn delivery(offset: u64) -> Delivery {
         given_up: None,
         event,
         row: None,
+        has_steps: false,
     }
 }
 
@@ -87,6 +88,7 @@ fn worker_events(process: &ProcessHandle, source: Option<Arc<dyn EventSource>>) 
         publisher: process.publisher(),
         rng: Arc::new(Mutex::new(SplitMix::new(1))),
         source,
+        process: process.clone(),
     })
 }
 

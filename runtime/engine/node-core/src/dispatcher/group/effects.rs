@@ -78,6 +78,12 @@ impl GroupDispatcher {
                     history.is_isolation_waived = false;
                 });
             }
+            &Effect::AttemptsRenewed { event, failures, .. } => {
+                self.change_history(event, |history| {
+                    history.n_crashes = 0;
+                    history.failures = failures;
+                });
+            }
             &Effect::OutcomeRefused { topic, offset, why, .. } => match why {
                 // The event was proposed twice, because the result of the first proposal was
                 // unknown.

@@ -201,6 +201,7 @@ impl Scheduler {
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
             event: self.payload(id).expect("a ready event has its payload").clone(),
             row: None,
+            has_steps: false,
         }
     }
 

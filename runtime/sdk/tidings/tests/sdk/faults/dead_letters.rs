@@ -63,7 +63,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
     for (topic, at, bytes) in [("doses", 7, 9), ("nothing", 0, 9), ("doses", 0, EVENT_BYTES_MAX)] {
         let topic = TopicName::new(topic).unwrap();
         let at = Offset::new(at).into();
-        match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes]).await {
+        match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes], None).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
                 assert_eq!(what, format!("dead letter {topic}@{at} of service strict"));
             }
@@ -77,7 +77,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
 
     let edited = node
         .admin()
-        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 150))
+        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 150), None)
         .await
         .unwrap();
     assert_eq!(edited.event.data.as_ref().unwrap().get(), r#"{"who":"ann","number":150}"#);
@@ -90,7 +90,10 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
     let original = again.original.unwrap();
     assert_eq!(original.data.unwrap().get(), r#"{"who":"ann","number":250}"#);
 
-    node.admin().edit_dead_letter(&group, &doses, first.into(), &payload("ann", 3)).await.unwrap();
+    node.admin()
+        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 3), None)
+        .await
+        .unwrap();
     assert_eq!(node.admin().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("strict").await;
     assert!(node.dead_letters().await.is_empty());

@@ -1,0 +1,293 @@
+//! Steps: the results that a handler records, so that later attempts of its event do not repeat their calls.
+//!
+//! The libraries of all languages compute [`input_hash`] and [`step_key`] in the same way, and other systems remember
+//! the keys. So neither of them, nor [`KeyPrefix`], may ever change.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use serde_json::{Number, Value};
+use sha2::{Digest, Sha256};
+use thiserror::Error;
+
+use crate::id::GroupId;
+use crate::limits::STEP_OVERHEAD_BYTES;
+pub use crate::limits::{
+    EVENT_STEPS_BYTES_MAX, EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX,
+};
+use crate::offset::TopicOffset;
+use crate::retry::RetryClass;
+
+/// A call of a handler that has ended, with its result.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// It is unique among the steps of an event.
+    pub name: String,
+    /// The [`input_hash`], if the handler has given the step an input.
+    pub input_hash: Option<u64>,
+    pub result: StepResult,
+    /// Wall time, in milliseconds since 1970.
+    pub started_ms: u64,
+    pub duration_ms: u64,
+    /// The attempt that has recorded it, from 1.
+    pub attempt: u32,
+}
+
+/// How the call of a step has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepResult {
+    /// Its value, as JSON.
+    Value(Bytes),
+    /// The text of a final failure.
+    Failed(String),
+}
+
+/// The steps that an attempt finds when it opens them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenSteps {
+    /// The first argument of [`step_key`].
+    pub key_prefix: String,
+    /// The recorded steps, oldest first.
+    pub steps: Vec<Step>,
+}
+
+/// What a running attempt asks of the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRequest {
+    pub group: GroupId,
+    pub event: TopicOffset,
+    /// The number of the attempt. It must be in flight at the sender.
+    pub attempt: u32,
+    pub action: StepAction,
+}
+
+/// The two kinds of [`StepRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepAction {
+    /// Asks for the [`OpenSteps`], once the earlier events of the key are committed. It needs no entry in the log.
+    Open { identity: EventIdentity },
+    /// Records a step, unless the event has one with this name.
+    Record {
+        step: Step,
+        /// The size of the event, which shares a dead letter with its steps.
+        event_bytes: u32,
+    },
+}
+
+/// A step of an attempt that the leader has checked, as the log stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRecord {
+    pub group: GroupId,
+    pub event: TopicOffset,
+    /// The hash of the event's key, by which an erasure finds the step.
+    pub key_hash: u64,
+    /// As in [`StepAction::Record`].
+    pub event_bytes: u32,
+    pub step: Step,
+}
+
+/// A hash of an event that is the same for each of its copies; see [`event_identity`](crate::derived_id::event_identity).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventIdentity(pub [u8; 16]);
+
+/// The facts from which the idempotency keys of an event derive. A restore or a broker changes none of them.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyPrefix<'a> {
+    pub service: &'a str,
+    pub topic: &'a str,
+    /// The event as it was published, also if an operator has edited it.
+    pub event: EventIdentity,
+    /// When an operator has last discarded its steps; 0 if never.
+    pub discarded_ms: u64,
+}
+
+/// Why steps were not opened, or a step was not recorded.
+///
+/// Part of [`Refused`](crate::effect::Refused): variants may only be added at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum StepRefused {
+    #[error("this attempt no longer counts: its event is settled, or is delivered again")]
+    Fenced,
+    #[error(
+        "the steps of the service have used up their share of the memory; room returns when its events with steps \
+         are settled"
+    )]
+    NoRoom,
+    #[error("the name of a step must have 1 to {STEP_NAME_BYTES_MAX} bytes")]
+    BadName,
+    #[error("the result of the step has {n_bytes} bytes; the limit is {STEP_RESULT_BYTES_MAX}")]
+    ResultTooLarge { n_bytes: u64 },
+    #[error("an event can have {EVENT_STEPS_MAX} steps")]
+    TooMany,
+    #[error("the steps of the event would have {n_bytes} bytes; its limit is {n_bytes_max}")]
+    TooLarge { n_bytes: u64, n_bytes_max: u64 },
+}
+
+impl Step {
+    /// The size of its name and its result, which counts towards [`EVENT_STEPS_BYTES_MAX`].
+    pub fn content_bytes(&self) -> usize {
+        self.name.len() + self.result.as_bytes().len()
+    }
+
+    /// The memory that it takes, which is at least its encoded size.
+    pub fn n_bytes(&self) -> usize {
+        STEP_OVERHEAD_BYTES + self.content_bytes()
+    }
+
+    /// Checks the sizes of its name and its result.
+    ///
+    /// # Errors
+    /// The first limit that it exceeds.
+    pub fn check(&self) -> Result<(), StepRefused> {
+        if !(1..=STEP_NAME_BYTES_MAX).contains(&self.name.len()) {
+            return Err(StepRefused::BadName);
+        }
+        let n_bytes = self.result.as_bytes().len();
+        if n_bytes > STEP_RESULT_BYTES_MAX {
+            return Err(StepRefused::ResultTooLarge { n_bytes: n_bytes as u64 });
+        }
+        Ok(())
+    }
+}
+
+/// The sum of [`Step::n_bytes`].
+pub fn steps_bytes(steps: &[Step]) -> usize {
+    steps.iter().map(Step::n_bytes).sum()
+}
+
+impl StepResult {
+    /// Whether it is a failure, or its value is JSON.
+    pub fn is_well_formed(&self) -> bool {
+        match self {
+            Self::Value(json) => serde_json::from_slice::<&RawValue>(json).is_ok(),
+            Self::Failed(_) => true,
+        }
+    }
+
+    fn as_bytes(&self) -> &[u8] {
+        match self {
+            Self::Value(json) => json,
+            Self::Failed(text) => text.as_bytes(),
+        }
+    }
+}
+
+impl KeyPrefix<'_> {
+    /// The prefix, as 32 hex digits.
+    pub fn text(self) -> String {
+        let Self { service, topic, event, discarded_ms } = self;
+        let names = format!("{service}\n{topic}\n{discarded_ms}\n");
+        format!("{:032x}", digest(&[names.as_bytes(), event.0.as_slice()]))
+    }
+}
+
+impl StepRefused {
+    /// Whether the caller may retry.
+    pub const fn retry(self) -> RetryClass {
+        match self {
+            Self::NoRoom => RetryClass::SameRequest,
+            Self::Fenced
+            | Self::BadName
+            | Self::ResultTooLarge { .. }
+            | Self::TooMany
+            | Self::TooLarge { .. } => RetryClass::Never,
+        }
+    }
+}
+
+/// The idempotency key of a step: the first 32 hex digits of SHA-256 of the prefix, a line feed and the name.
+pub fn step_key(prefix: &str, name: &str) -> String {
+    format!("{:032x}", digest(&[prefix, "\n", name].map(str::as_bytes)))
+}
+
+/// The first 8 bytes of SHA-256 of the canonical form of some JSON, big-endian.
+///
+/// That form has no white space, keys in the order of their code points, and numbers as JavaScript writes them, so that
+/// a service may change its language. Bytes that cannot be parsed are hashed as they are.
+pub fn input_hash(json: &[u8]) -> u64 {
+    let canonical = serde_json::from_slice::<Value>(json).ok().map(|value| canonical(&value));
+    (digest(&[canonical.as_ref().map_or(json, String::as_bytes)]) >> 64) as u64
+}
+
+fn canonical(value: &Value) -> String {
+    match value {
+        Value::Number(number) => canonical_number(number),
+        Value::Array(items) => {
+            let items: Vec<_> = items.iter().map(canonical).collect();
+            format!("[{}]", items.join(","))
+        }
+        Value::Object(fields) => {
+            // A feature of serde_json, which any crate can enable, keeps the keys in their original order.
+            let mut fields: Vec<_> = fields.iter().collect();
+            fields.sort_unstable_by_key(|&(key, _)| key);
+            let fields: Vec<_> = fields
+                .into_iter()
+                .map(|(key, value)| format!("{}:{}", Value::from(key.as_str()), canonical(value)))
+                .collect();
+            format!("{{{}}}", fields.join(","))
+        }
+        Value::Null | Value::Bool(_) | Value::String(_) => value.to_string(),
+    }
+}
+
+fn canonical_number(number: &Number) -> String {
+    match number.as_f64().filter(|_| number.is_f64()) {
+        None => number.to_string(),
+        Some(float) if float.abs() >= 1e21 => format!("{float:e}").replace('e', "e+"),
+        Some(float) if float.abs() >= 1e-6 => float.to_string(),
+        Some(float) if float.abs() > 0.0 => format!("{float:e}"),
+        Some(_) => "0".to_owned(),
+    }
+}
+
+/// The first 16 bytes of SHA-256 of these parts, big-endian.
+fn digest(parts: &[&[u8]]) -> u128 {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update(part);
+    }
+    let hash = hasher.finalize();
+    hash.iter().take(size_of::<u128>()).fold(0, |number, &byte| (number << 8) | u128::from(byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[test]
+    fn keys_and_hashes_have_their_golden_values() {
+        assert_eq!(step_key("prefix", "charge"), "4ca0304f5f9bfb308209069eafc58a7b");
+        assert_eq!(input_hash(br#"{"a":1}"#), 0x015a_bd7f_5cc5_7a2d);
+        let event = EventIdentity([7; 16]);
+        let prefix = KeyPrefix { service: "billing", topic: "orders", event, discarded_ms: 0 };
+        assert_eq!(prefix.text(), "7a047c7119394f8f8de29aeb02fed8b8");
+    }
+
+    #[test]
+    fn the_hash_of_an_input_does_not_depend_on_its_spelling() {
+        let json = r#"{ "b": [1.0, -0.0, 2.5e3, 1e21, 0.00000012, 0.5], "a": "\u00e9\n" }"#;
+        let expected = r#"{"a":"é\n","b":[1,0,2500,1e+21,1.2e-7,0.5]}"#;
+        assert_eq!(canonical(&serde_json::from_str(json).unwrap()), expected);
+        assert_eq!(input_hash(json.as_bytes()), input_hash(expected.as_bytes()));
+        assert_ne!(input_hash(b"1"), input_hash(br#""1""#));
+    }
+
+    /// The sizes of checkpoints and of dead letters are limited through this number.
+    #[test]
+    fn the_size_of_a_step_covers_its_record() {
+        let step = Step {
+            name: "charge".to_owned(),
+            input_hash: Some(1),
+            result: StepResult::Value("7".into()),
+            started_ms: 2,
+            duration_ms: 3,
+            attempt: 4,
+        };
+        let n_bytes = step.n_bytes();
+        let event = TopicOffset::new(crate::id::TopicId::new(1), crate::offset::Offset::ZERO);
+        let record =
+            StepRecord { group: GroupId::new(1), event, key_hash: 5, event_bytes: 6, step };
+        assert!(codec::encoded_bytes(&record) <= n_bytes);
+    }
+}

@@ -1,0 +1,260 @@
+//! The steps of a running attempt: opens them at the leader, and records their results.
+//!
+//! A [`StepClient`] speaks to the leader for one attempt. A [`StepLog`] adds what the worker of a Rust handler has to do
+//! around that; for a client over HTTP, its lease does the same.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings_core::worker_batches::{Delivery, RunningEvent};
+use tidings_types::derived_id::event_identity;
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::GroupId;
+use tidings_types::limits::{EVENT_STEPS_BYTES_MAX, STEP_OVERHEAD_BYTES};
+use tidings_types::offset::TopicOffset;
+pub use tidings_types::step::OpenSteps;
+use tidings_types::step::{Step, StepAction, StepRefused, StepRequest};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::error::{CallError, CommandError};
+use crate::messages::pubsub_client::RETRY_INTERVAL;
+use crate::process::ProcessHandle;
+use crate::service::worker_events::WorkerParts;
+use crate::telemetry::incidents::IncidentKind;
+use crate::telemetry::metrics::GroupLabel;
+
+/// The most time that a handler keeps to end its call before its timeout, if no leader replies.
+const TIMEOUT_MARGIN_MAX: Duration = Duration::from_secs(1);
+/// The unreached steps that a log line names.
+const NAMED_STEPS_MAX: usize = 20;
+
+/// Why steps were not opened, or a step was not recorded.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum StepLogError {
+    /// The attempt no longer counts.
+    #[error("{}", StepRefused::Fenced)]
+    Fenced,
+    /// The steps of the group have used up their memory.
+    #[error("{0}")]
+    NoRoom(String),
+    /// The step exceeds a fixed limit, so it can never be recorded.
+    #[error("{0}")]
+    TooLarge(String),
+    /// No leader has replied in time. The step may be recorded.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<StepRefused> for StepLogError {
+    fn from(refused: StepRefused) -> Self {
+        match refused {
+            StepRefused::Fenced => Self::Fenced,
+            StepRefused::NoRoom => Self::NoRoom(refused.to_string()),
+            StepRefused::BadName
+            | StepRefused::ResultTooLarge { .. }
+            | StepRefused::TooMany
+            | StepRefused::TooLarge { .. } => Self::TooLarge(refused.to_string()),
+        }
+    }
+}
+
+/// The steps of an attempt that a worker runs. It is cheap to make and to clone.
+#[derive(Clone)]
+pub struct StepLog {
+    parts: Arc<WorkerParts>,
+    event: TopicOffset,
+    attempt: u32,
+}
+
+impl StepLog {
+    pub(crate) const fn new(parts: Arc<WorkerParts>, delivery: &Delivery) -> Self {
+        Self { parts, event: delivery.address(), attempt: delivery.attempt }
+    }
+
+    /// Returns the recorded steps, once the earlier events of the key are committed. The worker reports the finished
+    /// events of its batch for that, and returns the unstarted events.
+    ///
+    /// # Errors
+    /// No step may run.
+    pub async fn open(&self) -> Result<OpenSteps, StepLogError> {
+        let running = self.running()?;
+        let WorkerParts { inbox, reports, worker, clock, .. } = &*self.parts;
+        // The report is sent under the lock, like every report, so that reports keep their order.
+        inbox.with_batches(|batches| {
+            if let Some(report) = batches.report_others(clock.now()) {
+                reports.send(*worker, report);
+            }
+        });
+        let patience = self.patience(&running);
+        self.client(running).open(patience).await
+    }
+
+    /// Commits a step, and returns the step of its name that counts. A new step makes this attempt the first one for
+    /// the retry policy.
+    ///
+    /// # Errors
+    /// The step is not recorded, except perhaps after [`StepLogError::Unavailable`].
+    pub async fn record(&self, step: Step) -> Result<Step, StepLogError> {
+        let running = self.running()?;
+        let patience = self.patience(&running);
+        let client = self.client(running);
+        let step = Step { attempt: self.attempt, ..step };
+        let earlier = client.record(step.clone(), patience).await?;
+        if client.is_renewed_by(earlier.as_ref()) && self.running().is_ok() {
+            self.parts.inbox.with_batches(|batches| batches.renew_attempts(self.event));
+        }
+        Ok(earlier.unwrap_or(step))
+    }
+
+    /// Reports recorded steps that a successful handler has not reached. Without names, it has never opened its steps.
+    pub fn note_unreached(&self, names: &[String]) {
+        let WorkerParts { process, publisher, slot, .. } = &*self.parts;
+        let topic = publisher.topic_name(self.event.topic);
+        let topic = topic.as_ref().map_or("", |name| name.shown());
+        let position = self.running().map_or(self.event.offset.into(), |it| it.delivery.position());
+        let event = format!("{topic}@{position}");
+        note_unreached(process, &publisher.group_name(slot.group), &event, names);
+    }
+
+    /// The attempt, unless the worker has ended it.
+    fn running(&self) -> Result<RunningEvent, StepLogError> {
+        let is_this = |it: &RunningEvent| {
+            it.delivery.address() == self.event && it.delivery.attempt == self.attempt
+        };
+        let running = self.parts.inbox.with_batches(|batches| batches.running().cloned());
+        running.filter(is_this).ok_or(StepLogError::Fenced)
+    }
+
+    /// How long a request may take. It ends shortly before the timeout of the handler, which would use an attempt.
+    fn patience(&self, running: &RunningEvent) -> Duration {
+        let allowed = self.parts.policy_of(&running.delivery).timeout;
+        let margin = TIMEOUT_MARGIN_MAX.min(allowed / 10);
+        let elapsed = self.parts.clock.now().saturating_sub(running.since);
+        allowed.saturating_sub(elapsed + margin).max(margin)
+    }
+
+    fn client(&self, running: RunningEvent) -> StepClient {
+        StepClient::new(self.parts.process.clone(), self.parts.slot.group, running.delivery)
+    }
+}
+
+impl fmt::Debug for StepLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StepLog").field("event", &self.event).finish_non_exhaustive()
+    }
+}
+
+/// Sends the requests of one attempt to the leader, and repeats them while there is none.
+pub struct StepClient {
+    process: ProcessHandle,
+    group: GroupId,
+    delivery: Delivery,
+}
+
+impl StepClient {
+    /// A client for a delivery that is in flight at this process.
+    pub const fn new(process: ProcessHandle, group: GroupId, delivery: Delivery) -> Self {
+        Self { process, group, delivery }
+    }
+
+    /// Returns the recorded steps. The process must have reported the earlier events of the batch.
+    ///
+    /// # Errors
+    /// If the leader refuses, or has not replied within `patience`.
+    pub async fn open(&self, patience: Duration) -> Result<OpenSteps, StepLogError> {
+        let action = StepAction::Open { identity: event_identity(&self.delivery.event) };
+        let has_steps = self.delivery.has_steps();
+        let reply_bytes = if has_steps { EVENT_STEPS_BYTES_MAX } else { STEP_OVERHEAD_BYTES };
+        match self.ask(action, reply_bytes, patience).await? {
+            CommandReply::StepsOpened(opened) => Ok(*opened),
+            _ => Err(unavailable(&CommandError::Unknown)),
+        }
+    }
+
+    /// Commits a step. Returns the step that counts instead, if its name has another record already.
+    ///
+    /// # Errors
+    /// If the leader refuses, or has not replied within `patience`.
+    pub async fn record(
+        &self,
+        step: Step,
+        patience: Duration,
+    ) -> Result<Option<Step>, StepLogError> {
+        // A larger step might not fit into a message.
+        step.check()?;
+        let n_bytes = step.n_bytes();
+        let event_bytes = self.delivery.event.encoded_bytes() as u32;
+        match self.ask(StepAction::Record { step, event_bytes }, n_bytes, patience).await? {
+            CommandReply::StepRecorded { earlier } => Ok(earlier.map(|step| *step)),
+            _ => Err(unavailable(&CommandError::Unknown)),
+        }
+    }
+
+    /// Whether a [record](Self::record) with this result has renewed attempts that had failed before.
+    pub fn is_renewed_by(&self, earlier: Option<&Step>) -> bool {
+        let attempt = self.delivery.attempt;
+        attempt > 1 && earlier.is_none_or(|step| step.attempt == attempt)
+    }
+
+    /// Sends a request that takes about `n_bytes` on the link, until it has a reply.
+    async fn ask(
+        &self,
+        action: StepAction,
+        n_bytes: usize,
+        patience: Duration,
+    ) -> Result<CommandReply, StepLogError> {
+        let Self { process, group, delivery } = self;
+        let request = StepRequest {
+            group: *group,
+            event: delivery.address(),
+            attempt: delivery.attempt,
+            action,
+        };
+        let replied = async {
+            let permit = process.step_bytes().acquire_many(n_bytes as u32).await;
+            let _permit = permit.expect("the semaphore is never closed");
+            loop {
+                match process.pubsub().run(request.clone()).await {
+                    Ok(reply) => return Ok(reply),
+                    Err(CommandError::Refused(Refused::Step(refused))) => {
+                        return Err(StepLogError::from(refused));
+                    }
+                    Err(
+                        error @ (CommandError::Refused(_) | CommandError::Call(CallError::Stopped)),
+                    ) => return Err(unavailable(&error)),
+                    Err(_) => sleep(RETRY_INTERVAL).await,
+                }
+            }
+        };
+        timeout(patience, replied).await.unwrap_or_else(|_| {
+            Err(unavailable(&"there is no leader, or it is busy, or a node is out of disk space"))
+        })
+    }
+}
+
+impl fmt::Debug for StepClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StepClient").field("group", &self.group).finish_non_exhaustive()
+    }
+}
+
+/// Reports that the handler of an event has succeeded without reaching these recorded steps, or without opening them.
+pub fn note_unreached(process: &ProcessHandle, group: &str, event: &str, names: &[String]) {
+    let steps = names.get(..NAMED_STEPS_MAX).unwrap_or(names);
+    warn!(group, event, ?steps, "the handler has succeeded without reaching recorded steps");
+    let label = GroupLabel { group: group.to_owned() };
+    process.metrics().steps_unreached.get_or_create(&label).inc();
+    // Names can have personal data, which no erasure would find in an incident.
+    let count = if names.is_empty() { "any".to_owned() } else { names.len().to_string() };
+    let message = format!(
+        "{group} has handled {event} without reaching {count} of its recorded steps; a renamed step repeats its call"
+    );
+    process.note_incident(IncidentKind::StepsUnreached, Some(group), message);
+}
+
+fn unavailable(reason: &dyn fmt::Display) -> StepLogError {
+    StepLogError::Unavailable(format!("the steps of the event are unavailable: {reason}"))
+}

@@ -1,0 +1,54 @@
+//! Tells whether an attempt is the one in flight, so that only this attempt can open and record steps.
+
+use tidings_types::id::NodeId;
+use tidings_types::step::StepRequest;
+
+use crate::dispatcher::Dispatcher;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::tracked_events::Stage;
+
+/// What the leader knows of an attempt that a process claims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AttemptState {
+    /// It is in flight at that process.
+    Running { key_hash: u64, earlier: EarlierEvents },
+    /// The process has not said yet which events it holds.
+    Unknown,
+    /// It does not count.
+    Fenced,
+}
+
+/// The state of the events that precede a running event in its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlierEvents {
+    Committed,
+    /// Their successes are on their way to the log.
+    Pending,
+    /// One of them is delivered again, so the running handler may have seen a state that is never committed.
+    Repeated,
+}
+
+impl Dispatcher {
+    /// The state of the attempt for which a process has sent a request.
+    pub(crate) fn attempt_state(&self, sender: NodeId, request: &StepRequest) -> AttemptState {
+        let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&request.group)
+        else {
+            return AttemptState::Unknown;
+        };
+        let member = members.find(sender);
+        let in_flight = scheduler.find(request.event);
+        let Some(id) = in_flight.filter(|&id| scheduler.get(id).stage() == Stage::InFlight) else {
+            let has_resumed = member.is_some_and(|it| members.has_resumed(it, &self.sessions));
+            return if has_resumed { AttemptState::Fenced } else { AttemptState::Unknown };
+        };
+        let tracked = scheduler.get(id);
+        let is_current = member == Some(scheduler.member_of(id))
+            && request.attempt == tracked.attempts().saturating_add(1)
+            && !tracked.is_given_up();
+        if !is_current {
+            return AttemptState::Fenced;
+        }
+        let key_hash = scheduler.key_hash(id);
+        AttemptState::Running { key_hash, earlier: scheduler.earlier_events(id) }
+    }
+}

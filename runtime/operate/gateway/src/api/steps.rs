@@ -1,0 +1,90 @@
+//! Consumers in any language open and record steps: `POST /v1/leases/{lease}/steps/open` and `POST /v1/leases/{lease}/steps`.
+
+use tidings_api::routes::{OpenSteps, RecordStep};
+use tidings_api::{
+    NewStep, OpenStepsInfo, OpenStepsRequest, RecordStepRequest, RecordedStepInfo, StepInfo,
+};
+use tidings_node::http_consumers::{LeaseId, LeasedEventRef};
+use tidings_types::step::{STEP_NAME_BYTES_MAX, Step, StepResult};
+
+use crate::api::reports::into_bytes;
+use crate::api::{Api, ApiResult, Call, ok_cleared};
+use crate::consumer::{within, wrong};
+use crate::limits::REPORT_BYTES_MAX;
+use crate::problem::Problem;
+
+/// The hex digits of the hash of an input.
+const HASH_DIGITS: usize = 16;
+
+pub(crate) async fn open(api: Api, call: Call<OpenSteps>) -> ApiResult<OpenStepsInfo> {
+    let lease: LeaseId = call.path.lease.parse()?;
+    let caller = call.request.caller();
+    let clearance = call.request.identity().clear_group(&lease.group)?;
+    let OpenStepsRequest { topic, offset } = api.read_json(call.request).await?;
+    let event = LeasedEventRef { lease, topic, offset };
+    let opened = api.leases().open_steps(&event, caller.secret()).await?;
+    let steps = opened.steps.iter().map(StepInfo::new).collect();
+    ok_cleared(clearance, &OpenStepsInfo { key_prefix: opened.key_prefix, steps })
+}
+
+pub(crate) async fn record(api: Api, call: Call<RecordStep>) -> ApiResult<RecordedStepInfo> {
+    let lease: LeaseId = call.path.lease.parse()?;
+    let caller = call.request.caller();
+    let clearance = call.request.identity().clear_group(&lease.group)?;
+    let (request, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
+    let RecordStepRequest { topic, offset, step } = request;
+    let event = LeasedEventRef { lease, topic, offset };
+    let step = parse_step(step)?;
+    let earlier = api.leases().record_step(&event, step, caller.secret()).await?;
+    ok_cleared(clearance, &RecordedStepInfo { step: earlier.as_ref().map(StepInfo::new) })
+}
+
+/// The step of a request. The leader sets its attempt.
+fn parse_step(step: NewStep) -> Result<Step, Problem> {
+    let NewStep { name, input_hash, result, error, started_ms, duration_ms } = step;
+    within("the length of the step's name", name.len() as u64, 1..=STEP_NAME_BYTES_MAX as u64)?;
+    let result = match (result, error) {
+        (Some(json), None) => StepResult::Value(into_bytes(json)),
+        (None, Some(text)) => StepResult::Failed(text),
+        _ => return Err(wrong("a step must have either result or error")),
+    };
+    let input_hash = input_hash.as_deref().map(parse_hash).transpose()?;
+    Ok(Step { name, input_hash, result, started_ms, duration_ms, attempt: 0 })
+}
+
+fn parse_hash(text: &str) -> Result<u64, Problem> {
+    let is_hex = text.len() == HASH_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let hash = u64::from_str_radix(text, 16).ok().filter(|_| is_hex);
+    hash.ok_or_else(|| wrong(format!("input_hash must have {HASH_DIGITS} hex digits")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(fields: &str) -> Result<Step, Problem> {
+        let json = format!(r#"{{"name": "a", "started_ms": 1, "duration_ms": 2, {fields}}}"#);
+        parse_step(serde_json::from_str(&json).unwrap())
+    }
+
+    #[test]
+    fn a_step_is_shown_as_it_was_sent() {
+        let step = parsed(r#""input_hash": "00000000000000ff", "result": null"#).unwrap();
+        assert_eq!(
+            serde_json::to_string(&StepInfo::new(&step)).unwrap(),
+            r#"{"name":"a","input_hash":"00000000000000ff","result":null,"started_ms":1,"duration_ms":2,"attempt":0}"#
+        );
+    }
+
+    #[test]
+    fn a_step_has_one_result_and_a_whole_hash() {
+        for bad in [
+            r#""input_hash": null"#,
+            r#""result": 1, "error": "declined""#,
+            r#""result": 1, "input_hash": "ff""#,
+            r#""result": 1, "input_hash": "+0000000000000ff""#,
+        ] {
+            assert_eq!(parsed(bad).unwrap_err().status().as_u16(), 422, "{bad}");
+        }
+    }
+}
