@@ -18,9 +18,10 @@ use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder, renum
 use tidings_types::layout::row::Row;
 use tidings_types::limits::STATE_BYTES_MAX;
 use tidings_types::name::ScheduleName;
-use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::seam::noise;
+use tidings_types::step::{Step, StepAction, StepRecord, StepRequest, StepResult};
 
 use super::*;
 use crate::screening::Screened;
@@ -209,6 +210,30 @@ fn messages_of_nodes_close_the_link() {
     {
         assert_eq!(cluster.send(message), Err(BadMessage::NotForInstances));
     }
+}
+
+#[test]
+fn steps_are_json_of_an_own_group_and_never_bypass_the_leader() {
+    let cluster = Cluster::new();
+    let event = TopicOffset::new(ALLOWED, Offset::ZERO);
+    let step = |json: &'static str| Step {
+        name: "charge".to_owned(),
+        input_hash: None,
+        result: StepResult::Value(json.into()),
+        started_ms: 1,
+        duration_ms: 2,
+        attempt: 1,
+    };
+    let request = |group, json| {
+        let action = StepAction::Record { step: step(json), event_bytes: 9 };
+        StepRequest { group, event, attempt: 1, action }
+    };
+    assert_eq!(cluster.run(request(OWN, "7")), None);
+    assert!(matches!(cluster.run(request(FOREIGN, "7")), Some(Refused::Forbidden(_))));
+    let malformed = Message::Request { id: Token::new(1), request: request(OWN, "{").into() };
+    assert_eq!(cluster.send(malformed), Err(BadMessage::InvalidStep));
+    let record = StepRecord { group: OWN, event, key_hash: 0, event_bytes: 9, step: step("7") };
+    assert_eq!(cluster.run(Command::RecordStep(record)), Some(Forbidden::Command.into()));
 }
 
 #[test]

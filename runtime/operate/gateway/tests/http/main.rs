@@ -18,6 +18,7 @@ mod roles;
 mod schedules;
 mod service;
 mod shares;
+mod steps;
 mod tickets;
 mod times;
 mod values;
