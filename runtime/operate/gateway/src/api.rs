@@ -53,6 +53,7 @@ pub(crate) mod schemas;
 pub(crate) mod services;
 pub(crate) mod socket;
 pub(crate) mod state;
+pub(crate) mod steps;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
 

@@ -20,6 +20,7 @@ mod service;
 mod shares;
 mod socket;
 mod socket_client;
+mod steps;
 mod tickets;
 mod times;
 mod values;
