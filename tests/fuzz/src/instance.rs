@@ -271,10 +271,11 @@ impl Attacker<'_> {
             0 => DeliveryResult::Done,
             1 => DeliveryResult::Retry { after: self.duration(), class, message },
             2 => DeliveryResult::DoneEmitting(vec![self.section(ProducerId::NONE, 0)]),
-            3 => DeliveryResult::GiveUp { reason, class, message },
+            3 => DeliveryResult::GiveUp { reason, class, message, trace: None },
             4 => DeliveryResult::DeadLetter {
                 reason: self.pick(&[DeadReason::Fatal, reason]),
                 message,
+                trace: None,
             },
             5 => DeliveryResult::Reacted(vec![self.section(ProducerId::NONE, 0)]),
             6 => DeliveryResult::Retry {

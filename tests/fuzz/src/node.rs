@@ -207,6 +207,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         message: "too slow".to_owned(),
         attempts: 3,
         records: batch(1, 0, 1).to_vec(),
+        trace: None,
     };
     let DeadLetter { offset, reason, attempts, .. } = dead_letter;
     let row = DeadLetterRow {
@@ -219,6 +220,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         added_at: LogIndex::ZERO,
         records: batch(1, 0, 1),
         original: None,
+        trace: None,
     };
     let dead = Command::AddDeadLetter {
         dead_letter,

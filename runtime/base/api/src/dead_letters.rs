@@ -19,6 +19,9 @@ pub struct DeadLetterInfo {
     pub reason: DeadLetterReason,
     /// Text of the last error.
     pub message: String,
+    /// The stack trace of the last attempt, if it had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trace: Option<String>,
     /// Number of failed attempts.
     pub attempts: u32,
     /// When it became a dead letter, RFC 3339.

@@ -149,6 +149,10 @@ pub struct LeasedEventInfo<'a> {
     /// that page itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answers: Option<AnswerPage>,
+    /// Whether an ordinary failure would use the last attempt, so that the event becomes a dead letter or pauses its
+    /// key. Absent if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_last_attempt: bool,
     #[serde(flatten)]
     pub event: EventInfo,
 }
@@ -201,6 +205,9 @@ pub struct ReportedOutcome {
     pub outcome: OutcomeKind,
     /// The reason that operators see.
     pub error: Option<String>,
+    /// The stack trace of a failure. It is kept only if the event becomes a dead letter; beyond 16 KiB, without its middle.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trace: Option<String>,
     /// Only with `retry`: the delay before the next attempt. Such a retry uses no attempt.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub delay_ms: Option<u64>,
@@ -254,6 +261,7 @@ impl ReportedOutcome {
             offset,
             outcome,
             error: None,
+            trace: None,
             delay_ms: None,
             emit: Vec::new(),
             reply: None,

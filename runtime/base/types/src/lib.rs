@@ -30,6 +30,8 @@ pub mod disk_share;
 
 pub mod retry;
 
+pub mod stack_trace;
+
 pub mod share;
 
 pub mod backoff;

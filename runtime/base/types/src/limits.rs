@@ -22,6 +22,14 @@ pub const ID_BYTES_MAX: usize = 255;
 pub const NAME_BYTES_MAX: usize = 128;
 /// Longest stored error text of a failed attempt.
 pub const MESSAGE_BYTES_MAX: usize = 512;
+/// Longest stack trace of a dead letter.
+pub const STACK_TRACE_BYTES_MAX: usize = 16 * KIB;
+/// The length below which no stack trace is cut.
+pub const STACK_TRACE_BYTES_MIN: usize = 256;
+/// The stack traces of one batch together. If many of its events fail, the later traces are cut.
+pub const BATCH_STACK_TRACE_BYTES_MAX: usize = 320 * KIB;
+/// The stack traces that a leader holds for one group until their dead letters are stored.
+pub const GROUP_STACK_TRACE_BYTES_MAX: usize = 16 * MIB;
 /// Largest records section. Holds at least one event, or the batch of one request.
 pub const SECTION_BYTES_MAX: usize = MIB + 64 * KIB;
 /// Largest data of one log entry.
@@ -413,8 +421,16 @@ const _: () = assert!(
     "a member must report before the leader stops sending, or both would wait for ever"
 );
 const _: () = assert!(
-    BATCH_HANDLER_BYTES_MAX + DELIVERY_EVENTS_MAX * (MESSAGE_BYTES_MAX + 128) <= FRAME_BYTES_MAX,
+    BATCH_HANDLER_BYTES_MAX
+        + BATCH_STACK_TRACE_BYTES_MAX
+        + DELIVERY_EVENTS_MAX * (MESSAGE_BYTES_MAX + 128)
+        <= FRAME_BYTES_MAX,
     "the largest batch must fit into a message between nodes"
+);
+const _: () = assert!(
+    STACK_TRACE_BYTES_MAX + DELIVERY_EVENTS_MAX * STACK_TRACE_BYTES_MIN
+        <= BATCH_STACK_TRACE_BYTES_MAX,
+    "each event of a batch must have room for a trace, and the first for a whole trace"
 );
 const _: () = assert!(
     SECTION_BYTES_MAX + DEAD_LETTER_OVERHEAD_BYTES <= DEAD_LETTER_BYTES_MAX

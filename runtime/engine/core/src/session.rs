@@ -269,7 +269,7 @@ impl Resume {
                 emitted_bytes(emitted)
             }
             DeliveryResult::Done => 0,
-            _ => MESSAGE_BYTES_MAX,
+            _ => MESSAGE_BYTES_MAX + result.trace().map_or(0, |trace| trace.n_bytes()),
         };
         let of_event = |event: &ResumeEvent| {
             size_of::<ResumeEvent>()

@@ -28,7 +28,9 @@ use serde::{Deserialize, Serialize};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entries::EntryWrites;
-use tidings_types::limits::DELIVERY_EVENTS_MAX;
+use tidings_types::limits::{
+    BATCH_STACK_TRACE_BYTES_MAX, DELIVERY_EVENTS_MAX, STACK_TRACE_BYTES_MIN,
+};
 
 pub use crate::worker_batches::delivery::{
     Delivery, DeliveryResult, FinalError, Outcome, StateChange,
@@ -101,6 +103,8 @@ pub struct WorkerBatches {
     /// Whether [`WorkerBatches::take_started`] has returned the batch.
     is_taken: bool,
     is_closed: bool,
+    /// The size of the stack traces in the outcomes of the batch.
+    trace_bytes: usize,
 }
 
 impl WorkerBatches {
@@ -117,6 +121,7 @@ impl WorkerBatches {
         assert!(self.is_idle(), "a worker gets a batch only after its last report");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
         self.batch = Some(batch);
+        self.trace_bytes = 0;
         self.outcomes.reserve(deliveries.len());
         self.rest = deliveries.into();
     }
@@ -206,8 +211,20 @@ impl WorkerBatches {
             self.running.pop_front().expect("the caller has started an event");
         self.failed_keys.keep_order(delivery.event.key_hash, &mut result);
         let mut outcome = Outcome::new(&delivery, result, now.saturating_sub(since));
+        self.fit_trace(&mut outcome.result);
         self.run.finish(&delivery, self.outcomes.last_mut(), &mut outcome);
         self.outcomes.push(outcome);
+    }
+
+    /// Cuts a stack trace so that the report fits into a message, and so that each later event can have a short trace.
+    fn fit_trace(&mut self, result: &mut DeliveryResult) {
+        if let DeliveryResult::DeadLetter { trace: Some(trace), .. }
+        | DeliveryResult::GiveUp { trace: Some(trace), .. } = result
+        {
+            let taken_bytes = self.trace_bytes + self.n_held() * STACK_TRACE_BYTES_MIN;
+            trace.shorten(BATCH_STACK_TRACE_BYTES_MAX.saturating_sub(taken_bytes));
+            self.trace_bytes += trace.n_bytes();
+        }
     }
 
     /// The last report of the batch, if no event of it is running or can start.

@@ -50,6 +50,7 @@ mod gaps_test;
 mod group;
 mod group_members;
 mod handler_speed;
+mod held_trace;
 mod in_flight;
 mod isolation;
 #[cfg(test)]

@@ -120,7 +120,8 @@ impl Leases {
 
     /// Ends a lease that its client does not get. Its events lose no attempt.
     pub fn give_back(&self, lease: &Lease) {
-        let release = |idx| EventOutcome { idx, outcome: Outcome::Release, duration: None };
+        let release =
+            |idx| EventOutcome { idx, outcome: Outcome::Release, duration: None, trace: None };
         let number = lease.id.number;
         let outcomes = (0..lease.events.len()).map(release).collect();
         let report =

@@ -153,6 +153,7 @@ impl Admin {
             message: cut_message(reason).to_owned(),
             attempts: attempts.unwrap_or_default(),
             records: records.to_vec(),
+            trace: None,
         };
         if attempts.is_some()
             && let Some(store) = self.node.topic_store()
@@ -205,6 +206,7 @@ impl Admin {
             topic: self.reader.topic_text(dead_letter.topic),
             reason: dead_letter.reason.into(),
             message: dead_letter.message,
+            trace: dead_letter.trace.map(String::from),
             attempts: dead_letter.attempts,
             dead_at: time_text(dead_letter.dead_at_ms),
             event: EventInfo::new(position, &event),

@@ -211,6 +211,7 @@ impl Conceal for DeadLetterInfo {
         }
         self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);
         hide([&mut self.message]);
+        hide(&mut self.trace);
         hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
     }
 }
@@ -257,8 +258,43 @@ fn hidden_data() -> Option<Box<RawValue>> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tidings_types::layout::records::{only_event, single_event};
 
     use super::*;
+
+    #[test]
+    fn a_trace_is_hidden_with_its_event() {
+        let event = tidings_types::event::NewEvent {
+            id: "e",
+            kind: "a",
+            key: b"",
+            time_ms: 0,
+            headers: b"",
+            payload: b"1",
+        };
+        let records = single_event(tidings_types::id::TopicId::new(1), &event);
+        let dead_letter = DeadLetterInfo {
+            group: "mail".to_owned(),
+            topic: "users".to_owned(),
+            reason: tidings_api::DeadLetterReason::Fatal,
+            message: String::new(),
+            trace: Some("KeyError: 'Zoe'".to_owned()),
+            attempts: 1,
+            dead_at: String::new(),
+            event: EventInfo::new(
+                tidings_types::offset::Offset::ZERO,
+                &only_event(records).unwrap(),
+            ),
+            original: None,
+            attempt_history: Vec::new(),
+        };
+        for (role, expected) in [("viewer", HIDDEN), ("reader", "KeyError: 'Zoe'")] {
+            let permissions = json!({"role": role, "consume": {}, "publish": [], "own": []});
+            let permissions = serde_json::from_value(permissions).unwrap();
+            let shown = dead_letter.clone().shown_to(&Identity { name: None, permissions });
+            assert_eq!(shown.trace.as_deref(), Some(expected));
+        }
+    }
 
     /// The tests over HTTP do not provoke these errors.
     #[test]

@@ -15,6 +15,11 @@
 //! last success, and any success closes it. While it is open, new events still get their first
 //! attempt, but retries take turns, one per second, and failures use no attempt. So an outage does not
 //! turn the backlog into dead letters. Only errors with `?` or `.unavailable()?`, panics and timeouts can open it.
+//!
+//! The last attempt of an event is logged as an error, and its dead letter keeps a trace: the causes of the error, and
+//! the line of the `?`. With `RUST_BACKTRACE=1` the trace also has a backtrace. That of a panic always has one.
+
+mod origin;
 
 use std::error::Error;
 use std::fmt;
@@ -22,9 +27,13 @@ use std::iter::successors;
 use std::panic::Location;
 use std::time::Duration;
 
+use tidings_types::stack_trace::StackTrace;
 #[cfg(feature = "postgres")]
 use tokio_postgres::error::{DbError, SqlState};
 
+use crate::failure::origin::Origin;
+
+pub use origin::StepFailed;
 pub use tidings_core::worker_batches::FinalError;
 pub use tidings_types::layout::command::DeadReason;
 
@@ -60,6 +69,8 @@ pub struct Failure {
     /// The SQLSTATE of a database error, by which the inbox recognizes conflicts and outages.
     #[cfg(feature = "postgres")]
     pub(crate) sql_state: Option<SqlState>,
+    /// It is in a box, because each result of a handler has the size of a failure.
+    origin: Box<Origin>,
 }
 
 /// The effect of a failure on its event.
@@ -78,17 +89,20 @@ pub(crate) enum FailureAction {
 
 impl Failure {
     /// A failure after which the event is retried with back-off.
+    #[track_caller]
     pub fn retryable<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Retry, ..reason.into_failure() }
     }
 
     /// A failure after which the event is retried after `delay`, for example when a server sent `Retry-After`. It
     /// blocks later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
+    #[track_caller]
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), ..reason.into_failure() }
     }
 
     /// A failure after which the event waits for a system that is down: see [`FailureExt::unavailable`].
+    #[track_caller]
     pub fn unavailable<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Unavailable, ..reason.into_failure() }
     }
@@ -102,6 +116,7 @@ impl Failure {
     }
 
     /// A failure that makes the event a dead letter at once, because no retry can succeed.
+    #[track_caller]
     pub fn fatal<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Fatal, ..reason.into_failure() }
     }
@@ -117,15 +132,63 @@ impl Failure {
         matches!(self.action, FailureAction::Fatal | FailureAction::Unstorable)
     }
 
+    /// The recorded failure of a step, if this is one. A handler that goes on after it needs no other check: each other
+    /// failure of a step should end the attempt. See [the example](crate::step#failures).
+    pub fn step_failed(&self) -> Option<&StepFailed> {
+        self.origin.step_failed.as_ref()
+    }
+
+    /// The fatal failure for a recorded failure. It keeps the trace of `cause`, which only the first attempt has.
+    pub(crate) fn of_step(failed: StepFailed, cause: Option<Self>) -> Self {
+        let message = failed.to_string();
+        let mut origin = cause.unwrap_or_else(|| message.as_str().into()).origin;
+        origin.step_failed = Some(failed);
+        Self {
+            action: FailureAction::Fatal,
+            message,
+            #[cfg(feature = "postgres")]
+            sql_state: None,
+            origin,
+        }
+    }
+
+    /// Adds the step that the failure ends to its trace.
+    pub(crate) fn in_step(mut self, name: &str, place: &'static Location<'static>) -> Self {
+        self.origin.add_step(name, place);
+        self
+    }
+
+    /// The causes, the places and the backtrace, as far as they are known. The first backtrace of a process is slow.
+    pub(crate) fn trace(&self) -> Option<StackTrace> {
+        self.origin.trace(&self.message)
+    }
+
+    /// The error from which the failure was made, for error trackers.
+    pub(crate) fn error(&self) -> Option<&(dyn Error + 'static)> {
+        self.origin.error.as_deref().map(|error| error as &(dyn Error + 'static))
+    }
+
     pub(crate) const fn action(&self) -> FailureAction {
         self.action
     }
 
-    /// A copy for one event of a failed batch, with the same action and text.
+    /// A copy for one event of a failed batch, with the same action, text and trace.
     pub(crate) fn copy_for_event(&self) -> Self {
-        Self { action: self.action, ..self.message.as_str().into() }
+        Self {
+            action: self.action,
+            message: self.message.clone(),
+            #[cfg(feature = "postgres")]
+            sql_state: None,
+            origin: self.origin.clone(),
+        }
     }
 
+    /// A copy that is retried, whatever the action of this failure is.
+    pub(crate) fn copy_for_retry(&self) -> Self {
+        Self { action: FailureAction::Retry, ..self.copy_for_event() }
+    }
+
+    #[track_caller]
     fn of_error(error: &(dyn Error + 'static)) -> Self {
         Self {
             action: FailureAction::Retry,
@@ -133,13 +196,18 @@ impl Failure {
             #[cfg(feature = "postgres")]
             sql_state: successors(Some(error), |&cause| cause.source())
                 .find_map(|cause| Some(cause.downcast_ref::<DbError>()?.code().clone())),
+            origin: Box::new(Origin::here()),
         }
     }
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
+    #[track_caller]
     fn from(error: E) -> Self {
-        Self::of_error(&*error.into())
+        let error: Box<dyn Error + Send + Sync> = error.into();
+        let mut failure = Self::of_error(&*error);
+        failure.origin.error = Some(error.into());
+        failure
     }
 }
 
@@ -148,6 +216,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 /// The compiler infers `K`. It only keeps the implementations from overlapping.
 pub trait Reason<K> {
     /// A failure whose text has the error and its causes.
+    #[track_caller]
     fn into_failure(self) -> Failure;
 }
 
@@ -213,6 +282,7 @@ pub trait FailureExt<K>: Sized {
     ///
     /// # Errors
     /// The result of `convert`.
+    #[track_caller]
     fn or_failure(self, convert: impl FnOnce(Failure) -> Failure) -> Result<Self::Value, Failure>;
 
     /// Makes the event a dead letter if this is an error: `user.email.parse::<Address>().fatal()?`.
@@ -265,7 +335,11 @@ impl<T, K, E: Reason<K>> FailureExt<K> for Result<T, E> {
     type Value = T;
 
     fn or_failure(self, convert: impl FnOnce(Failure) -> Failure) -> Result<T, Failure> {
-        self.map_err(|error| convert(Failure::retryable(error)))
+        // A closure would hide the place of the caller.
+        match self {
+            Ok(value) => Ok(value),
+            Err(error) => Err(convert(Failure::retryable(error))),
+        }
     }
 }
 

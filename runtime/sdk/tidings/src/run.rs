@@ -16,7 +16,7 @@ use crate::cx::Cx;
 #[cfg(feature = "postgres")]
 use crate::cx::DbCx;
 use crate::emit::Emitted;
-use crate::failure::{Failure, FailureAction, FinalError, Handled};
+use crate::failure::{FailureAction, FinalError, Handled};
 use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction};
 use crate::metadata::Metadata;
@@ -328,7 +328,7 @@ async fn batch_results(
             }
             // It is not known which event failed, so `fatal` or `skip` cannot apply to all of them.
             // Each event is retried alone, where the failure keeps its meaning.
-            (None, Err(all)) => Err(Failure::retryable(all.to_string())),
+            (None, Err(all)) => Err(all.copy_for_retry()),
         };
         results.push(worker_context.result(events, &metadata.delivery, emitted, handled).await);
     }

@@ -1,6 +1,7 @@
 //! State that a worker keeps between events, and the results of failed attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -16,8 +17,9 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::stack_trace::StackTrace;
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
@@ -191,8 +193,10 @@ impl WorkerContext {
             FailureAction::Unavailable => WorkerEvents::unavailable(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };
-        self.log(delivery, &result, None);
-        result
+        let trace = if result.is_last_failure() { failure.trace() } else { None };
+        let details = Details { text: None, trace: trace.as_ref(), error: failure.error() };
+        self.log_with(delivery, &result, details);
+        result.with_trace(trace)
     }
 
     /// Result for an event that is given up: the events that the service emitted are published with
@@ -265,7 +269,8 @@ impl WorkerContext {
     pub(crate) fn unknown_version(&self, delivery: &Delivery, known: &str) -> DeliveryResult {
         let event_type = delivery.event.kind();
         let message = format!("version {event_type} is unknown; {known} is handled");
-        let result = DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message };
+        let result =
+            DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None };
         self.log(delivery, &result, None);
         result
     }
@@ -281,13 +286,18 @@ impl WorkerContext {
         let message = format!(
             "publish it to {declared}: the handler of {event_type} does not take it from {topic}"
         );
-        let result = DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message };
+        let result =
+            DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message, trace: None };
         self.log(delivery, &result, None);
         result
     }
 
     /// Logs a result that is no success, with `shown` in place of its error text.
     pub(crate) fn log(&self, delivery: &Delivery, result: &DeliveryResult, shown: Option<&str>) {
+        self.log_with(delivery, result, Details { text: shown, trace: None, error: None });
+    }
+
+    fn log_with(&self, delivery: &Delivery, result: &DeliveryResult, details: Details<'_>) {
         if let DeliveryResult::Skipped { reason } = result {
             let group = self.context.group();
             let event_id = delivery.event.id();
@@ -308,7 +318,7 @@ impl WorkerContext {
             DeliveryResult::Retry { after, message, .. } => {
                 (format!("retry in {after:.1?}"), message)
             }
-            DeliveryResult::DeadLetter { reason, message }
+            DeliveryResult::DeadLetter { reason, message, .. }
             | DeliveryResult::GiveUp { reason, message, .. } => {
                 (format!("dead letter, {}{unless}", reason.as_str()), message)
             }
@@ -316,7 +326,7 @@ impl WorkerContext {
         };
         let position = delivery.position();
         macro_rules! log {
-            ($level:ident) => {
+            ($level:ident, $text:literal $(, $name:ident = $value:expr)*) => {
                 $level!(
                     group = self.context.group(),
                     event_id = delivery.event.id(),
@@ -325,17 +335,33 @@ impl WorkerContext {
                     partition = delivery.event.origin().map(|_| position.partition),
                     offset = position.offset.get(),
                     attempt = delivery.attempt,
-                    error = shown.unwrap_or(error),
+                    error = details.text.unwrap_or(error),
                     next,
-                    "attempt failed"
+                    $($name = $value,)*
+                    $text
                 )
             };
         }
-        // An outage of minutes would otherwise log thousands of warnings.
-        let is_last =
-            !matches!(result, DeliveryResult::Retry { after, .. } if *after < Duration::MAX);
-        if delivery.attempt == 1 || is_last { log!(warn) } else { log!(debug) }
+        if result.is_last_failure() {
+            let trace = details.trace.map(StackTrace::as_str);
+            log!(error, "last attempt failed", exception = details.error, trace = trace);
+        } else if delivery.attempt == 1 {
+            log!(warn, "attempt failed");
+        } else {
+            // An outage of minutes would otherwise log thousands of warnings.
+            log!(debug, "attempt failed");
+        }
     }
+}
+
+/// What the log says about a failure, besides its result.
+#[derive(Clone, Copy)]
+struct Details<'a> {
+    /// Replaces the error text.
+    text: Option<&'a str>,
+    trace: Option<&'a StackTrace>,
+    /// Error trackers take the exception of their report from a field of this type.
+    error: Option<&'a (dyn Error + 'static)>,
 }
 
 /// The spans of one call.

@@ -471,6 +471,7 @@ fn apply_dead_letter(
         added_at: state.applied,
         records,
         original: None,
+        trace: dead_letter.trace,
     };
     let StateMachine { groups, topics, quota, disk_shares, .. } = state;
     let found = group_mut(groups, group)?;

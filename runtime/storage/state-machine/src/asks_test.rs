@@ -188,6 +188,7 @@ impl Cluster {
             message: "no".into(),
             attempts: 1,
             records: single_event(topic, &EVENT).to_vec(),
+            trace: None,
         };
         self.run(Command::AddDeadLetter {
             dead_letter,

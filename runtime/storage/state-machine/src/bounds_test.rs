@@ -224,6 +224,7 @@ fn scheduled_events_of_reactions_are_limited() {
             message: String::new(),
             attempts: 1,
             records: event.to_vec(),
+            trace: None,
         };
         command(
             &mut state,

@@ -26,7 +26,8 @@ use tidings_types::layout::dead_letter::{
 };
 use tidings_types::layout::records::only_event;
 use tidings_types::limits::{
-    GROUP_DEAD_LETTER_BYTES_DEFAULT, GROUP_REDRIVEN_BYTES_MAX, GROUP_REDRIVEN_EVENTS_MAX,
+    DEAD_LETTER_BYTES_MAX, GROUP_DEAD_LETTER_BYTES_DEFAULT, GROUP_REDRIVEN_BYTES_MAX,
+    GROUP_REDRIVEN_EVENTS_MAX,
 };
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
@@ -114,18 +115,24 @@ impl DeadLetters {
     }
 
     /// Counts a new dead letter, and returns the row to store. A redriven event reuses its quota and
-    /// keeps its payload. `None`: the quota is used up.
+    /// keeps its payload. The row loses its trace if only the trace has no room. `None`: the quota is used up.
     pub(crate) fn add(
         &mut self,
         mut row: DeadLetterRow,
         quota: &mut Quota,
     ) -> Option<DeadLetterRow> {
+        let trace = row.trace.take();
         if let Some(redriving) = self.end_redrive(TopicOffset::new(row.topic, row.offset), quota) {
             row.records = redriving.records;
             row.original = redriving.original;
         } else if !self.has_room(row.n_bytes()) {
             return None;
         }
+        let n_bytes = row.n_bytes();
+        row.trace = trace.filter(|trace| {
+            let n_bytes = n_bytes + trace.n_bytes() as u64;
+            self.has_room(n_bytes) && n_bytes <= DEAD_LETTER_BYTES_MAX as u64
+        });
         let rows = self.stored.entry(row.topic).or_default();
         rows.totals = rows.totals.plus(DeadLetterTotals::one(row.n_bytes()));
         rows.end = rows.end.max(row.offset.next());

@@ -14,6 +14,7 @@ use tidings_types::limits::{
     REDRIVEN_BYTES_MAX,
 };
 use tidings_types::offset::Offset;
+use tidings_types::stack_trace::StackTrace;
 
 use crate::state::StateMachine;
 use crate::support_test::{
@@ -75,6 +76,27 @@ fn each_group_has_a_quota() {
     ack(&mut state, 3, 1);
     add_dead_letter(&mut state, 5, &event).unwrap();
     assert_eq!(add_dead_letter(&mut state, 6, &event), FULL);
+}
+
+/// A trace must count towards the quota until its dead letter is redriven, and must never keep a dead letter out.
+#[test]
+fn a_trace_takes_quota_if_there_is_some() {
+    let (mut state, rows) = with_rows(1);
+    let n_bytes = rows[0].n_bytes();
+    let trace = Some(StackTrace::new("at main"));
+    let traced =
+        |at| DeadLetterRow { offset: Offset::new(at), trace: trace.clone(), ..rows[0].clone() };
+    let dead_letters = &mut crate::group::group_mut(&mut state.groups, GROUP).unwrap().dead_letters;
+    dead_letters.bytes_max = 3 * n_bytes + 7;
+
+    let first = dead_letters.add(traced(1), &mut state.quota).unwrap();
+    assert_eq!((&first.trace, dead_letters.held_bytes()), (&trace, 2 * n_bytes + 7));
+    let second = dead_letters.add(traced(2), &mut state.quota).unwrap();
+    assert_eq!((second.trace, dead_letters.held_bytes()), (None, 3 * n_bytes + 7));
+
+    assert_eq!(redrive(&mut state, GROUP, &[first]), Ok(CommandReply::Redriven(1)));
+    let found = crate::group::group_mut(&mut state.groups, GROUP).unwrap();
+    assert_eq!(found.dead_letters.held_bytes(), 3 * n_bytes);
 }
 
 /// The checkpoint must not grow with the dead letters, and a redrive must take no more than the window.

@@ -548,6 +548,7 @@ fn command(op: Op, model: &Model) -> Command {
                 message: "attempts exhausted".to_owned(),
                 attempts: fence,
                 records: plain_records(topic, is_whole.into()).to_vec(),
+                trace: None,
             };
             Command::AddDeadLetter {
                 dead_letter,
@@ -626,6 +627,7 @@ fn publishing_command(op: Op, model: &Model) -> Command {
                 message: String::new(),
                 attempts: 1,
                 records: plain_records(topic, 1).to_vec(),
+                trace: None,
             };
             let emitted = emitted.iter().map(|&(topic, n)| plain_records(topic, n).into());
             let emitted = emitted.collect();
@@ -705,6 +707,7 @@ fn made_up(topic: u32) -> DeadLetterRow {
         added_at: LogIndex::ZERO,
         records: plain_records(1_000 + topic, 1),
         original: None,
+        trace: None,
     }
 }
 

@@ -1203,6 +1203,7 @@ impl Model {
             added_at,
             records,
             original,
+            trace: None,
         };
         assert_eq!(found.dead.insert(event_ref, row), None, "a dead letter was overwritten");
         found.dead_added.entry(topic).or_default().push((offset.get(), added_at));

@@ -98,6 +98,7 @@ pub(super) fn add_dead_letter_of(
         message: "x".repeat(2 * MESSAGE_BYTES_MAX),
         attempts: 1,
         records: records.to_vec(),
+        trace: None,
     };
     let add =
         Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted: Vec::new() };

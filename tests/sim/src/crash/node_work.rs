@@ -105,6 +105,7 @@ fn dead_letter() -> DeliveryResult {
     DeliveryResult::DeadLetter {
         reason: DeadReason::Fatal,
         message: "it can never work".to_owned(),
+        trace: None,
     }
 }
 

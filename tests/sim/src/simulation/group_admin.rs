@@ -76,6 +76,7 @@ impl Simulation {
             message: "the operator gives it up".to_owned(),
             attempts,
             records: single_event(topic, &event.as_new()).to_vec(),
+            trace: None,
         };
         self.forced.insert((group.get(), topic.get(), offset.get()));
         let command = Command::AddDeadLetter {

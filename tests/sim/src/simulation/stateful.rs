@@ -60,7 +60,11 @@ fn row_of(delivery: &Delivery) -> Row {
 pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResult> {
     if delivery.event.key().is_empty() {
         let message = "the event has no key".to_owned();
-        return Some(DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message });
+        return Some(DeliveryResult::DeadLetter {
+            reason: DeadReason::Fatal,
+            message,
+            trace: None,
+        });
     }
     let fired = fired_timer(delivery)?;
     if !row_of(delivery).timers.iter().any(|timer| fired.is_of(timer)) {

@@ -236,6 +236,7 @@ impl Simulation {
                 HandlerEnding::Returns(DeliveryResult::DeadLetter {
                     reason: DeadReason::Fatal,
                     message,
+                    trace: None,
                 }),
                 takes,
             );
@@ -271,9 +272,12 @@ impl Simulation {
         let message = "it failed".to_owned();
         match decide(&policy, delivery.attempt - delivery.n_uncounted, &mut self.rng.generator()) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
-            RetryDecision::Dead => {
-                DeliveryResult::GiveUp { reason: DeadReason::AttemptsExhausted, class, message }
-            }
+            RetryDecision::Dead => DeliveryResult::GiveUp {
+                reason: DeadReason::AttemptsExhausted,
+                class,
+                message,
+                trace: None,
+            },
         }
     }
 

@@ -33,6 +33,7 @@ use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
+use crate::stack_trace::StackTrace;
 use crate::version::ClusterVersion;
 
 /// A change of the replicated state, as the log stores it.
@@ -441,6 +442,8 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// A records section with only this event.
     pub records: Vec<u8>,
+    /// The stack trace of the last attempt.
+    pub trace: Option<StackTrace>,
 }
 
 impl From<ScheduleChange> for Command {
@@ -669,6 +672,7 @@ mod tests {
             added_at: read_at,
             records: vec![5].into(),
             original: None,
+            trace: None,
         };
         let golden = section(17, &[group_and_read_at, &6_u64.to_le_bytes(), &edited.encode()]);
         let edit = Command::EditDeadLetter { group, read_at, n_bytes_before: 6, edited };

@@ -19,6 +19,7 @@ use crate::codec;
 use crate::id::TopicId;
 use crate::limits::DEAD_LETTER_OVERHEAD_BYTES;
 use crate::offset::{EventPosition, LogIndex, Offset};
+use crate::stack_trace::StackTrace;
 use crate::store::{KeyRange, successor};
 
 const KEY_BYTES: usize = 24;
@@ -50,6 +51,8 @@ pub struct DeadLetterRow {
     pub records: Bytes,
     /// The section as it was published, if an operator has edited the payload.
     pub original: Option<Bytes>,
+    /// The stack trace of the last attempt, if it had one.
+    pub trace: Option<StackTrace>,
 }
 
 /// Why an event became a dead letter. The order is persisted.
@@ -160,7 +163,8 @@ impl DeadLetterRow {
 
     /// The quota that it holds, which is at least its encoded size.
     pub fn n_bytes(&self) -> u64 {
-        quota_bytes(&self.records, self.original.as_ref())
+        let trace_bytes = self.trace.as_ref().map_or(0, StackTrace::n_bytes);
+        quota_bytes(&self.records, self.original.as_ref()) + trace_bytes as u64
     }
 
     /// The dead letter with another records section. It keeps the section that was published.
@@ -180,7 +184,7 @@ impl DeadLetterRow {
     }
 }
 
-/// The quota of a dead letter with these sections. It does not depend on the error text, so a redriven event
+/// The quota of a dead letter with these sections and without a trace. It does not depend on the error text, so a redriven event
 /// that fails again needs no further quota.
 pub fn quota_bytes(records: &Bytes, original: Option<&Bytes>) -> u64 {
     (DEAD_LETTER_OVERHEAD_BYTES + records.len() + original.map_or(0, Bytes::len)) as u64
@@ -230,7 +234,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::limits::MESSAGE_BYTES_MAX;
+    use crate::limits::{MESSAGE_BYTES_MAX, STACK_TRACE_BYTES_MAX};
 
     fn row() -> DeadLetterRow {
         DeadLetterRow {
@@ -243,6 +247,7 @@ mod tests {
             added_at: LogIndex::new(6),
             records: Bytes::from_static(b"r"),
             original: None,
+            trace: None,
         }
     }
 
@@ -250,7 +255,7 @@ mod tests {
     fn rows_have_their_golden_bytes() {
         let key = b"\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02";
         let value = b"\x01\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0m\x04\0\0\0\
-                      \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0";
+                      \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0\0";
         assert_eq!((&*row().key().encode(), &*row().encode()), (&key[..], &value[..]));
         assert_eq!(DeadLetterRow::parse(value), Ok(row()));
     }
@@ -258,7 +263,8 @@ mod tests {
     /// The size of a command that carries rows is limited by their quota.
     #[test]
     fn quota_covers_the_largest_row() {
-        let row = DeadLetterRow { message: "m".repeat(MESSAGE_BYTES_MAX), ..row() };
+        let trace = Some(StackTrace::new(&"t".repeat(STACK_TRACE_BYTES_MAX)));
+        let row = DeadLetterRow { message: "m".repeat(MESSAGE_BYTES_MAX), trace, ..row() };
         let row = row.edited(Bytes::from_static(b"other"));
         assert!((KEY_BYTES + row.encode().len()) as u64 <= row.n_bytes());
     }

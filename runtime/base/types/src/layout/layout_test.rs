@@ -119,6 +119,7 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
     let rest = (prop::sample::select(reasons.to_vec()), "\\PC{0,20}", any::<u32>(), content());
     (place, rest).prop_map(
         |((group, topic, offset, epoch), (reason, message, attempts, records))| DeadLetter {
+            trace: (attempts % 2 == 0).then(|| format!("at {message}").into()),
             group,
             topic,
             offset,
@@ -241,7 +242,8 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
     let row = || {
         let rest = (any::<u64>(), index(), prop::option::of(content()));
         (dead_letter(), rest).prop_map(|(dead_letter, (dead_at_ms, added_at, original))| {
-            let DeadLetter { topic, offset, reason, message, attempts, records, .. } = dead_letter;
+            let DeadLetter { topic, offset, reason, message, attempts, records, trace, .. } =
+                dead_letter;
             let records = records.into();
             let original = original.map(Bytes::from);
             DeadLetterRow {
@@ -254,6 +256,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 added_at,
                 records,
                 original,
+                trace,
             }
         })
     };

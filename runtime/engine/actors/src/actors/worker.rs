@@ -9,6 +9,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::thread;
 use std::time::Duration;
 
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
@@ -18,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::warn;
 
+use crate::delivery::handler_panic;
 use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
 use crate::messages::to_pubsub::ToPubSub;
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
@@ -50,6 +52,7 @@ impl Actor for WorkerActor {
         _: ActorRef<InboxReady>,
         (): (),
     ) -> Result<State, ActorProcessingErr> {
+        handler_panic::install_hook();
         Ok(State { handler: None, events: WorkerEvents::new(self.parts.clone()) })
     }
 
@@ -173,6 +176,7 @@ impl<F: Future + Unpin> Future for PollTracker<'_, F> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         self.inbox.poll_started(self.clock.now());
+        handler_panic::poll_started();
         let _polling = Polling(self.inbox);
         Pin::new(&mut self.inner).poll(cx)
     }
@@ -184,5 +188,8 @@ struct Polling<'a>(&'a WorkerInbox);
 impl Drop for Polling<'_> {
     fn drop(&mut self) {
         self.0.poll_ended();
+        if let Some(panic) = handler_panic::poll_ended().filter(|_| thread::panicking()) {
+            self.0.set_panic(*panic);
+        }
     }
 }

@@ -6,8 +6,8 @@
 //! [`sync::Inbox`] has the lock and its loom model.
 
 use std::fmt::Debug;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ractor::ActorRef;
@@ -16,6 +16,8 @@ use tidings_core::worker_batches::{
 };
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::sync;
+
+use crate::delivery::handler_panic::HandlerPanic;
 
 /// Tells a worker that its inbox has work.
 #[derive(Debug)]
@@ -42,6 +44,8 @@ pub struct WorkerInbox {
     shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
+    /// The panic that ends the worker, until its supervisor takes it.
+    panic: Mutex<Option<HandlerPanic>>,
 }
 
 impl Default for WorkerInbox {
@@ -53,7 +57,7 @@ impl Default for WorkerInbox {
 impl WorkerInbox {
     pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
-        Self { shared, polled_since_us: AtomicU64::new(0) }
+        Self { shared, polled_since_us: AtomicU64::new(0), panic: Mutex::new(None) }
     }
 
     /// Adds a batch and notifies the worker.
@@ -111,6 +115,15 @@ impl WorkerInbox {
     pub(crate) fn blocked_for(&self, now: Duration) -> Option<Duration> {
         let since_us = self.polled_since_us.load(Ordering::Relaxed).checked_sub(1)?;
         Some(now.saturating_sub(Duration::from_micros(since_us)))
+    }
+
+    /// Leaves the panic of the handler for the supervisor.
+    pub(crate) fn set_panic(&self, panic: HandlerPanic) {
+        *self.panic.lock().unwrap_or_else(PoisonError::into_inner) = Some(panic);
+    }
+
+    pub(crate) fn take_panic(&self) -> Option<HandlerPanic> {
+        self.panic.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Makes the inbox accept batches for this worker.

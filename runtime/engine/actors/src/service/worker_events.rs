@@ -137,9 +137,9 @@ impl WorkerParts {
     ) -> DeliveryResult {
         let source_reacts = self.source.as_ref().is_some_and(|source| source.reacts_to(delivery));
         if source_reacts || self.policy_of(delivery).reacts {
-            DeliveryResult::GiveUp { reason, class, message }
+            DeliveryResult::GiveUp { reason, class, message, trace: None }
         } else {
-            DeliveryResult::DeadLetter { reason, message }
+            DeliveryResult::DeadLetter { reason, message, trace: None }
         }
     }
 
@@ -356,7 +356,7 @@ impl WorkerEvents {
         }
         match self.parts.policy_of(delivery).on_max_attempts {
             OnMaxAttempts::DeadLetter => {
-                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }
+                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None }
             }
             OnMaxAttempts::PauseKey => {
                 DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }

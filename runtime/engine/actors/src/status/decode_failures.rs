@@ -35,7 +35,7 @@ impl DecodeFailures {
     /// Takes the result of one event of this type.
     pub fn record(&self, event: &Event, result: &DeliveryResult, clock: &dyn Clock) {
         match result {
-            DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message } => {
+            DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, .. } => {
                 self.change(|types| add(types, event, message, clock.wall_ms()));
             }
             _ if !self.has_any.load(Ordering::Relaxed) => {}

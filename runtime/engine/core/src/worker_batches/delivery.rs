@@ -14,6 +14,7 @@ use tidings_types::layout::entries::{EntryWrites, Revision};
 use tidings_types::layout::records::{Event, emitted_bytes};
 use tidings_types::layout::row::row_bytes;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset, TopicOffset};
+use tidings_types::stack_trace::StackTrace;
 
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,10 +115,10 @@ pub enum DeliveryResult {
         message: String,
     },
     /// The attempt failed, and the event becomes a dead letter.
-    DeadLetter { reason: DeadReason, message: String },
+    DeadLetter { reason: DeadReason, message: String, trace: Option<StackTrace> },
     /// The attempt failed, and the event is given up. Before it becomes a dead letter, it is
     /// delivered once more, so that the service can react.
-    GiveUp { reason: DeadReason, class: FailureClass, message: String },
+    GiveUp { reason: DeadReason, class: FailureClass, message: String, trace: Option<StackTrace> },
     /// The event becomes a dead letter, and these events are published in one transaction with it.
     /// Only for an event that was [given up](Delivery::given_up).
     Reacted(Vec<Bytes>),
@@ -131,16 +132,43 @@ impl DeliveryResult {
         matches!(self, Self::Done | Self::DoneEmitting(_) | Self::Skipped { .. } | Self::Ignored)
     }
 
-    /// The size of its text, or of its uncompressed emitted events with their lengths.
+    /// Whether the attempt has failed and no further attempt follows: the event becomes a dead letter, or pauses its key.
+    pub fn is_last_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::DeadLetter { .. }
+                | Self::GiveUp { .. }
+                | Self::Retry { after: Duration::MAX, .. }
+        )
+    }
+
+    /// Adds the stack trace of the attempt, if the event becomes a dead letter. Other results carry none.
+    #[must_use]
+    pub fn with_trace(mut self, new_trace: Option<StackTrace>) -> Self {
+        if let Self::DeadLetter { trace, .. } | Self::GiveUp { trace, .. } = &mut self {
+            *trace = new_trace;
+        }
+        self
+    }
+
+    /// The stack trace for the dead letter.
+    pub const fn trace(&self) -> Option<&StackTrace> {
+        match self {
+            Self::DeadLetter { trace, .. } | Self::GiveUp { trace, .. } => trace.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The size of its texts, or of its uncompressed emitted events with their lengths.
     pub fn n_bytes(&self) -> usize {
         match self {
             Self::DoneEmitting(emitted) | Self::Reacted(emitted) => {
                 emitted.len() * size_of::<u32>() + emitted_bytes(emitted)
             }
-            Self::Skipped { reason: text }
-            | Self::Retry { message: text, .. }
-            | Self::DeadLetter { message: text, .. }
-            | Self::GiveUp { message: text, .. } => text.len(),
+            Self::Skipped { reason: text } | Self::Retry { message: text, .. } => text.len(),
+            Self::DeadLetter { message, trace, .. } | Self::GiveUp { message, trace, .. } => {
+                message.len() + trace.as_ref().map_or(0, StackTrace::n_bytes)
+            }
             Self::Done | Self::Ignored | Self::NotStarted => 0,
         }
     }

@@ -118,8 +118,8 @@ fn long_error_fits_into_a_report() {
     let results = [
         DeliveryResult::Skipped { reason: message.clone() },
         DeliveryResult::Retry { after, class, message: message.clone() },
-        DeliveryResult::DeadLetter { reason, message: message.clone() },
-        DeliveryResult::GiveUp { reason, class, message },
+        DeliveryResult::DeadLetter { reason, message: message.clone(), trace: None },
+        DeliveryResult::GiveUp { reason, class, message, trace: None },
     ];
     for result in results {
         let mut batches = WorkerBatches::new();
@@ -128,6 +128,30 @@ fn long_error_fits_into_a_report() {
         batches.finish(result, START);
         let report = batches.take_report(START).unwrap();
         assert!(format!("{report:?}").len() < 2 * MESSAGE_BYTES_MAX, "{:.200?}", report);
+    }
+}
+
+/// A report must fit into a message even if each event fails with the longest trace, and no trace may vanish.
+#[test]
+fn the_traces_of_a_batch_share_a_limit() {
+    use tidings_types::limits::{BATCH_STACK_TRACE_BYTES_MAX, STACK_TRACE_BYTES_MAX};
+
+    let keys: Vec<_> = (0..100).map(|n| format!("key-{n}")).collect();
+    let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+    let trace = Some("t".repeat(STACK_TRACE_BYTES_MAX).into());
+    let dead =
+        DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message: String::new(), trace };
+    let mut batches = WorkerBatches::new();
+    for id in [1, 2] {
+        batches.deliver(BatchId::new(id), batch(&keys));
+        while batches.next(START, true).is_some() {
+            batches.finish(dead.clone(), START);
+        }
+        let outcomes = batches.take_report(START).unwrap().outcomes;
+        let sizes: Vec<_> =
+            outcomes.iter().map(|it| it.result.trace().unwrap().n_bytes()).collect();
+        assert_eq!((sizes.len(), sizes[0]), (100, STACK_TRACE_BYTES_MAX));
+        assert!(sizes.iter().sum::<usize>() <= BATCH_STACK_TRACE_BYTES_MAX, "{sizes:?}");
     }
 }
 

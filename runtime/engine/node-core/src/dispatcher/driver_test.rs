@@ -1084,7 +1084,7 @@ impl World {
             return DeliveryResult::Reacted(Vec::new());
         }
         if self.dead_letter_percent > 0 && self.chance(self.dead_letter_percent) {
-            return DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message };
+            return DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message, trace: None };
         }
         if self.poison == Some(delivery.event.key_hash) {
             let after = Duration::from_secs(60);
@@ -1098,9 +1098,14 @@ impl World {
             if delivery.attempt > 4 || self.chance(20) {
                 let reason = DeadReason::Fatal;
                 return if self.chance(50) {
-                    DeliveryResult::DeadLetter { reason, message }
+                    DeliveryResult::DeadLetter { reason, message, trace: None }
                 } else {
-                    DeliveryResult::GiveUp { reason, class: FailureClass::Error, message }
+                    DeliveryResult::GiveUp {
+                        reason,
+                        class: FailureClass::Error,
+                        message,
+                        trace: None,
+                    }
                 };
             }
             // Sometimes the event is retried at once.

@@ -1,5 +1,7 @@
 //! Event history: the failures of an unsettled event. Most events have none.
 
+use std::sync::Arc;
+
 use tidings_core::worker_batches::FinalError;
 use tidings_types::effect::FailureRecord;
 use tidings_types::layout::acks::NextAttempt;
@@ -8,6 +10,7 @@ use tidings_types::limits::EVENT_CRASHES_MAX;
 
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::held_trace::HeldTrace;
 
 /// The position of a failure or a success in the order in which this leader has seen them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +67,8 @@ pub(super) struct EventHistory {
     pub(super) redrive: Option<u64>,
     /// Text of the last error, once the event is given up.
     pub(super) last_error: Option<Box<str>>,
+    /// The stack trace of the last attempt, until the dead letter is stored.
+    pub(super) trace: Option<Arc<HeldTrace>>,
     /// The circuit breaker of the event. `None` until the event is read.
     pub(super) breaker: Option<BreakerId>,
     pub(super) failed_at: FailedAt,

@@ -1008,7 +1008,7 @@ fn result(n: u64) -> DeliveryResult {
     match n {
         0 => DeliveryResult::Done,
         1 => DeliveryResult::DoneEmitting(vec![vec![1, 2, 3].into()]),
-        2 => DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message },
+        2 => DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message, trace: None },
         3 => DeliveryResult::NotStarted,
         _ => DeliveryResult::Retry {
             after: Duration::from_millis(5),

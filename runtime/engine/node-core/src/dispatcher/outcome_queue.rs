@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;
@@ -20,7 +21,9 @@ use tidings_types::layout::records::{emitted_bytes, single_event};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::stack_trace::StackTrace;
 
+use crate::dispatcher::held_trace::TraceBudget;
 use crate::dispatcher::pending_proposals::{
     LOST_PAUSE_MS, PendingDeadLetter, PendingFailure, PendingOutcomes, PendingTransaction,
 };
@@ -65,6 +68,7 @@ pub(super) struct OutcomeQueue {
     is_quota_full: bool,
     /// Whether a dead letter was added or discarded since the last refusal.
     may_have_quota: bool,
+    traces: TraceBudget,
 }
 
 /// Acks and failed attempts of one topic.
@@ -155,6 +159,19 @@ impl OutcomeQueue {
         self.pending_acks(tracked.topic).failures.push(pending);
     }
 
+    /// Keeps the stack trace of an event's last attempt for its dead letter.
+    pub(super) fn hold_trace(
+        &self,
+        id: TrackedId,
+        trace: Option<&StackTrace>,
+        scheduler: &mut Scheduler,
+    ) {
+        let held = trace.and_then(|trace| self.traces.hold(trace)).map(Arc::new);
+        if held.is_some() || scheduler.get(id).history().is_some_and(|it| it.trace.is_some()) {
+            scheduler.change_history(id, |history| history.trace = held);
+        }
+    }
+
     /// Makes the event a dead letter, with which `emitted` is published. Its key stays blocked until that is committed.
     ///
     /// Without its payload, the event is given up instead, and delivered as such when it is read.
@@ -190,6 +207,7 @@ impl OutcomeQueue {
             // The last attempt of an event that is given up is counted already.
             attempts: tracked.attempts() + u32::from(!is_given_up),
             records,
+            trace: tracked.history().and_then(|it| Some(it.trace.as_ref()?.trace().clone())),
         };
         let pending =
             PendingDeadLetter { id, delivery_id: tracked.delivery_id, dead_letter, emitted };

@@ -233,6 +233,7 @@ impl Leader {
             message: "no".into(),
             attempts: 1,
             records: single_event(TIMERS, &self.appended.answers[idx].as_new()).to_vec(),
+            trace: None,
         };
         let emitted = Vec::new();
         self.run(Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted });

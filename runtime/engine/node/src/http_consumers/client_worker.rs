@@ -22,6 +22,7 @@ use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
+use tidings_types::stack_trace::StackTrace;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome};
@@ -38,6 +39,8 @@ pub(super) struct ClientWorker {
     lent_at: Duration,
     /// The spans of the leased events by position, if the node traces.
     spans: BTreeMap<usize, ProcessSpans>,
+    /// The stack traces of the outcomes that wait for their turn, by position.
+    stack_traces: BTreeMap<usize, StackTrace>,
 }
 
 /// A batch that a worker could lend.
@@ -99,7 +102,15 @@ impl ClientWorker {
             inbox: Some(Arc::clone(&inbox)),
         };
         pubsub.address.tell(ToPubSub::WorkerUp { group, worker, inbox });
-        Self { parts, consumer, status, run: None, lent_at: Duration::ZERO, spans: BTreeMap::new() }
+        Self {
+            parts,
+            consumer,
+            status,
+            run: None,
+            lent_at: Duration::ZERO,
+            spans: BTreeMap::new(),
+            stack_traces: BTreeMap::new(),
+        }
     }
 
     pub(super) fn status(&self) -> ChildStatus {
@@ -134,6 +145,7 @@ impl ClientWorker {
             let step = match rules.admit(delivery, row.as_ref()) {
                 _ if is_blocked || leased.len() == n_events_max => Step::Released,
                 Ok(topic) => {
+                    let is_last_attempt = rules.is_last_attempt(delivery, &topic);
                     let delivery = delivery.clone();
                     let row = row.take();
                     let worker = self.parts.worker;
@@ -143,6 +155,7 @@ impl ClientWorker {
                         row,
                         worker,
                         position,
+                        is_last_attempt,
                     });
                     Step::Leased
                 }
@@ -186,12 +199,20 @@ impl ClientWorker {
         self.run.as_mut().expect("a run lasts while an event is leased").set(event.position, step);
     }
 
+    /// Takes the stack trace that comes with the outcome of a leased event.
+    pub(super) fn set_trace(&mut self, event: &LeasedEvent, trace: StackTrace) {
+        self.stack_traces.insert(event.position, trace);
+    }
+
     /// Reports the outcomes whose turn has come. Returns whether the batch has ended.
     pub(super) fn advance(&mut self, now: Duration) -> bool {
         let (Some(run), parts) = (&mut self.run, &self.parts) else { return true };
         let rules = Rules { consumer: &self.consumer, parts };
         let end = |position, delivery: &Delivery, outcome| {
-            let ending = rules.end(delivery, outcome);
+            let mut ending = rules.end(delivery, outcome);
+            if let Some(trace) = self.stack_traces.remove(&position) {
+                ending.result = ending.result.with_trace(Some(trace));
+            }
             parts.decode_failures.record(&delivery.event, &ending.result, &*parts.clock);
             self.spans.remove(&position).iter_mut().for_each(|span| span.end(&ending.result));
             ending
@@ -205,6 +226,7 @@ impl ClientWorker {
         }
         if report.is_last {
             self.run = None;
+            self.stack_traces.clear();
             mem::take(&mut self.spans)
                 .values_mut()
                 .for_each(|it| it.end(&DeliveryResult::NotStarted));

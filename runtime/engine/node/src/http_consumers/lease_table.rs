@@ -317,7 +317,8 @@ impl<'a> LeaseTable<'a> {
         (ended, self.leases) =
             mem::take(&mut self.leases).into_iter().partition(|(_, it)| is_chosen(it));
         for mut lease in ended.into_values() {
-            let of_event = |&idx| EventOutcome { idx, outcome: outcome(&lease), duration: None };
+            let of_event =
+                |&idx| EventOutcome { idx, outcome: outcome(&lease), duration: None, trace: None };
             let outcomes = lease.open.iter().map(of_event).collect();
             self.finish(&mut lease, outcomes, now);
         }
@@ -327,7 +328,7 @@ impl<'a> LeaseTable<'a> {
     /// report whose response was lost.
     fn finish(&mut self, lease: &mut OpenLease, outcomes: Vec<EventOutcome>, now: Duration) {
         let mut changed = BTreeSet::new();
-        for EventOutcome { idx, outcome, duration } in outcomes {
+        for EventOutcome { idx, outcome, duration, trace } in outcomes {
             let event = lease.lease.events.get(idx).filter(|_| lease.open.contains(&idx));
             let Some(event) = event else { continue };
             if matches!(outcome, Outcome::Overdue) {
@@ -335,6 +336,9 @@ impl<'a> LeaseTable<'a> {
                 continue;
             }
             lease.open.remove(&idx);
+            if let Some(trace) = trace {
+                self.worker(event.worker).set_trace(event, trace);
+            }
             self.worker(event.worker).set_outcome(event, outcome, duration, now);
             changed.insert(event.worker);
         }

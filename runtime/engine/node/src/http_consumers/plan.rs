@@ -131,13 +131,18 @@ impl Plan {
             let message = format!(
                 "publish it to {declared}: the handler of {kind} does not take it from {topic}"
             );
-            return Err(DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message });
+            return Err(DeliveryResult::DeadLetter {
+                reason: DeadReason::WrongTopic,
+                message,
+                trace: None,
+            });
         }
         let mut types = self.handlers.iter().flat_map(|handler| &handler.types);
         let known = types.find(|known| kind_without_version(known) == kind_without_version(kind));
         Err(known.map_or(DeliveryResult::Ignored, |known| DeliveryResult::DeadLetter {
             reason: DeadReason::Undecodable,
             message: format!("version {kind} is unknown; {known} is handled"),
+            trace: None,
         }))
     }
 

@@ -15,6 +15,7 @@ use tidings_link::instances::Secret;
 use tidings_types::id::{NodeId, WorkerId};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::stack_trace::StackTrace;
 use tokio::sync::oneshot;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
@@ -92,6 +93,8 @@ pub struct LeasedEvent {
     pub worker: WorkerId,
     /// Its position in the batch of that worker.
     pub(super) position: usize,
+    /// Whether an ordinary failure would make the event a dead letter, or pause its key.
+    pub is_last_attempt: bool,
 }
 
 /// The outcome of one leased event.
@@ -102,6 +105,8 @@ pub struct EventOutcome {
     pub outcome: Outcome,
     /// How long the handler ran, if the client has said so.
     pub duration: Option<Duration>,
+    /// The stack trace of a failure. Only a dead letter keeps it.
+    pub trace: Option<StackTrace>,
 }
 
 /// The result of a client's handler. Each text is the reason that operators see.

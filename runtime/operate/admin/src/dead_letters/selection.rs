@@ -72,6 +72,7 @@ mod tests {
             added_at: LogIndex::ZERO,
             records: Bytes::new(),
             original: None,
+            trace: None,
         };
         let filter = DeadLetterFilter {
             topic: None,

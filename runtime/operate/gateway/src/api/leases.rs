@@ -173,6 +173,7 @@ fn describe<'a>(
         ticket: ticket.map(|(ticket, _)| ticket.to_string()),
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
         answers,
+        is_last_attempt: event.is_last_attempt,
         event: EventInfo::new(delivery.offset, &delivery.event),
     }
 }

@@ -18,6 +18,7 @@ use tidings_node::http_consumers::{
 use tidings_types::layout::entries::Entry;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::seam::millis;
+use tidings_types::stack_trace::StackTrace;
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
@@ -47,6 +48,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let now_ms = api.handle().wall_ms();
     for Checked { idx, event, body, emitted } in checked {
         let duration = body.duration_us.map(Duration::from_micros);
+        let trace = body.trace.as_deref().filter(|it| !it.is_empty()).map(StackTrace::new);
         let mut refuse = |problem: Problem| {
             let topic = event.topic.clone();
             let offset = event.delivery.offset.get();
@@ -65,7 +67,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
             Err(problem) if is_unstorable(&problem) => Outcome::Unstorable(refuse(problem)),
             Err(problem) => Outcome::Retry(refuse(problem)),
         };
-        outcomes.push(EventOutcome { idx, outcome, duration });
+        outcomes.push(EventOutcome { idx, outcome, duration, trace });
     }
     let LeaseState { n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;

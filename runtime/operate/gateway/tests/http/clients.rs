@@ -260,7 +260,11 @@ fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
     assert_eq!(client.ask()["events"], json!([]));
     publish(&node, &["ann"]);
     for outcome in ["retry", "timeout"] {
-        client.report_all(&client.lease(), &json!({"outcome": outcome, "error": "no answer"}));
+        let lease = client.lease();
+        assert_eq!(lease["events"][0]["is_last_attempt"] == true, outcome == "timeout");
+        let trace = format!("{outcome}{}end", " at line 7\n".repeat(2_000));
+        client
+            .report_all(&lease, &json!({"outcome": outcome, "error": "no answer", "trace": trace}));
     }
     let lease = client.lease();
     assert_eq!(lease["events"][0]["given_up"]["error"], "no answer");
@@ -269,6 +273,11 @@ fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
         &json!({"outcome": "ack", "emit": [{"topic": "alarms", "type": "a", "data": 1}]}),
     );
     wait_for(&node, "/v1/groups/mail/dead/users/1", |dead| dead["message"] == "no answer");
+    let dead = node.get("/v1/groups/mail/dead/users/1").json();
+    let trace = dead["trace"].as_str().unwrap();
+    assert!(
+        trace.starts_with("timeout") && trace.ends_with("end") && trace.contains("is left out")
+    );
     assert_eq!(node.get("/v1/topics/alarms/events").json()["next"], 1);
 }
 

@@ -284,6 +284,7 @@ impl Handler for Obedient {
                     (b"\"give up\"", _) => DeliveryResult::DeadLetter {
                         reason: DeadReason::Fatal,
                         message: "as told".to_owned(),
+                        trace: None,
                     },
                     (b"\"wait\"", _) => {
                         self.released.wait_for(|&released| released).await.unwrap();

@@ -26,8 +26,8 @@ pub(super) fn add_to(
 ) -> DeliveryResult {
     let mut sections = match result {
         // The event becomes a dead letter when it is redelivered.
-        DeliveryResult::DeadLetter { reason, message } if delivery.given_up.is_none() => {
-            return DeliveryResult::GiveUp { reason, class: FailureClass::Error, message };
+        DeliveryResult::DeadLetter { reason, message, trace } if delivery.given_up.is_none() => {
+            return DeliveryResult::GiveUp { reason, class: FailureClass::Error, message, trace };
         }
         DeliveryResult::DeadLetter { .. } => Vec::new(),
         DeliveryResult::Reacted(sections) => sections,

@@ -183,7 +183,11 @@ impl<R: Receiver> Sender<R> {
     /// which makes about a hundred attempts in three days.
     fn rejected(&self, delivery: &Delivery, message: String) -> DeliveryResult {
         if self.webhook.retry_for.is_some_and(|limit| delivery.failing_for >= limit) {
-            return DeliveryResult::DeadLetter { reason: DeadReason::AttemptsExhausted, message };
+            return DeliveryResult::DeadLetter {
+                reason: DeadReason::AttemptsExhausted,
+                message,
+                trace: None,
+            };
         }
         let after = (delivery.failing_for / 2).clamp(RETRY_AFTER_MIN, REJECTED_DELAY_MAX);
         DeliveryResult::Retry { after, class: FailureClass::Error, message }

@@ -233,6 +233,10 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
     for attempt in &dead_letter.attempt_history {
         text.push_str(&format!("\n  {}", tell(attempt)));
     }
+    if let Some(trace) = &dead_letter.trace {
+        text.push_str("\n\nstack trace of the last attempt:");
+        text.extend(trace.lines().map(|line| format!("\n  {line}")));
+    }
     text
 }
 

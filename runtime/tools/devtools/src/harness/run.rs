@@ -484,7 +484,7 @@ pub(super) fn last_line(logs: &[PathBuf]) -> String {
         let text = String::from_utf8_lossy(&text).into_owned();
         let error = text.lines().rfind(|line| {
             line.to_lowercase().starts_with("error")
-                || line.contains("ERROR")
+                || (line.contains("ERROR") && !line.contains("last attempt failed"))
                 || line.contains("Error: ")
         });
         error.map(str::to_owned)

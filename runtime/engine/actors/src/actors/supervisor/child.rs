@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorCell, ActorId, SpawnErr};
 use tidings_core::supervision::{ExitReason, Restart};
-use tidings_core::worker_batches::Delivery;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
 use tidings_types::id::GroupId;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::stack_trace::StackTrace;
 use tokio::sync::Notify;
+use tracing::error;
 
 use crate::actors::task::TaskActor;
 use crate::actors::worker::WorkerActor;
+use crate::delivery::handler_panic::HandlerPanic;
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::messages::pubsub_client::PubSubClient;
 use crate::service::spec::{NewHandler, ServiceEnv, TaskSpec};
@@ -157,8 +161,9 @@ impl Child {
             return ChildExit { exit_reason, culprit: None, key_hashes: Vec::new() };
         };
         let WorkerRole { group, parts, .. } = &**role;
+        let panic = parts.inbox.take_panic();
         let fail = |delivery: &_, class| {
-            let result = parts.failure_result(delivery, class, reason.to_owned());
+            let result = crash_result(parts, delivery, class, reason, panic.as_ref());
             parts.recorded_result(delivery, result)
         };
         let returned = parts.inbox.worker_ended(now, fail);
@@ -171,4 +176,37 @@ impl Child {
             if returned.culprit.is_some() { ExitReason::OverEvent } else { exit_reason };
         ChildExit { exit_reason, culprit: returned.culprit, key_hashes: returned.key_hashes }
     }
+}
+
+/// The result of an event whose handler has panicked or timed out. A last attempt is logged as an error.
+fn crash_result(
+    parts: &WorkerParts,
+    delivery: &Delivery,
+    class: FailureClass,
+    reason: &str,
+    panic: Option<&HandlerPanic>,
+) -> DeliveryResult {
+    let message = reason.to_owned();
+    if matches!(panic, Some(HandlerPanic::Simulated)) {
+        return DeliveryResult::Retry {
+            after: Duration::ZERO,
+            class: FailureClass::RetryIn,
+            message,
+        };
+    }
+    let result = parts.failure_result(delivery, class, message);
+    if !result.is_last_failure() {
+        return result;
+    }
+    let trace = panic.and_then(HandlerPanic::trace);
+    error!(
+        group = %parts.publisher.group_name(parts.slot.group),
+        event_id = delivery.event.id(),
+        event_type = delivery.event.kind(),
+        attempt = delivery.attempt,
+        error = reason,
+        trace = trace.as_ref().map(StackTrace::as_str),
+        "last attempt failed"
+    );
+    result.with_trace(trace)
 }

@@ -129,7 +129,8 @@ impl GroupDispatcher {
                 let next = NextAttempt::after(step.now_ms, millis(*after));
                 outcome_queue.fail(id, *class, message, next, is_counted, scheduler);
             }
-            DeliveryResult::GiveUp { reason, class, message } => {
+            DeliveryResult::GiveUp { reason, class, message, trace } => {
+                outcome_queue.hold_trace(id, trace.as_ref(), scheduler);
                 outcome_queue.fail(
                     id,
                     *class,
@@ -139,7 +140,8 @@ impl GroupDispatcher {
                     scheduler,
                 );
             }
-            DeliveryResult::DeadLetter { reason, message } => {
+            DeliveryResult::DeadLetter { reason, message, trace } => {
+                outcome_queue.hold_trace(id, trace.as_ref(), scheduler);
                 outcome_queue.dead_letter(id, *reason, message, Vec::new(), scheduler, step);
             }
             DeliveryResult::Reacted(emitted) => {
@@ -184,8 +186,10 @@ impl GroupDispatcher {
             DeliveryResult::Retry { after, class, message } => {
                 (*class, message, Some(*after).filter(|&after| millis(after) < u64::MAX))
             }
-            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message } => (*class, message, None),
-            DeliveryResult::DeadLetter { reason: EXHAUSTED, message } => {
+            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message, .. } => {
+                (*class, message, None)
+            }
+            DeliveryResult::DeadLetter { reason: EXHAUSTED, message, .. } => {
                 (FailureClass::Error, message, None)
             }
             // The other results say something about the event, or are intended. They do not mean that
