@@ -122,6 +122,12 @@ fn conflicts_are_repeated_without_an_attempt(it: &Ledger) {
         "do $$ begin if nextval('calls') < 3 then raise deadlock_detected; end if; end $$";
     it.handle(&scripted("conflict", deadlock, ""));
     assert_eq!((it.traces("conflict"), it.sql.number("select n from counter")), ([2, 2], 2));
+
+    // The repeated transaction gets the result of its step, and may use its name again.
+    it.sql.run("alter sequence calls restart; create sequence step_calls");
+    it.handle(&scripted("stepped", deadlock, "step"));
+    let n_calls = it.sql.number("select last_value from step_calls");
+    assert_eq!((it.traces("stepped"), n_calls), ([1, 1], 1));
 }
 
 /// Otherwise both the change and its compensation would take effect. A slow machine may time out before the commit.

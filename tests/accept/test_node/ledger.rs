@@ -98,6 +98,10 @@ impl Ledger {
     async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut DbCx) -> Handled<String> {
         cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
         cx.emit(Booked { name: name.clone() });
+        if end == "step" {
+            let db = cx.db();
+            cx.step("count", |_| db.batch_execute("select nextval('step_calls')")).await?;
+        }
         let result = cx.db().batch_execute(&sql).await;
         match end.as_str() {
             "ignore" => {}

@@ -258,36 +258,24 @@ fn hidden_data() -> Option<Box<RawValue>> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::TopicId;
     use tidings_types::layout::records::{only_event, single_event};
+    use tidings_types::offset::Offset;
 
     use super::*;
 
     #[test]
     fn a_trace_is_hidden_with_its_event() {
-        let event = tidings_types::event::NewEvent {
-            id: "e",
-            kind: "a",
-            key: b"",
-            time_ms: 0,
-            headers: b"",
-            payload: b"1",
-        };
-        let records = single_event(tidings_types::id::TopicId::new(1), &event);
-        let dead_letter = DeadLetterInfo {
-            group: "mail".to_owned(),
-            topic: "users".to_owned(),
-            reason: tidings_api::DeadLetterReason::Fatal,
-            message: String::new(),
-            trace: Some("KeyError: 'Zoe'".to_owned()),
-            attempts: 1,
-            dead_at: String::new(),
-            event: EventInfo::new(
-                tidings_types::offset::Offset::ZERO,
-                &only_event(records).unwrap(),
-            ),
-            original: None,
-            attempt_history: Vec::new(),
-        };
+        let event =
+            NewEvent { id: "e", kind: "a", key: b"", time_ms: 0, headers: b"", payload: b"1" };
+        let records = single_event(TopicId::new(1), &event);
+        let dead_letter = json!({
+            "group": "mail", "topic": "users", "reason": "fatal", "message": "", "attempts": 1, "dead_at": "",
+            "trace": "KeyError: 'Zoe'",
+            "event": EventInfo::new(Offset::ZERO, &only_event(records).unwrap()),
+        });
+        let dead_letter: DeadLetterInfo = serde_json::from_str(&dead_letter.to_string()).unwrap();
         for (role, expected) in [("viewer", HIDDEN), ("reader", "KeyError: 'Zoe'")] {
             let permissions = json!({"role": role, "consume": {}, "publish": [], "own": []});
             let permissions = serde_json::from_value(permissions).unwrap();

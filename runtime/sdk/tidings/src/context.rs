@@ -12,6 +12,7 @@ use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
 use crate::publish::Publisher;
+use crate::step_probe::StepProbe;
 
 /// Subdirectory of the node's data directory for data that services derive from events.
 pub(crate) const SERVICES_DIR: &str = "services";
@@ -36,6 +37,7 @@ pub(crate) struct Probes {
     /// Counts attempts.
     pub(crate) n_attempts: Option<Arc<AtomicU64>>,
     pub(crate) journal: Option<Arc<HandlerJournal>>,
+    pub(crate) steps: Option<Arc<StepProbe>>,
 }
 
 impl ServiceContext {
@@ -100,6 +102,10 @@ impl ServiceContext {
 
     pub(crate) fn journal(&self) -> Option<&Arc<HandlerJournal>> {
         self.probes.journal.as_ref()
+    }
+
+    pub(crate) fn step_probe(&self) -> Option<&StepProbe> {
+        self.probes.steps.as_deref()
     }
 
     pub(crate) fn count_attempts(&self, n: usize) {

@@ -6,14 +6,16 @@
 mod asks;
 mod missing;
 mod replies;
+mod steps;
 
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
+use tidings_actors::service::steps::StepLog;
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;
@@ -27,10 +29,11 @@ use crate::outbox::OutboxRow;
 #[cfg(feature = "postgres")]
 use crate::postgres::transaction::Transaction;
 use crate::publish::Publisher;
+use crate::step::call::CallSteps;
 
 pub use asks::Ask;
 
-/// Context of one delivery: the event's [`Metadata`], `emit` and the publisher.
+/// Context of one delivery: the event's [`Metadata`], `emit`, `step` and the publisher.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -66,6 +69,9 @@ pub struct Cx {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) metadata: Metadata,
     pub(crate) emitted: Emitted,
+    pub(crate) step_log: StepLog,
+    /// Empty until the first step, so that other calls allocate nothing.
+    pub(crate) steps: OnceLock<Box<CallSteps>>,
 }
 
 impl Cx {

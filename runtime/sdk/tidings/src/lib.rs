@@ -73,6 +73,7 @@
 //!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
 //! - An event waits only for earlier events of its own key, for a free worker, or for a
 //!   [`Limit`](limit::Limit) that you set.
+//! - A [`step`] commits the result of a call, so that a retry does not charge a card again.
 //! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
 //! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
@@ -140,9 +141,11 @@ pub mod outbox;
 
 pub mod publish;
 
-pub mod context;
-
 pub mod metadata;
+
+mod step_probe;
+
+pub mod context;
 
 pub mod reply;
 
@@ -156,6 +159,8 @@ mod emit;
 pub mod postgres;
 
 pub mod map;
+
+pub mod step;
 
 pub mod cx;
 

@@ -77,7 +77,7 @@ impl Node {
     pub fn with(config: Config) -> Self {
         let socket = &config.log.handlers;
         let journal = || match HandlerJournal::connect(socket) {
-            Ok(journal) => Ok(Probes { journal: Some(Arc::new(journal)), n_attempts: None }),
+            Ok(journal) => Ok(Probes { journal: Some(Arc::new(journal)), ..Probes::default() }),
             Err(source) => Err(Error::Handlers { socket: socket.clone(), source }),
         };
         let probes = if socket.as_os_str().is_empty() { Ok(Probes::default()) } else { journal() };

@@ -1,7 +1,7 @@
 //! Runs the handlers and reactions of a service with a database, each call in one transaction.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tidings_actors::cluster::BoxFuture;
@@ -142,7 +142,11 @@ async fn run_transaction<S: Send>(
         Claim::Known(Some(column)) => return replay(column, &mut cx.emitted, &event, context),
     };
     let emitted = std::mem::take(&mut cx.emitted);
-    let of_call = Cx { context: Arc::clone(context), metadata: event.clone(), emitted };
+    // A repeated transaction opens the steps again, and so finds those that its predecessor has recorded.
+    let steps = OnceLock::new();
+    let step_log = cx.step_log.clone();
+    let of_call =
+        Cx { context: Arc::clone(context), metadata: event.clone(), emitted, step_log, steps };
     let mut db_cx = DbCx { cx: of_call, transaction };
     let handled = call(service, worker_context, &mut db_cx).await;
     cx.emitted = db_cx.cx.emitted;

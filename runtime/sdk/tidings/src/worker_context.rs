@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,7 +88,14 @@ impl WorkerContext {
         emitted: Emitted,
     ) -> Cx {
         let topic = self.topic(delivery.topic, events);
-        Cx { context: Arc::clone(&self.context), metadata: Metadata { topic, delivery }, emitted }
+        let step_log = events.step_log(&delivery);
+        Cx {
+            context: Arc::clone(&self.context),
+            metadata: Metadata { topic, delivery },
+            emitted,
+            step_log,
+            steps: OnceLock::new(),
+        }
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.

@@ -48,7 +48,9 @@ impl Cx {
         encode: Encoder<R>,
     ) -> Handled {
         self.emitted.check_reads()?;
+        self.check_steps()?;
         if let Some(value) = handled? {
+            self.note_unreached_steps();
             self.emitted.reply(|| encode(value), &self.metadata, &self.context);
         }
         Ok(())

@@ -12,12 +12,14 @@ use crate::context::{Probes, ServiceContext};
 use crate::failure::{Failure, Handled};
 use crate::plan::{Restart, task_spec};
 use crate::service::{Service, node_task, spec};
+use crate::step_probe::StepProbe;
 
 /// Collects the services and tasks of a test. `N` is the kind of node that it starts: a `TestNode` or a
 /// [`TestServer`](super::TestServer).
 pub struct TestBuilder<N> {
     pub(super) services: Vec<ServiceSpec>,
     pub(super) n_attempts: Arc<AtomicU64>,
+    pub(super) steps: Arc<StepProbe>,
     node: PhantomData<fn() -> N>,
 }
 
@@ -45,9 +47,20 @@ impl<N> TestBuilder<N> {
         F: Future<Output = Result<S, Failure>> + Send + 'static,
     {
         let n_attempts = Some(Arc::clone(&self.n_attempts));
-        let probes = Probes { n_attempts, journal: None };
+        let probes = Probes { n_attempts, journal: None, steps: Some(Arc::clone(&self.steps)) };
         let spec = spec(new_service, probes);
         self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        self
+    }
+
+    /// Crashes a handler whenever it has recorded a [step](crate::step), so that one run of a test resumes after each
+    /// step. The test must then end as it does without crashes. See [the example](crate::step).
+    ///
+    /// The worker restarts with a new value of its service, and the crash does not count against the retry policy.
+    /// Concurrent steps that still run are cancelled, and so run again. Clones of this builder crash too.
+    #[must_use]
+    pub fn crash_after_each_step(self) -> Self {
+        self.steps.crash_after_each_step();
         self
     }
 
@@ -73,14 +86,24 @@ impl<N> TestBuilder<N> {
 
 impl<N> Default for TestBuilder<N> {
     fn default() -> Self {
-        Self { services: Vec::new(), n_attempts: Arc::default(), node: PhantomData }
+        Self {
+            services: Vec::new(),
+            n_attempts: Arc::default(),
+            steps: Arc::default(),
+            node: PhantomData,
+        }
     }
 }
 
 impl<N> Clone for TestBuilder<N> {
     fn clone(&self) -> Self {
         let n_attempts = Arc::clone(&self.n_attempts);
-        Self { services: self.services.clone(), n_attempts, node: PhantomData }
+        Self {
+            services: self.services.clone(),
+            n_attempts,
+            steps: Arc::clone(&self.steps),
+            node: PhantomData,
+        }
     }
 }
 

@@ -33,6 +33,7 @@ use crate::event::Event;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
+use crate::step_probe::{StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
 use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
 
@@ -79,6 +80,7 @@ pub struct TestNode {
     admin: Arc<Admin>,
     caller: Caller,
     n_attempts: Arc<AtomicU64>,
+    steps: Arc<StepProbe>,
     /// The data directory, which is deleted at the end of the test.
     data: TempDir,
 }
@@ -159,7 +161,7 @@ impl TestBuilder<TestNode> {
         let publisher = Publisher::new(core.handle.process().clone(), "test");
         let admin = Admin::start(&core.handle, recorder);
         let caller = Caller { publisher, timeout: SETTLE_TIMEOUT };
-        TestNode { core, admin, caller, n_attempts: self.n_attempts, data }
+        TestNode { core, admin, caller, n_attempts: self.n_attempts, steps: self.steps, data }
     }
 }
 
@@ -307,7 +309,17 @@ impl TestNode {
         self.n_attempts.load(Ordering::Relaxed)
     }
 
-    /// The dead letters of all groups.
+    /// The [steps](crate::step) whose calls have run, over all services and events, in the order of their first calls.
+    pub fn steps(&self) -> Vec<TestStep> {
+        self.steps.steps()
+    }
+
+    /// How often the calls of the steps with this name have started, over all services and events.
+    pub fn step_calls(&self, name: &str) -> u32 {
+        self.steps.n_calls(name)
+    }
+
+    /// The dead letters of all groups, each with the stack trace of its last attempt.
     ///
     /// # Panics
     /// If the node does not reply.

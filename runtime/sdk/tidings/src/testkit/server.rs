@@ -30,6 +30,7 @@ use crate::event::Event;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
+use crate::step_probe::{StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
 use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
 use crate::testkit::child_node::ChildNode;
@@ -69,6 +70,7 @@ const SETTLE_STEP: Duration = Duration::from_secs(1);
 pub struct TestServer {
     caller: Caller,
     n_attempts: Arc<AtomicU64>,
+    steps: Arc<StepProbe>,
     instance: RunningInstance,
     secret: Secret,
     /// It is dropped last, so that it need not wait for the instance.
@@ -110,7 +112,7 @@ impl TestBuilder<TestServer> {
     }
 
     async fn start_instance(self, node: ChildNode, secret: Secret) -> TestServer {
-        let Self { services, n_attempts, .. } = self;
+        let Self { services, n_attempts, steps, .. } = self;
         node.send(SetPermissions::request(secret.name().as_str(), &permissions(&services))).await;
         let clock = SkippingClock::open(&node.ready.clock).expect("the node has created its clock");
         let connect = vec![node.ready.connect.clone()];
@@ -123,7 +125,7 @@ impl TestBuilder<TestServer> {
         wait_until_ready(&instance).await;
         let publisher = Publisher::new(instance.handle.process().clone(), "test");
         let caller = Caller { publisher, timeout: WAIT_TIMEOUT };
-        TestServer { caller, n_attempts, instance, secret, node }
+        TestServer { caller, n_attempts, steps, instance, secret, node }
     }
 }
 
@@ -259,7 +261,17 @@ impl TestServer {
         self.n_attempts.load(Ordering::Relaxed)
     }
 
-    /// The dead letters of all groups.
+    /// The [steps](crate::step) whose calls have run, over all services and events, in the order of their first calls.
+    pub fn steps(&self) -> Vec<TestStep> {
+        self.steps.steps()
+    }
+
+    /// How often the calls of the steps with this name have started, over all services and events.
+    pub fn step_calls(&self, name: &str) -> u32 {
+        self.steps.n_calls(name)
+    }
+
+    /// The dead letters of all groups, each with the stack trace of its last attempt.
     ///
     /// # Panics
     /// If there are more than 1,000.

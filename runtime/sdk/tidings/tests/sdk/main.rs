@@ -11,5 +11,7 @@ mod replies;
 mod schedules;
 mod services;
 mod state;
+mod steps;
 mod tickets;
+mod traces;
 mod values;
