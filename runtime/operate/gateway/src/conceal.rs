@@ -212,6 +212,7 @@ impl Conceal for DeadLetterInfo {
         self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);
         hide([&mut self.message]);
         hide_steps(&mut self.steps);
+        hide(&mut self.trace);
         hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
     }
 }
@@ -267,8 +268,31 @@ fn hidden_data() -> Option<Box<RawValue>> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::TopicId;
+    use tidings_types::layout::records::{only_event, single_event};
+    use tidings_types::offset::Offset;
 
     use super::*;
+
+    #[test]
+    fn a_trace_is_hidden_with_its_event() {
+        let event =
+            NewEvent { id: "e", kind: "a", key: b"", time_ms: 0, headers: b"", payload: b"1" };
+        let records = single_event(TopicId::new(1), &event);
+        let dead_letter = json!({
+            "group": "mail", "topic": "users", "reason": "fatal", "message": "", "attempts": 1, "dead_at": "",
+            "trace": "KeyError: 'Zoe'",
+            "event": EventInfo::new(Offset::ZERO, &only_event(records).unwrap()),
+        });
+        let dead_letter: DeadLetterInfo = serde_json::from_str(&dead_letter.to_string()).unwrap();
+        for (role, expected) in [("viewer", HIDDEN), ("reader", "KeyError: 'Zoe'")] {
+            let permissions = json!({"role": role, "consume": {}, "publish": [], "own": []});
+            let permissions = serde_json::from_value(permissions).unwrap();
+            let shown = dead_letter.clone().shown_to(&Identity { name: None, permissions });
+            assert_eq!(shown.trace.as_deref(), Some(expected));
+        }
+    }
 
     /// The tests over HTTP do not provoke these errors.
     #[test]

@@ -473,6 +473,7 @@ fn apply_dead_letter(
         original: None,
         steps: Vec::new(),
         steps_discarded_ms: 0,
+        trace: dead_letter.trace,
     };
     let StateMachine { groups, topics, quota, disk_shares, .. } = state;
     let found = group_mut(groups, group)?;

@@ -1208,6 +1208,7 @@ impl Model {
             original,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            trace: None,
         };
         assert_eq!(found.dead.insert(event_ref, row), None, "a dead letter was overwritten");
         found.dead_added.entry(topic).or_default().push((offset.get(), added_at));

@@ -19,6 +19,7 @@ use crate::codec;
 use crate::id::TopicId;
 use crate::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_OVERHEAD_BYTES};
 use crate::offset::{EventPosition, LogIndex, Offset};
+use crate::stack_trace::StackTrace;
 use crate::step::{Step, steps_bytes};
 use crate::store::{KeyRange, successor};
 
@@ -56,6 +57,8 @@ pub struct DeadLetterRow {
     /// When an operator has last discarded its steps, in milliseconds of wall time; 0 if never. The
     /// [idempotency keys](crate::step::KeyPrefix) of its steps derive from it.
     pub steps_discarded_ms: u64,
+    /// The stack trace of the last attempt, if it had one.
+    pub trace: Option<StackTrace>,
 }
 
 /// Why an event became a dead letter. The order is persisted.
@@ -166,7 +169,9 @@ impl DeadLetterRow {
 
     /// The quota that it holds, which is at least its encoded size.
     pub fn n_bytes(&self) -> u64 {
-        quota_bytes(&self.records, self.original.as_ref()) + steps_bytes(&self.steps) as u64
+        let trace_bytes = self.trace.as_ref().map_or(0, StackTrace::n_bytes);
+        let further_bytes = steps_bytes(&self.steps) + trace_bytes;
+        quota_bytes(&self.records, self.original.as_ref()) + further_bytes as u64
     }
 
     /// Deletes its steps at this wall time, so that a redrive makes their calls with new idempotency keys.
@@ -208,8 +213,8 @@ pub fn n_with_room_for_steps(rows: &[DeadLetterRow], n_bytes_max: usize) -> usiz
     rows.iter().take_while(fits).count()
 }
 
-/// The quota of a dead letter with these sections and no steps. It does not depend on the error text, so a redriven event
-/// that fails again needs no further quota.
+/// The quota of a dead letter with these sections and without steps or a trace. It does not depend on the error text, so a
+/// redriven event that fails again needs no further quota.
 pub fn quota_bytes(records: &Bytes, original: Option<&Bytes>) -> u64 {
     (DEAD_LETTER_OVERHEAD_BYTES + records.len() + original.map_or(0, Bytes::len)) as u64
 }
@@ -258,7 +263,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::limits::MESSAGE_BYTES_MAX;
+    use crate::limits::{MESSAGE_BYTES_MAX, STACK_TRACE_BYTES_MAX};
 
     fn row() -> DeadLetterRow {
         DeadLetterRow {
@@ -273,6 +278,7 @@ mod tests {
             original: None,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            trace: None,
         }
     }
 
@@ -281,7 +287,7 @@ mod tests {
         let key = b"\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02";
         let value = b"\x01\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0m\x04\0\0\0\
                       \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0\
-                      \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+                      \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!((&*row().key().encode(), &*row().encode()), (&key[..], &value[..]));
         assert_eq!(DeadLetterRow::parse(value), Ok(row()));
     }
@@ -289,7 +295,8 @@ mod tests {
     /// The size of a command that carries rows is limited by their quota.
     #[test]
     fn quota_covers_the_largest_row() {
-        let row = DeadLetterRow { message: "m".repeat(MESSAGE_BYTES_MAX), ..row() };
+        let trace = Some(StackTrace::new(&"t".repeat(STACK_TRACE_BYTES_MAX)));
+        let row = DeadLetterRow { message: "m".repeat(MESSAGE_BYTES_MAX), trace, ..row() };
         let row = row.edited(Bytes::from_static(b"other"));
         assert!((KEY_BYTES + row.encode().len()) as u64 <= row.n_bytes());
     }

@@ -174,6 +174,7 @@ fn describe<'a>(
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
         answers,
         has_steps: delivery.has_steps(),
+        is_last_attempt: event.is_last_attempt,
         event: EventInfo::new(delivery.offset, &delivery.event),
     }
 }
