@@ -134,7 +134,9 @@ fn events_go_in_and_come_out() {
             .starts_with("orders @0")
     );
     assert_contains(&node.printed("topic ls"), "orders");
-    assert_contains(&node.printed("status"), "ready");
+    let status = node.printed("status");
+    assert!(status.contains("ready") && !status.contains("incarnation"), "{status}");
+    assert_contains(&node.printed("status --details"), "incarnation");
 
     // Unknown ids give a coded error, and a second process cannot use the directory.
     let told = node.command("topic show nothing").exits_with(1).stderr;

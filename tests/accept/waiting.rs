@@ -58,8 +58,10 @@ fn deploy_and_roll_back(cluster: &Cluster) {
         "event show parcels@0",
         "waits for an instance that handles parcel.rerouted.v1",
     );
-    cluster
-        .wait_for_text("event show parcels@2", "waits for an earlier event of the same key, which");
+    cluster.wait_for_text(
+        "event show parcels@2",
+        "waits for parcels@0, an earlier event of its key, which waits for an instance",
+    );
 }
 
 fn keys_and_tenants_are_named(cluster: &Cluster) {
@@ -113,4 +115,5 @@ fn undecodable_events_are_a_problem(cluster: &Cluster) {
     let status =
         cluster.wait_for_text("status", "PROBLEM dispatch cannot decode parcel.booked.v1 on n");
     assert!(status.contains("missing field `parcel`"), "{status}");
+    assert!(cluster.printed("status").starts_with("PROBLEM"), "the problems come first");
 }

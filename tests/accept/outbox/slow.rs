@@ -197,7 +197,7 @@ fn a_cycle_through_an_outbox_is_a_problem() {
     becomes(PATIENCE, true, || {
         shop.sql(
             r#"insert into tidings.outbox (topic, type, data, headers)
-               values ('t', 'a.v1', '0', '{"source": "echo", "causationid": "1", "causationrounds": "1:9"}')"#,
+               values ('t', 'a.v1', '0', '{"source": "echo", "causationid": "1", "causationrounds": "1:900"}')"#,
         );
         shop.node.text("/v1/status").contains("echo is in a cycle of events")
     });

@@ -40,6 +40,8 @@ pub struct BacklogInfo {
     pub circuit_breakers: Vec<CircuitBreakerInfo>,
     /// The members that fail while other members succeed, or that are removed again and again.
     pub unhealthy_members: Vec<UnhealthyMemberInfo>,
+    /// The events whose handlers run. They are part of the lag, and do not wait.
+    pub running: u64,
 }
 
 open_enum! {
@@ -47,7 +49,17 @@ open_enum! {
     pub enum WaitReason {
         /// An earlier event of the key is running, or its outcome is not committed yet.
         EarlierEvent = "earlier_event",
-        /// All workers that can handle the event are busy, or delivery to the group is paused.
+        /// An operator has paused the group. Only for single events.
+        Paused = "paused",
+        /// No instance of the service takes events. Only for single events.
+        NoInstance = "no_instance",
+        /// The service emits faster than its credential may publish. Only for single events.
+        PublishRate = "publish_rate",
+        /// The leader has not read the event, because of the reading limit. Only for single events.
+        ReadingLimit = "reading_limit",
+        /// An outcome or a change of the key is not committed yet. Only for single events.
+        Commit = "commit",
+        /// All workers that can handle the event are busy. A backlog also has this reason while its group is paused.
         FreeWorker = "free_worker",
         /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
         FullBatch = "full_batch",
@@ -83,9 +95,16 @@ pub struct WaitInfo {
     /// The event type, if the reason is `circuit_breaker` or `no_handler`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// For `no_handler`, the topic or the pattern of that handler. The type of a catch-all is `*`.
+    /// For `no_handler`, the topic or the pattern of that handler. The type of a catch-all is `*`. For the
+    /// `earlier_event` of a single event, the topic of the first event of its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
+    /// The partition of that earlier event, unless it is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<u32>,
+    /// The offset of that earlier event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
     /// The reason for people: the words that follow "waits for".
     pub text: String,
 }
@@ -158,6 +177,13 @@ impl WaitInfo {
         let shown = printable(kind.unwrap_or("its type"));
         let text = match reason {
             WaitReason::EarlierEvent => "an earlier event of the same key",
+            WaitReason::Paused => "an operator to resume the service",
+            WaitReason::NoInstance => "an instance of the service that takes events",
+            WaitReason::PublishRate => "the publish rate of the service's credential",
+            WaitReason::ReadingLimit => {
+                "earlier events of the service, which is at its reading limit"
+            }
+            WaitReason::Commit => "a commit of the log",
             WaitReason::FreeWorker => "a free worker",
             WaitReason::FullBatch => "more events for their batch",
             WaitReason::GroupLimit => "the limit of the service",
@@ -174,7 +200,8 @@ impl WaitInfo {
             WaitReason::Read => "a read from the log",
             WaitReason::Other(_) => "something that only a newer version knows",
         };
-        Self { reason, kind: kind.map(str::to_owned), topic: None, text: text.to_owned() }
+        let kind = kind.map(str::to_owned);
+        Self { reason, kind, topic: None, partition: None, offset: None, text: text.to_owned() }
     }
 
     /// The reason that no running process has the handler with this filter.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::events::{GroupDeliveryInfo, is_zero};
 
 /// The chain of an event, or the chains of the events with one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainInfo {
     /// The events of the chain, at most 100. Each event is followed by its consequences, and is otherwise in the order
@@ -16,7 +16,7 @@ pub struct ChainInfo {
 }
 
 /// One event of a chain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainEventInfo {
     pub topic: String,

@@ -15,6 +15,8 @@ use crate::backlog::WaitInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 use crate::payload::{TOMBSTONE, json_text};
+use crate::progress::ProgressInfo;
+use crate::steps::StepInfo;
 use crate::text::time_text;
 
 /// An event, as it is read from a topic.
@@ -316,7 +318,7 @@ pub struct DeliveryHistoryInfo {
     pub caused_by: Option<RelatedEventInfo>,
     /// The state of the event in each group that subscribes to the topic.
     pub groups: Vec<GroupDeliveryInfo>,
-    /// The facts that the history cannot show, and why.
+    /// The facts that the history cannot show, and why. It is empty if the history is complete.
     pub note: String,
 }
 
@@ -340,7 +342,7 @@ pub struct RelatedEventInfo {
 }
 
 /// How one group handled an event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupDeliveryInfo {
     pub group: String,
@@ -357,7 +359,7 @@ pub struct GroupDeliveryInfo {
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
-    /// The reason why an unsettled event waits, if the backlog of the group shows that.
+    /// The reason why an unsettled event does not run.
     pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.
     pub attempt_history: Vec<AttemptInfo>,
@@ -366,12 +368,39 @@ pub struct GroupDeliveryInfo {
     /// The events that its handler emitted and that were not stored, as far as this process remembers them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateInfo>,
+    /// The instance or the node where a `running` event runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<String>,
+    /// The number of the running attempt, from 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+    /// When the running attempt started, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_ms: Option<u64>,
+    /// For how long that attempt has run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressInfo>,
+    /// The name of the step that runs now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<String>,
+    /// The recorded steps; a chain leaves them out. Once the event is handled they have no results, and only recent
+    /// events have them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<StepInfo>,
+    /// When the event was cancelled, RFC 3339.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancelled_at: Option<String>,
+    /// The credential that has cancelled the event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancelled_by: Option<String>,
 }
 
 open_enum! {
     /// The state of an event in a group.
     pub enum DeliveryState {
-        /// It is not settled, and no attempt has failed.
+        /// It waits, and no attempt has failed.
         Pending = "pending",
         Retrying = "retrying",
         /// It waits until an operator retries it.
@@ -382,6 +411,8 @@ open_enum! {
         /// It was a dead letter, and is delivered again.
         Redriven = "redriven",
         NotSubscribed = "not_subscribed",
+        /// Its handler runs.
+        Running = "running",
     }
 }
 
@@ -407,6 +438,8 @@ open_enum! {
         ProbablyIgnored = "probably_ignored",
         /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
         Unknown = "unknown",
+        /// It was cancelled. The log knows that of the latest cancellations of a group.
+        Cancelled = "cancelled",
     }
 }
 

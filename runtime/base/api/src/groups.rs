@@ -47,6 +47,10 @@ pub struct GroupInfo {
     pub lag: u64,
     /// Age of the oldest unsettled event, by its publisher's clock.
     pub oldest_unsettled_ms: u64,
+    /// Age of the oldest event that waits, apart from the events behind a long job of their key. It is set only while a
+    /// long job reports progress or records steps, because `oldest_unsettled_ms` is then the age of that job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_waiting_ms: Option<u64>,
     /// Events that a handler finished, over about 10 s, as the leader counts them.
     pub handled_per_second: f64,
     /// The rate of events that a handler skipped, counted like `handled_per_second`.

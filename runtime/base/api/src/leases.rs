@@ -13,6 +13,7 @@ use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
 use crate::fields::{null_as_default, present};
 use crate::plan::PlanRequest;
+use crate::work::ReportedRunning;
 
 /// The events that a consumer asks for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -187,6 +188,9 @@ pub struct ReportRequest {
     /// The outcomes, one for each reported event. An empty list is a heartbeat.
     #[serde(default, deserialize_with = "null_as_default")]
     pub outcomes: Vec<ReportedOutcome>,
+    /// The events of the lease whose handlers run now, for operators. Events that are not open in it are ignored.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub running: Vec<ReportedRunning>,
 }
 
 /// The outcome of one event.

@@ -42,6 +42,7 @@ mod openapi;
 pub mod payload;
 mod plan;
 mod problem;
+mod progress;
 mod publish;
 mod request;
 pub mod routes;
@@ -54,6 +55,7 @@ mod text;
 mod topics;
 #[cfg(test)]
 mod versions_test;
+mod work;
 
 pub use asks::*;
 pub use audit::*;
@@ -74,6 +76,7 @@ pub use instances::*;
 pub use leases::*;
 pub use plan::*;
 pub use problem::*;
+pub use progress::*;
 pub use publish::*;
 pub use request::*;
 pub use schedules::*;
@@ -83,3 +86,4 @@ pub use state::*;
 pub use test_mode::*;
 pub use text::*;
 pub use topics::*;
+pub use work::*;

@@ -13,7 +13,7 @@ use crate::{
     asks::*, backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*,
     entries::*, erasures::*, events::*, fields::*, groups::*, instances::*, leases::*, problem::*,
     publish::*, request::*, schedules::*, schemas::*, services::*, state::*, test_mode::*,
-    topics::*,
+    topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -36,6 +36,9 @@ routes! {
         /// Show how each group handled the event at an offset.
         ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Viewer,
             query HistoryQuery => 200, json DeliveryHistoryInfo;
+        /// Show the results of several events in each group, for a list of events.
+        ListResults(topic) = GET "/v1/topics/{topic}/results" for Viewer,
+            query ResultsQuery => 200, json Vec<EventResultsInfo>;
         /// Find an event, and show how each group handled it.
         ShowEvent(id) = GET "/v1/events/{id}" for Viewer, query IdQuery => 200, json DeliveryHistoryInfo;
         /// Follow an event or a key through all services. Give `id` with or without `topic`, or `key`, or `topic` and
@@ -104,6 +107,8 @@ routes! {
             query DryRunQuery => 200, json SubscriptionInfo;
         /// Make a group forget an event type.
         ForgetType(group) = POST "/v1/groups/{group}/forget" for GroupOwner, body ForgetRequest => 200, json ForgetInfo;
+        /// List the events that run, wait, have failed or are done.
+        ListWork(group) = GET "/v1/groups/{group}/work" for Viewer, query WorkQuery => 200, json WorkList;
         /// List the events that are retried.
         ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Viewer => 200, json RetryingList;
         /// Retry events now.

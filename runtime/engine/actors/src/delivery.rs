@@ -1,5 +1,7 @@
 //! The state that lies between the PubSub actor and the workers, and that outlives the crash of a worker.
 
+pub mod activity;
 pub mod member_lease;
+pub mod progress;
 pub mod running_file;
 pub mod worker_inbox;

@@ -179,6 +179,11 @@ impl WorkerBatches {
         self.running.front()
     }
 
+    /// All events whose handlers are running, oldest first.
+    pub fn all_running(&self) -> impl Iterator<Item = &RunningEvent> {
+        self.running.iter()
+    }
+
     /// Whether the batch has events that have not started.
     pub fn has_unstarted(&self) -> bool {
         !self.rest.is_empty()

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tidings_types::filter::EventFilter;
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 /// The maximum number of keys in [`Backlog::keys`], and of tenants in [`Backlog::tenants`].
 pub const BACKLOG_NAMES_MAX: usize = 10;
@@ -34,6 +34,10 @@ pub struct Backlog {
     pub breakers: Vec<OpenBreaker>,
     /// The members that fail while other members succeed, or that are removed again and again.
     pub unhealthy_members: Vec<UnhealthyMember>,
+    /// The events whose handlers run.
+    pub n_running: u64,
+    /// About the oldest event that waits for something other than an event of its key.
+    pub oldest_queued: Option<TopicOffset>,
 }
 
 /// Why the next event of a key does not start.

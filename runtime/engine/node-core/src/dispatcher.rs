@@ -105,6 +105,7 @@ use crate::dispatcher::tracked_events::Stage;
 use crate::held_keys::HeldKeys;
 use crate::input::StateEdit;
 use crate::task::{EventRead, ReadResult, StoreResult};
+use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub(crate) use pending_proposals::is_proposal;
 pub use step::{Clocks, Outbox};
@@ -420,6 +421,16 @@ impl Dispatcher {
     /// Which events of a group wait, and why; `None` if the group is unknown.
     pub(crate) fn backlog(&self, group: GroupId) -> Option<Backlog> {
         self.groups.get(&group).map(|found| found.backlog(self.now.cluster_ms))
+    }
+
+    /// The unsettled events of a group that are at its members.
+    pub(crate) fn in_flight(&self, group: GroupId) -> Vec<InFlightEvent> {
+        self.groups.get(&group).map(|found| found.in_flight().collect()).unwrap_or_default()
+    }
+
+    /// Why an event that does not run waits; `None` if the group is unknown.
+    pub(crate) fn wait_of(&self, group: GroupId, event: UnsettledEvent) -> Option<EventWait> {
+        self.groups.get(&group).map(|found| found.wait_of(event, &self.sessions))
     }
 
     /// The events of a group that a member has got and not reported. There are none if its service was stopping:

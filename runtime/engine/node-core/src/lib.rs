@@ -22,6 +22,8 @@
 // In reading order; each module uses only the modules above it.
 pub mod backlog;
 
+pub mod work;
+
 mod screening;
 
 mod authorization;

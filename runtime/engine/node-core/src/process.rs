@@ -102,6 +102,7 @@ use crate::process::sweeper::Sweeper;
 use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};
 use crate::task::{Done, EventRead, ReadResult, StoreResult};
+use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub use next_work::NextWork;
 
@@ -301,6 +302,16 @@ impl<R> NodeProcess<R> {
     /// Which events of a group wait, and why, if this process leads. It visits every key.
     pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
         self.delivery.dispatcher.backlog(group)
+    }
+
+    /// The unsettled events of a group that are at its members; none unless this process leads.
+    pub fn in_flight(&self, group: GroupId) -> Vec<InFlightEvent> {
+        self.delivery.dispatcher.in_flight(group)
+    }
+
+    /// Why an event that does not run waits, if this process leads.
+    pub fn wait_of(&self, group: GroupId, event: UnsettledEvent) -> Option<EventWait> {
+        self.delivery.dispatcher.wait_of(group, event)
     }
 
     /// Handles one input, and appends its outputs to `out`, in order.

@@ -44,7 +44,7 @@ pub use crate::http_consumers::hosted_instance::ClientIdentity;
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
-    LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
+    LeaseTerms, LeasedEvent, Outcome, RunningHandler, WAITING_REQUESTS_MAX,
 };
 
 /// The requests that may be queued for one task: at least one for each connection.
@@ -116,6 +116,13 @@ impl Leases {
             }
         }
         Err(LeaseError::Draining)
+    }
+
+    /// Notes which events of a lease run in its client, for operators.
+    pub fn note_running(&self, lease: &LeaseId, handlers: Vec<RunningHandler>) {
+        let request = Request::Running { number: lease.number, handlers };
+        // If this fails, the next heartbeat has the news.
+        let _ = self.queue_of_lease(lease).map(|queue| queue.try_send(request).is_ok());
     }
 
     /// Ends a lease that its client does not get. Its events lose no attempt.

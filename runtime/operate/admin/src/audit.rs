@@ -6,23 +6,30 @@ use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 
-/// The most audit records that are read for the list of incidents. Each change has two records. More of them would push
-/// the other incidents off the page.
-const RECORDS_MAX: usize = 40;
+/// The most audit records that are read for the list of incidents. Each change has two records.
+const RECORDS_MAX: usize = 400;
+/// The most changes in that list. More of them would push the other incidents off the page.
+const CHANGES_MAX: usize = 20;
+/// The first words of the actions that are routine work. They disturb no delivery, so only the audit topic has them.
+const ROUTINE: [&str; 6] =
+    ["create", "register", "export", "set schedule", "run schedule", "advance"];
 
 impl Admin {
-    /// The newest changes that have succeeded. `None` if nothing is recorded, or the topic cannot be read.
+    /// The newest changes that have succeeded and are no routine work. `None` if nothing is recorded, or the topic cannot be read.
     pub(crate) async fn recent_changes(&self) -> Option<Vec<IncidentInfo>> {
         let topic = self.find_topic(&TopicName::audit()).await.ok()?;
         let from = Offset::new(topic.end.get().saturating_sub(RECORDS_MAX as u64)).max(topic.start);
         let events = self.read(&topic.name, from, RECORDS_MAX).await.ok()?;
         let records = events.iter().filter_map(|(_, it)| serde_json::from_slice(it.payload()).ok());
-        Some(records.filter_map(incident).collect())
+        Some(records.rev().filter_map(incident).take(CHANGES_MAX).collect())
     }
 }
 
 fn incident(record: AuditRecord) -> Option<IncidentInfo> {
     record.status.filter(|status| (200..300).contains(status))?;
+    if ROUTINE.iter().any(|words| record.action.starts_with(words)) {
+        return None;
+    }
     let change = format!("{} {}", record.action, record.target);
     let message = format!("{}: {}", record.operator(), change.trim_end());
     let AuditRecord { time, node, .. } = record;

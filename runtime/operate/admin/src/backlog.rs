@@ -7,7 +7,7 @@ use tidings_api::{
 use tidings_node::storage::reader::EventReader;
 use tidings_node_core::backlog;
 use tidings_node_core::backlog::Backlog;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 /// A backlog as the API shows it.
 pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInfo {
@@ -51,7 +51,15 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         tenants: tenants.collect(),
         circuit_breakers: backlog.breakers.into_iter().map(breaker_info).collect(),
         unhealthy_members: unhealthy_members.collect(),
+        running: backlog.n_running,
     }
+}
+
+/// The events from which the age of a backlog is measured: about the oldest event in a queue, and the first event of
+/// each large key.
+pub(crate) fn first_waiting(backlog: &Backlog) -> Vec<TopicOffset> {
+    let of_keys = backlog.keys.iter().map(|key| TopicOffset::new(key.topic, key.offset));
+    backlog.oldest_queued.into_iter().chain(of_keys).collect()
 }
 
 fn breaker_info(breaker: backlog::OpenBreaker) -> CircuitBreakerInfo {

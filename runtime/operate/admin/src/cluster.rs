@@ -14,7 +14,7 @@ use tidings_types::version::ClusterVersion;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
-use crate::backlog::backlog_info;
+use crate::backlog::{backlog_info, first_waiting};
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
 use crate::problems::node::{ReplicaFindings, node_problems};
@@ -271,10 +271,14 @@ impl Admin {
         let ReplicaReport { status, version, version_max, members, groups, findings } = replica;
         let mut backlogs = BTreeMap::new();
         let mut busy = BTreeMap::new();
+        let mut waiting = BTreeMap::new();
         for (group, backlog) in self.reports.backlogs(groups.clone()).await? {
             let group = self.reports.group_text(group);
             let by_node = backlog.members.iter().map(|it| (it.node.to_string(), it.n_busy));
             busy.insert(group.clone(), by_node.collect());
+            if backlog.n_running > 0 {
+                waiting.insert(group.clone(), first_waiting(&backlog));
+            }
             backlogs.insert(group, backlog_info(backlog, &self.reader));
         }
         let instances = match status.role {
@@ -317,6 +321,7 @@ impl Admin {
             deliveries: deliveries.summaries(self.node.now()).into_iter().map(with_name).collect(),
             backlogs,
             busy,
+            first_waiting: waiting,
             instances,
             bridges: report.bridges.into_values().collect(),
             members,

@@ -18,6 +18,7 @@ use crate::error::FindError;
 mod cancel;
 pub(crate) mod chain;
 mod delivery_history;
+mod results;
 pub(crate) mod search;
 
 /// Size limit of a page. A larger event gets a page of its own.

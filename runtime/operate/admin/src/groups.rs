@@ -30,6 +30,7 @@ use crate::recorder::waiting_events::WaitingSummary;
 use crate::view::ClusterView;
 
 mod forget;
+mod long_jobs;
 pub(crate) mod retrying;
 pub(crate) mod seek;
 
@@ -234,6 +235,7 @@ impl Admin {
                 pattern_scope,
                 reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
+                oldest_waiting_ms: self.oldest_waiting_ms(group, view).await,
                 open_tickets: requests.n_open_tickets,
                 keyed_state: self.keyed_state_info(group, requests, view).await,
                 ..info

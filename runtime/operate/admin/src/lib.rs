@@ -26,6 +26,7 @@ mod schemas;
 mod services;
 mod status;
 mod topics;
+mod work;
 
 // The parts that these methods share.
 mod backlog;

@@ -232,6 +232,29 @@ fn advice_fits_the_language_of_the_service() {
     }
 }
 
+/// Long jobs are old, but they do not wait.
+#[test]
+fn running_events_are_no_backlog() {
+    let n_problems = |state, running, oldest_waiting_ms| {
+        let backlog = Some(BacklogInfo { running, ..waiting_for(WaitReason::EarlierEvent) });
+        let mail = GroupInfo {
+            state,
+            lag: 600,
+            oldest_unsettled_ms: 900_000,
+            oldest_waiting_ms,
+            backlog,
+            ..group("mail")
+        };
+        problems(&nodes(ALL_UP), &[], &[mail], &[]).len()
+    };
+    for state in [GroupState::Running, GroupState::Draining] {
+        assert_eq!(n_problems(state.clone(), 1, None), 1, "{state}");
+        assert_eq!(n_problems(state.clone(), 600, None), 0, "{state}");
+        assert_eq!(n_problems(state.clone(), 1, Some(50)), 0, "{state}");
+        assert_eq!(n_problems(state.clone(), 1, Some(90_000)), 1, "{state}");
+    }
+}
+
 /// The erasure of a key ends its problems, and the log line about that end repeats the title.
 #[test]
 fn only_the_detail_of_a_problem_names_a_key() {

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use crate::lock::lock;
 use crate::metrics::{AttemptMetrics, MissedTicketLabel, OutcomeLabel};
 use crate::recorder::deliveries::{Deliveries, GroupRecord, Pause, PauseCause, operator_pause};
+use crate::recorder::ended_steps::EndedSteps;
 use crate::recorder::incidents::Incidents;
 use crate::recorder::missed_tickets::{REASONS, reason_label};
 use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
@@ -28,6 +29,7 @@ use crate::recorder::recent_durations::RecentDurations;
 pub(crate) mod cycles;
 pub(crate) mod deliveries;
 pub(crate) mod emitted_duplicates;
+pub(crate) mod ended_steps;
 pub(crate) mod incidents;
 pub(crate) mod missed_tickets;
 pub(crate) mod recent_attempts;
@@ -41,6 +43,7 @@ pub(crate) mod waiting_events;
 pub struct Recorder {
     pub(crate) deliveries: Mutex<Deliveries>,
     pub(crate) attempts: RecentAttempts,
+    pub(crate) ended_steps: EndedSteps,
     pub(crate) incidents: Incidents,
     /// The durations of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,
@@ -84,8 +87,8 @@ impl Observer for Recorder {
         lock(&self.deliveries).of(group).cycles.note(event, now);
     }
 
-    /// Forgets the recorded texts that may quote erased keys. The recent attempts stay, because they are shown only
-    /// with their event.
+    /// Forgets the recorded texts that may quote erased keys. The recent attempts and the names of ended steps stay,
+    /// because they are shown only with their event.
     fn erased(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.incidents.forget_error_texts(is_erased);
         for record in lock(&self.deliveries).all() {
@@ -112,6 +115,9 @@ impl Recorder {
             }
             Effect::TicketMissed { group, why } => {
                 self.ticket_missed(group, group_text(group), why, clock.now())
+            }
+            Effect::StepsEnded { group, event, ref steps } => {
+                self.ended_steps.record(group, event, steps)
             }
             Effect::GroupRemoved { group } => self.remove_group(group),
             Effect::Paused { group, is_paused: true } => {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_actors::status::summary::ServiceSummary;
+use tidings_actors::status::summary::{CallSummary, ServiceSummary};
 use tidings_api::{
     BacklogInfo, BridgeInfo, DiskSpaceState, EventTypeInfo, GroupInfo, GroupState, InstanceInfo,
     InstanceState, NodeInfo, NodeRole, NodeState, NodeWorkersInfo, ServiceState, WorkersState,
@@ -18,6 +18,7 @@ use tidings_replica::{MemberStatus, Role};
 use tidings_state_machine::GroupView;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
+use tidings_types::offset::TopicOffset;
 
 use crate::recorder::deliveries::DeliverySummary;
 use crate::view::instance::{InstanceView, copy};
@@ -53,6 +54,8 @@ pub(crate) struct LocalView {
     pub(crate) backlogs: BTreeMap<String, BacklogInfo>,
     /// The workers that have an event, by group and node. Empty unless the node leads.
     pub(crate) busy: BTreeMap<String, BTreeMap<String, u32>>,
+    /// The oldest waiting events of each group that runs an event. Empty unless the node leads.
+    pub(crate) first_waiting: BTreeMap<String, Vec<TopicOffset>>,
     /// The open instances. `None` unless the node leads.
     pub(crate) instances: Option<Vec<InstanceView>>,
     pub(crate) bridges: Vec<BridgeInfo>,
@@ -103,6 +106,7 @@ impl LocalView {
             deliveries: copy(scope.groups_in(&self.deliveries)),
             backlogs: copy(scope.groups_in(&self.backlogs)),
             busy: copy(scope.groups_in(&self.busy)),
+            first_waiting: copy(scope.groups_in(&self.first_waiting)),
             instances: self.instances.as_ref().map(instances),
             bridges: self.bridges.clone(),
             members: self.members.clone(),
@@ -207,6 +211,22 @@ impl ClusterView {
     pub(crate) fn busy(&self, group: &str, member: &str) -> u32 {
         let busy = self.leader().and_then(|leader| leader.busy.get(group)?.get(member));
         busy.copied().unwrap_or_default()
+    }
+
+    /// The oldest waiting events of a group that runs an event, as the leader says.
+    pub(crate) fn first_waiting(&self, group: &str) -> &[TopicOffset] {
+        let events = self.leader().and_then(|leader| leader.first_waiting.get(group));
+        events.map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The running calls of a group, each with the name of the node or instance that has reported it.
+    pub(crate) fn calls<'a>(
+        &'a self,
+        group: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a CallSummary)> {
+        self.places(group).flat_map(|Place { name, service, .. }| {
+            service.calls.iter().map(move |call| (name, call))
+        })
     }
 
     /// How delivery to a group is going, as the leader says.

@@ -54,6 +54,7 @@ pub(crate) mod services;
 pub(crate) mod state;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
+pub(crate) mod work;
 
 /// State of all handlers. Cheap to clone.
 #[derive(Clone)]

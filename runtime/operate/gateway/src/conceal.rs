@@ -10,7 +10,7 @@ use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,
-    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo, WorkList,
 };
 
 use crate::identity::Identity;
@@ -37,6 +37,7 @@ no_data! {
     EraseInfo,
     ErasureList,
     ErrorCodeInfo,
+    EventResultsInfo,
     ForgetInfo,
     HistoryInfo,
     NodeChangeInfo,
@@ -194,6 +195,8 @@ impl Conceal for GroupDeliveryInfo {
         if !from.can_read_group(&self.group) {
             hide(&mut self.error);
             hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
+            hide(self.progress.iter_mut().flat_map(|it| &mut it.message));
+            hide_steps(&mut self.steps);
         }
     }
 }
@@ -219,6 +222,16 @@ impl Conceal for DeadLetterInfo {
 impl Conceal for RetryingList {
     fn conceal(&mut self, _: &Identity) {
         hide(self.events.iter_mut().map(|event| &mut event.message));
+    }
+}
+
+/// The list does not name its group, so the handler needs a clearance to show the texts. Its steps have no results.
+impl Conceal for WorkList {
+    fn conceal(&mut self, _: &Identity) {
+        for item in &mut self.items {
+            hide(&mut item.error);
+            hide(item.progress.iter_mut().flat_map(|it| &mut it.message));
+        }
     }
 }
 

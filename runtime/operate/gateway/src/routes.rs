@@ -18,7 +18,7 @@ use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
     erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
-    schedules, schemas, services, state, test_mode, topics,
+    schedules, schemas, services, state, test_mode, topics, work,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -51,6 +51,7 @@ handlers! {
     WaitForReply: UpToDateNode, replies::wait;
     ReadEvents: UpToDateNode, events::read;
     ShowEventAt: Leader, events::history_at;
+    ListResults: Leader, work::results;
     ShowEvent: Leader, events::history;
     ShowChain: Leader, chain::show;
     ExportState: UpToDateNode, backup::state;
@@ -80,6 +81,7 @@ handlers! {
     Seek: Leader, groups::seek;
     Unsubscribe: Leader, groups::unsubscribe;
     ForgetType: Leader, groups::forget;
+    ListWork: Leader, work::list;
     ListRetrying: UpToDateNode, groups::retrying;
     Retry: UpToDateNode, groups::retry;
     ShowState: UpToDateNode, state::show;

@@ -8,8 +8,10 @@ const RESULTS = {
   dead: { text: 'dead letter', tone: 'bad' },
   paused: { text: 'paused', tone: 'warn' },
   retrying: { text: 'retrying', tone: 'warn' },
+  running: { text: 'running' },
   pending: { text: 'pending' },
   redriven: { text: 'redriven' },
+  cancelled: { text: 'cancelled' },
   not_subscribed: { text: 'not subscribed' },
   unknown: {
     text: 'settled',

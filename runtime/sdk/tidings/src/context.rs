@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use tidings_actors::delivery::progress::ProgressSink;
 use tidings_actors::service;
 use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
@@ -24,6 +25,7 @@ pub struct ServiceContext {
     data_dir: PathBuf,
     publisher: Publisher,
     probes: Probes,
+    pub(crate) progress: ProgressSink,
     /// The headers that the plan passes on to emitted events.
     propagated: Arc<[&'static str]>,
     /// For each type of requests whose answers have a handler, the place of that handler in the plan.
@@ -47,6 +49,7 @@ impl ServiceContext {
             data_dir: context.data_dir.clone(),
             publisher: Publisher::new(context.handle.clone(), service),
             probes,
+            progress: context.progress.clone(),
             propagated: Arc::default(),
             answer_handlers: Arc::default(),
         }

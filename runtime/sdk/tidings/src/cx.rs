@@ -5,6 +5,7 @@
 
 mod asks;
 mod missing;
+mod progress;
 mod replies;
 
 use std::ops::{Deref, DerefMut};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::credential::Credential;
 use tidings_types::cron::ScheduleRefused;
+use tidings_types::effect::RedrivenEvent;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
@@ -384,6 +385,11 @@ impl StateMachine {
     pub fn unsettled(&self, group: GroupId, topic: TopicId) -> Option<Vec<AckRange>> {
         let subscription = self.groups.get(&group)?.subscriptions.get(&topic)?;
         Some(subscription.cursor().gaps(self.topics.end(topic)))
+    }
+
+    /// The redriven events of a group that are not settled, in the order of their redrives.
+    pub fn redriven_events(&self, group: GroupId) -> Vec<RedrivenEvent> {
+        self.groups.get(&group).map(|group| group.dead_letters.redriven()).unwrap_or_default()
     }
 
     /// The retrying events of a group, by topic and offset; none if the group does not exist.

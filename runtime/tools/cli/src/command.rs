@@ -65,6 +65,8 @@ mod group_text;
 
 mod group;
 
+mod work;
+
 mod instance;
 
 mod logs;

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::warn;
 
+use crate::delivery::progress::ProgressSink;
 use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
 use crate::messages::to_pubsub::ToPubSub;
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
@@ -59,9 +60,12 @@ impl Actor for WorkerActor {
         myself: ActorRef<InboxReady>,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
+        let progress =
+            ProgressSink::new(Arc::clone(&self.parts.inbox), Arc::clone(&self.parts.clock));
+        let env = ServiceEnv { progress, ..self.context.clone() };
         let constructed = tokio::select! {
             biased;
-            constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&self.context)) => constructed,
+            constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&env)) => constructed,
             () = self.cancel_start.notified() => return Ok(()),
         };
         state.handler = Some(constructed.map_err(|_| StartTimeout)??);

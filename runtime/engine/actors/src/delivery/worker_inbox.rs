@@ -17,6 +17,8 @@ use tidings_core::worker_batches::{
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::sync;
 
+use crate::delivery::activity::{RunningCall, WorkerActivity};
+
 /// Tells a worker that its inbox has work.
 #[derive(Debug)]
 pub(crate) struct InboxReady;
@@ -42,6 +44,7 @@ pub struct WorkerInbox {
     shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
+    activity: WorkerActivity,
 }
 
 impl Default for WorkerInbox {
@@ -53,7 +56,19 @@ impl Default for WorkerInbox {
 impl WorkerInbox {
     pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
-        Self { shared, polled_since_us: AtomicU64::new(0) }
+        Self { shared, polled_since_us: AtomicU64::new(0), activity: WorkerActivity::default() }
+    }
+
+    /// The notes on the calls that run in this worker.
+    pub const fn activity(&self) -> &WorkerActivity {
+        &self.activity
+    }
+
+    /// The calls that run in this worker, or in its client.
+    pub(crate) fn running_calls(&self) -> Vec<RunningCall> {
+        self.activity.calls(self.with_batches(|batches| {
+            batches.all_running().map(|it| RunningCall::new(&it.delivery, it.since)).collect()
+        }))
     }
 
     /// Adds a batch and notifies the worker.

@@ -45,7 +45,11 @@ pub(crate) async fn run(instance: InstanceHandle, view: Arc<LeaderView>, program
 ///
 /// # Errors
 /// If no leader answers.
-pub async fn send(instance: &ProcessHandle, report: InstanceReport) -> Result<(), CommandError> {
+pub async fn send(
+    instance: &ProcessHandle,
+    mut report: InstanceReport,
+) -> Result<(), CommandError> {
+    report.fit_calls();
     let answer: ReportAnswer = ask(instance.pubsub(), &Question::Report(Box::new(report))).await?;
     for group in &answer.restarts {
         instance.registry().restart(group, instance.id());

@@ -26,6 +26,8 @@ use crate::status::summary::ServiceSummary;
 
 /// The largest question. The leader keeps one report of each instance.
 pub const QUESTION_BYTES_MAX: usize = 256 * 1_024;
+/// The size above which a report leaves out running calls. The rest is for the question around it.
+const REPORT_BYTES_AIM: usize = QUESTION_BYTES_MAX - 1_024;
 
 /// A question of an instance for the leader.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,6 +85,23 @@ impl InstanceReport {
         self.last_error = None;
         for failures in self.services.values_mut().flat_map(|service| &mut service.undecodable) {
             failures.last_error = ERASED_TEXT.to_owned();
+        }
+        for call in self.services.values_mut().flat_map(|service| &mut service.calls) {
+            call.step = None;
+            if let Some(progress) = &mut call.progress {
+                progress.message = None;
+            }
+        }
+    }
+
+    /// Drops the youngest calls of the services until the report fits into a question.
+    pub(crate) fn fit_calls(&mut self) {
+        while self.services.values().any(|service| !service.calls.is_empty())
+            && serde_json::to_vec(&*self).is_ok_and(|json| json.len() > REPORT_BYTES_AIM)
+        {
+            for service in self.services.values_mut() {
+                service.calls.truncate(service.calls.len() / 2);
+            }
         }
     }
 }
@@ -142,5 +161,25 @@ pub(crate) async fn request(
             _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
             _ => sleep(RETRY_INTERVAL).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::summary::{CallSummary, SUMMARY_CALLS_MAX};
+
+    /// A report that is too large would not be sent, and its instance would never look ready.
+    #[test]
+    fn many_running_calls_fit_into_a_report() {
+        let call = CallSummary { step: Some("\u{1}".repeat(128)), ..CallSummary::default() };
+        let calls = vec![call; SUMMARY_CALLS_MAX];
+        let service = ServiceSummary { calls, ..ServiceSummary::default() };
+        let services = [("mail".to_owned(), service)].into();
+        let mut report = InstanceReport { services, ..InstanceReport::default() };
+        report.fit_calls();
+        assert!(!report.services["mail"].calls.is_empty());
+        let question = serde_json::to_vec(&Question::Report(Box::new(report))).unwrap();
+        assert!(question.len() <= QUESTION_BYTES_MAX);
     }
 }

@@ -25,6 +25,7 @@ use crate::actors::supervisor::context::SupervisorContext;
 use crate::actors::supervisor::{self, SupervisorActor};
 use crate::catalog::Catalog;
 use crate::cluster::Cluster;
+use crate::delivery::progress::ProgressSink;
 use crate::delivery::running_file::RunningFile;
 use crate::messages::address::Address;
 use crate::messages::pubsub_client::PubSubClient;
@@ -209,6 +210,7 @@ async fn supervise(
 ) -> ActorRef<supervisor::Msg> {
     let profile = process.profile();
     let env = ServiceEnv {
+        progress: ProgressSink::default(),
         group: spec.group_on(profile.owner),
         node: process.id(),
         data_dir: profile.data_dir.join("services"),

@@ -1,13 +1,18 @@
 //! The services of this process in short, as reports and other processes get them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
+use crate::delivery::activity::{Activity, RunningCall};
 use crate::process::ProcessHandle;
 use crate::status::registry::{ChildState, ServiceState, ServiceStatus};
-use crate::status::summary::ServiceSummary;
+use crate::status::summary::{CallSummary, SUMMARY_CALLS_MAX, ServiceSummary};
+
+/// The run time below which a call is left out of a summary, because it has ended before anybody reads of it.
+const BRIEF_CALL_MS: u64 = 100;
 
 impl ProcessHandle {
     /// The services of this process, by group.
@@ -41,6 +46,7 @@ impl ProcessHandle {
                     .behind_since(group)
                     .map(|since| millis(now.saturating_sub(since))),
                 undecodable: service.decode_failures.list(),
+                calls: calls(service, now, wall_ms),
             };
             (group.to_string(), summary)
         };
@@ -62,6 +68,33 @@ impl ProcessHandle {
                 .collect()
         })
     }
+}
+
+fn calls(service: &ServiceStatus, now: Duration, wall_ms: u64) -> Vec<CallSummary> {
+    let wall_time = |at: Duration| wall_ms.saturating_sub(millis(now.saturating_sub(at)));
+    let mut calls = Vec::new();
+    for child in &service.children {
+        let running = child.inbox.iter().flat_map(|inbox| inbox.running_calls());
+        for RunningCall { event, attempt, since, ran_before, activity, active_at, .. } in running {
+            let since_ms = wall_time(since).saturating_sub(millis(ran_before));
+            if active_at.is_none() && wall_ms - since_ms < BRIEF_CALL_MS {
+                continue;
+            }
+            let Activity { progress, step } = activity;
+            calls.push(CallSummary {
+                event,
+                worker: child.name.clone(),
+                attempt,
+                since_ms,
+                active_ms: active_at.map(wall_time),
+                progress,
+                step,
+            });
+        }
+    }
+    calls.sort_by_key(|call| call.since_ms);
+    calls.truncate(SUMMARY_CALLS_MAX);
+    calls
 }
 
 fn n_running(service: &ServiceStatus) -> u32 {

@@ -14,6 +14,7 @@ use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
 use crate::cluster::BoxFuture;
+use crate::delivery::progress::ProgressSink;
 use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
@@ -69,6 +70,8 @@ pub struct ServiceEnv {
     /// Publishes events at once, whatever the outcome of the handler.
     pub publisher: RawPublisher,
     pub handle: ProcessHandle,
+    /// Takes the progress of the handlers of a worker. A task has none.
+    pub progress: ProgressSink,
 }
 
 /// Description of a service for the process that runs it.

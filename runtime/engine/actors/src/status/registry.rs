@@ -222,10 +222,13 @@ impl ServiceRegistry {
         self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
     }
 
-    /// Replaces the texts of the crashes and decode failures that events of erased keys have caused.
+    /// Replaces the texts of the crashes, decode failures and progress that events of erased keys have caused.
     pub fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         for ServiceStatus { decode_failures, children, reason, .. } in self.lock().values_mut() {
             decode_failures.forget_error_texts(is_erased);
+            for inbox in children.iter().filter_map(|child| child.inbox.as_ref()) {
+                inbox.activity().forget_texts(is_erased);
+            }
             for child in
                 children.iter_mut().filter(|it| it.crashed_keys.iter().copied().any(is_erased))
             {

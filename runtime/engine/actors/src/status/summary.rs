@@ -1,8 +1,12 @@
 //! The state of one service, as nodes and instances report it.
 
 use serde::{Deserialize, Serialize};
-use tidings_api::{BlockedHandlerInfo, ServiceState, UndecodableInfo};
+use tidings_api::{BlockedHandlerInfo, ProgressInfo, ServiceState, UndecodableInfo};
 use tidings_types::filter::EventFilters;
+use tidings_types::offset::TopicOffset;
+
+/// The most calls that the summary of a service describes.
+pub const SUMMARY_CALLS_MAX: usize = 512;
 
 /// The service of a group in one process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,4 +29,26 @@ pub struct ServiceSummary {
     /// For how long a broadcast service has been catching up; `None` if it is current.
     pub catching_up_ms: Option<u64>,
     pub undecodable: Vec<UndecodableInfo>,
+    /// The calls that have run longest, the longest first. Brief calls without progress are left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub calls: Vec<CallSummary>,
+}
+
+/// An event whose handler runs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CallSummary {
+    pub event: TopicOffset,
+    /// The name of the worker, such as `worker 3`.
+    pub worker: String,
+    pub attempt: u32,
+    /// Wall time of its start.
+    pub since_ms: u64,
+    /// Wall time at which its progress or its step has last changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step: Option<String>,
 }

@@ -18,6 +18,7 @@ mod effects;
 mod poison_events;
 mod reports;
 mod status;
+mod work;
 
 use std::mem;
 

@@ -39,11 +39,23 @@ pub(super) struct SentBatch {
 #[derive(Debug)]
 struct InFlightBatch {
     sent: SentBatch,
+    /// The cluster time at which it was added.
+    since_ms: u64,
     /// Tracked events whose position is not closed.
     n_open: usize,
     /// Closed positions that are not confirmed yet.
     unconfirmed: Positions,
     is_dirty: bool,
+}
+
+/// A batch with events that have no outcome yet.
+#[derive(Debug)]
+pub(super) struct OpenBatch<'a> {
+    pub(super) sent: &'a SentBatch,
+    /// The cluster time at which this leader has sent it, or has learned of it.
+    pub(super) since_ms: u64,
+    /// The number of older open batches of its member, which get their workers first.
+    pub(super) n_ahead: usize,
 }
 
 /// The batches of one member that occupy a worker, or wait for a worker.
@@ -77,7 +89,7 @@ pub(super) struct InFlightBatches {
 
 impl InFlightBatches {
     /// Adds a batch, and gives each of its events its position.
-    pub(super) fn add(&mut self, sent: SentBatch, events: &mut TrackedEvents) {
+    pub(super) fn add(&mut self, sent: SentBatch, since_ms: u64, events: &mut TrackedEvents) {
         let idx = self.batches.vacant_key();
         let mut n_open = 0;
         for (position, id) in sent.events.iter().enumerate() {
@@ -93,11 +105,23 @@ impl InFlightBatches {
             running.n_retries += usize::from(sent.kind == AttemptKind::Retry);
         }
         let unconfirmed = Positions::default();
-        self.batches.insert(InFlightBatch { sent, n_open, unconfirmed, is_dirty: false });
+        self.batches.insert(InFlightBatch { sent, since_ms, n_open, unconfirmed, is_dirty: false });
     }
 
     pub(super) fn running(&self, member: MemberIdx) -> Running {
         self.running.get(&member).copied().unwrap_or_default()
+    }
+
+    /// The open batches of all members.
+    pub(super) fn open(&self) -> impl Iterator<Item = OpenBatch<'_>> {
+        let mut member = None;
+        let mut n_ahead = 0;
+        self.reporting.values().filter_map(move |&idx| {
+            let InFlightBatch { sent, since_ms, .. } = self.batches.get(idx)?;
+            n_ahead =
+                if member.replace(sent.member) == Some(sent.member) { n_ahead + 1 } else { 0 };
+            Some(OpenBatch { sent, since_ms: *since_ms, n_ahead })
+        })
     }
 
     pub(super) fn ids(&self, member: MemberIdx) -> impl Iterator<Item = BatchId> {

@@ -18,6 +18,7 @@ mod cache;
 mod gates;
 mod routes;
 mod rows;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -302,7 +303,7 @@ impl Scheduler {
 
     /// Adds a batch that is at a member.
     pub(super) fn add_batch(&mut self, sent: SentBatch) {
-        self.batches.add(sent, &mut self.table.events);
+        self.batches.add(sent, self.step.now_ms, &mut self.table.events);
     }
 
     /// See [`InFlightBatches::report`].

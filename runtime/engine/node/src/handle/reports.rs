@@ -20,11 +20,13 @@ use tidings_core::Leader;
 use tidings_link::cluster::{CertificateStatus, LinkInfo};
 use tidings_log::Identity;
 use tidings_node_core::backlog::Backlog;
+use tidings_node_core::work::{EventWait, InFlightEvent, UnsettledEvent};
 use tidings_replica::Replica;
 use tidings_resources::shortage::Resource;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::SERVICES_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName};
+use tidings_types::offset::TopicOffset;
 use tidings_types::retention::Retention;
 use tidings_types::share::ShareExceeded;
 
@@ -239,6 +241,24 @@ impl Reports {
         groups: BTreeSet<GroupId>,
     ) -> Result<BTreeMap<GroupId, Backlog>, CallError> {
         self.node.parts.replica.address.call(|port| ToReplica::DescribeBacklogs(groups, port)).await
+    }
+
+    /// The unsettled events of a group that are at its members. Empty unless this node leads.
+    pub async fn in_flight(&self, group: GroupId) -> Result<Vec<InFlightEvent>, CallError> {
+        self.node.parts.replica.inspect(move |process| process.in_flight(group)).await
+    }
+
+    /// Why these events of a group wait, given that they do not run. Empty unless this node leads.
+    pub async fn waits(
+        &self,
+        group: GroupId,
+        events: Vec<UnsettledEvent>,
+    ) -> Result<BTreeMap<TopicOffset, EventWait>, CallError> {
+        let waits = self.node.parts.replica.inspect(move |process| {
+            let of_event = |it: UnsettledEvent| Some((it.event, process.wait_of(group, it)?));
+            events.into_iter().filter_map(of_event).collect::<BTreeMap<_, _>>()
+        });
+        waits.await
     }
 
     /// Whether no event of a group is in flight; `None` unless this node leads.

@@ -7,6 +7,7 @@ use std::mem;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings_actors::delivery::activity::RunningCall;
 use tidings_actors::delivery::running_file::RunningFile;
 use tidings_actors::delivery::worker_inbox::{InboxOwner, WorkerInbox};
 use tidings_actors::messages::report_sender::ReportSender;
@@ -24,7 +25,7 @@ use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome};
+use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome, RunningHandler};
 use crate::http_consumers::rules::Rules;
 use crate::http_consumers::run::{Run, Step};
 
@@ -170,6 +171,13 @@ impl ClientWorker {
         leased
     }
 
+    /// Shows operators that the handler of a leased event runs.
+    pub(super) fn note_running(&self, event: &LeasedEvent, handler: RunningHandler, now: Duration) {
+        let call =
+            RunningCall { ran_before: handler.duration, ..RunningCall::new(&event.delivery, now) };
+        self.parts.inbox.activity().note_lent(call, handler.activity, now);
+    }
+
     /// Takes the outcome of a leased event. [`Self::advance`] applies it.
     pub(super) fn set_outcome(
         &mut self,
@@ -196,7 +204,10 @@ impl ClientWorker {
             self.spans.remove(&position).iter_mut().for_each(|span| span.end(&ending.result));
             ending
         };
-        let Some(mut report) = run.advance(end) else { return false };
+        let report = run.advance(end);
+        let next = run.first_leased().map(|delivery| RunningCall::new(delivery, now));
+        parts.inbox.activity().follow_lent(|event| run.is_leased(event), next);
+        let Some(mut report) = report else { return false };
         // The leader sizes the next batches by this duration.
         if report.n_returned > 0 {
             report.duration = now.saturating_sub(self.lent_at);

@@ -21,7 +21,7 @@ use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
-    LeasedEvent, Outcome, Reply,
+    LeasedEvent, Outcome, Reply, RunningHandler,
 };
 
 /// The bytes of events and states at which a lease takes no further batch.
@@ -121,6 +121,18 @@ impl<'a> LeaseTable<'a> {
     pub(super) fn end_waits(&mut self, error: Option<&LeaseError>, now: Duration) {
         for Requester { reply, .. } in self.demand.end_waits(now, |_| true) {
             let _ = reply.send(error.cloned().map_or_else(|| Ok(self.answer(None)), Err));
+        }
+    }
+
+    /// Shows operators which open events of a lease run.
+    pub(super) fn note_running(&self, number: u64, handlers: Vec<RunningHandler>, now: Duration) {
+        let Some(lease) = self.leases.get(&number) else { return };
+        for handler in handlers.into_iter().filter(|it| lease.open.contains(&it.idx)) {
+            if let Some(event) = lease.lease.events.get(handler.idx)
+                && let Some(worker) = self.workers.get(&event.worker)
+            {
+                worker.note_running(event, handler, now);
+            }
         }
     }
 

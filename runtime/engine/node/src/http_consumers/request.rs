@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
+use tidings_actors::delivery::activity::Activity;
 use tidings_actors::error::CommandError;
 use tidings_actors::service::row_edits::RowEdits;
 use tidings_api::{ClientState, CrashRequest};
@@ -92,6 +93,16 @@ pub struct LeasedEvent {
     pub worker: WorkerId,
     /// Its position in the batch of that worker.
     pub(super) position: usize,
+}
+
+/// A leased event whose handler runs, as its client has said.
+#[derive(Debug)]
+pub struct RunningHandler {
+    /// The index of the event in its lease.
+    pub idx: usize,
+    /// For how long the handler has run.
+    pub duration: Duration,
+    pub activity: Activity,
 }
 
 /// The outcome of one leased event.
@@ -181,6 +192,7 @@ pub(super) type Holder = Option<Secret>;
 #[derive(Debug)]
 pub(super) enum Request {
     Lease { terms: LeaseTerms, crash: Option<CrashRequest>, holder: Holder, reply: Reply<Grant> },
+    Running { number: u64, handlers: Vec<RunningHandler> },
     Find { number: u64, reply: Reply<Arc<Lease>> },
     Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
     Stop(ClientState),

@@ -119,6 +119,17 @@ impl<O> Run<O> {
         (!report.outcomes.is_empty() || n_returned > 0).then_some(report)
     }
 
+    /// Whether the client has this event, and has not reported it.
+    pub(super) fn is_leased(&self, event: TopicOffset) -> bool {
+        let mut rest = self.steps.iter().skip(self.n_replayed);
+        rest.any(|(it, step)| *it == event && matches!(step, Step::Leased))
+    }
+
+    /// The first event that the client has, as of the last [`Self::advance`].
+    pub(super) fn first_leased(&self) -> Option<&Delivery> {
+        self.batches.peek().filter(|it| self.is_leased(TopicOffset::new(it.topic, it.offset)))
+    }
+
     /// The number of events that return to the leader now. Released events must not wait behind a slow handler. Only
     /// the end of a batch can return early.
     fn n_returned(&self) -> usize {

@@ -233,6 +233,7 @@ impl Service<'_> {
                     self.table.wait(Requester { reply, holder }, terms, now);
                 }
             }
+            Request::Running { number, handlers } => self.table.note_running(number, handlers, now),
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
             Request::Report { number, outcomes, holder, reply } => {
                 hosted.reported_at.send_replace(now);

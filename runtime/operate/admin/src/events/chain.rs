@@ -316,7 +316,7 @@ impl Admin {
         chain: &[StoredEvent],
     ) -> Result<ChainEventInfo, FindError> {
         let (StoredEvent { topic, offset, event, .. }, groups) =
-            self.deliveries_of(stored.clone()).await?;
+            self.deliveries_of(stored.clone(), false).await?;
         let pending_timers = self.pending_timers(stored, &groups, chain).await?;
         let position = event.position(offset);
         let key = event.key();

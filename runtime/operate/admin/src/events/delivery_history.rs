@@ -9,28 +9,29 @@ use std::time::Duration;
 use tidings_actors::error::CallError;
 use tidings_api::{
     AttemptInfo, AttemptOutcome, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo,
-    GroupDeliveryInfo, RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
+    GroupDeliveryInfo, RelatedEventInfo, SettledAs, StepInfo, time_text,
 };
 use tidings_node::error::ReadError;
 use tidings_node::handle::reports::Scope;
 use tidings_node::storage::reader::StoredEvent;
 use tidings_node::storage::reader::search::LOOKUP_MAX;
-use tidings_node_core::backlog::Backlog;
+use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::name::{TopicName, service_of};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
+use tidings_types::step::Step;
 
 use crate::admin::Admin;
-use crate::backlog::wait_info;
 use crate::error::FindError;
 use crate::events::search::Cause;
 use crate::lock::lock;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
+use crate::work::facts::{RunningAttempt, step_times};
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
 const CLOCK_SLACK_MS: u64 = 60_000;
@@ -42,9 +43,8 @@ const HANDLED_WITHIN_MS: u64 = 60_000;
 const RELATED_SEARCH_MAX: Duration = Duration::from_millis(500);
 const EMITTED_EVENTS_MAX: usize = 100;
 
-const NOTE: &str = "state and failed attempts come from the log; single attempts, and whether an \
-    event was handled, skipped or ignored, come from the leader, which keeps the newest 100,000 \
-    attempts since its start";
+const FORGOTTEN_NOTE: &str =
+    "some attempts are not known: the leader remembers the newest 100,000 since its start";
 
 const INCOMPLETE_NOTE: &str = "the search for related events ran out of time and is incomplete";
 
@@ -96,11 +96,12 @@ impl Admin {
     pub(super) async fn deliveries_of(
         &self,
         mut found: StoredEvent,
+        with_steps: bool,
     ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
         let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
         for delivered in self.reader.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == DeliveryState::Dead);
-            groups.extend(self.group_deliveries(&delivered).await?);
+            groups.extend(self.group_deliveries(&delivered, with_steps).await?);
             // If the id is at several positions, operators need the position of the first dead letter.
             if !has_dead_letter {
                 found = delivered;
@@ -114,7 +115,7 @@ impl Admin {
         found: StoredEvent,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
-        let (found, mut groups) = self.deliveries_of(found).await?;
+        let (found, mut groups) = self.deliveries_of(found, true).await?;
         let kind = found.event.kind();
         self.mark_probably_ignored(groups.iter_mut().map(|group| (kind, group)).collect()).await?;
         let mut caused_by = None;
@@ -132,8 +133,8 @@ impl Admin {
             stored_at: time_text(found.stored_ms),
             published_by: found.event.shown_publisher().map(str::to_owned),
             caused_by,
+            note: note(&groups, is_complete),
             groups,
-            note: if is_complete { NOTE.to_owned() } else { format!("{INCOMPLETE_NOTE}; {NOTE}") },
         })
     }
 
@@ -178,31 +179,36 @@ impl Admin {
     async fn group_deliveries(
         &self,
         found: &StoredEvent,
+        with_steps: bool,
     ) -> Result<Vec<GroupDeliveryInfo>, FindError> {
-        let &StoredEvent { topic, offset, .. } = found;
-        let event_states =
-            self.node.read_state(move |state| event_states(state, topic, offset)).await?;
+        let event = TopicOffset::new(found.topic, found.offset);
+        let recorded = self.node.read_state(move |state| recorded(state, event)).await?;
         let attempts = self.attempts_on(found);
-        let mut groups = Vec::with_capacity(event_states.len());
-        let key = DeadLetterKey { topic, position: found.event.position(offset), offset };
-        for (group, name, event_state) in event_states {
-            let mut info =
-                self.group_delivery_info(name, &event_state, attempts_of(group, &attempts));
-            if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
-                && let Some(backlog) = self.reports.backlogs([group].into()).await?.remove(&group)
-            {
-                info.waits_for = self.waits_for(&backlog, found, info.failed_attempts > 0).await;
+        let mut groups = Vec::with_capacity(recorded.len());
+        for Recorded { group, name, state, mut steps, cancelled } in recorded {
+            let mut info = self.group_delivery_info(name, &state, attempts_of(group, &attempts));
+            if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
+                self.add_activity(&mut info, group, found).await?;
+            } else if let Some(cancelled) = cancelled {
+                info.settled_as = Some(SettledAs::Cancelled);
+                info.cancelled_at = Some(time_text(cancelled.at_ms));
+                info.cancelled_by = cancelled.by;
+                steps = cancelled.steps;
+            } else if state == EventState::Settled {
+                let position = found.event.position(found.offset);
+                let key = DeadLetterKey { topic: found.topic, position, offset: found.offset };
+                if let Some(dead_letter) = self.read_row(group, key).await? {
+                    info.state = DeliveryState::Dead;
+                    info.settled_as = None;
+                    info.error = Some(dead_letter.message).filter(|error| !error.is_empty());
+                    steps = dead_letter.steps;
+                } else if with_steps {
+                    let ended = self.recorder.ended_steps.of(group, [event].into());
+                    info.steps = ended.values().flatten().map(step_times).collect();
+                }
             }
-            if event_state == EventState::Settled
-                && let Some(dead_letter) = self.read_row(group, key).await?
-            {
-                let error = Some(dead_letter.message).filter(|error| !error.is_empty());
-                info = GroupDeliveryInfo {
-                    state: DeliveryState::Dead,
-                    settled_as: None,
-                    error,
-                    ..info
-                };
+            if with_steps {
+                info.steps.extend(steps.iter().map(StepInfo::new));
             }
             let duplicates =
                 lock(&self.recorder.deliveries).of(group).duplicates.caused_by(found.event.id());
@@ -214,74 +220,53 @@ impl Admin {
         Ok(groups)
     }
 
+    /// Adds where an unsettled event runs, or why it waits.
+    async fn add_activity(
+        &self,
+        info: &mut GroupDeliveryInfo,
+        group: GroupId,
+        found: &StoredEvent,
+    ) -> Result<(), FindError> {
+        let event = TopicOffset::new(found.topic, found.offset);
+        let Some(running) = self.running_attempts(group, Some(event)).await?.remove(&event) else {
+            let unsettled = UnsettledEvent { event, key_hash: found.event.key_hash };
+            info.waits_for = self.waits(group, vec![unsettled]).await?.remove(&event);
+            return Ok(());
+        };
+        let RunningAttempt { instance, attempt, since_ms, progress, step } = running;
+        info.state = DeliveryState::Running;
+        info.next_attempt_at = None;
+        info.instance = Some(instance);
+        info.attempt = Some(attempt);
+        info.since_ms = Some(since_ms);
+        info.duration_ms = Some(self.node.wall_ms().saturating_sub(since_ms));
+        info.progress = progress;
+        info.step = step;
+        Ok(())
+    }
+
     fn group_delivery_info(
         &self,
         group: String,
         event_state: &EventState,
         attempts: Vec<AttemptInfo>,
     ) -> GroupDeliveryInfo {
-        let (state, failed_attempts, next_attempt_at) = match event_state {
-            EventState::Unknown => (DeliveryState::NotSubscribed, 0, None),
-            EventState::Waiting { attempts: 0, .. } => (DeliveryState::Pending, 0, None),
-            EventState::Waiting { attempts, next: NextAttempt::Paused, .. } => {
-                (DeliveryState::Paused, *attempts, None)
-            }
-            EventState::Waiting { attempts, next, .. } => (
-                DeliveryState::Retrying,
-                *attempts,
-                next.due_ms().map(|at_ms| self.time_text_of(at_ms)),
-            ),
-            EventState::Settled => (DeliveryState::Settled, 0, None),
-            EventState::Redriven => (DeliveryState::Redriven, 0, None),
-        };
-        GroupDeliveryInfo {
+        let outcomes = attempts.iter().map(|attempt| &attempt.outcome);
+        let mut info = GroupDeliveryInfo {
             service: service_of(&group).0.to_owned(),
             group,
-            state,
-            settled_as: matches!(event_state, EventState::Settled).then(|| settled_as(&attempts)),
-            failed_attempts,
-            uncounted_attempts: match event_state {
-                EventState::Waiting { n_uncounted, .. } => *n_uncounted,
-                _ => 0,
-            },
-            next_attempt_at,
+            state: delivery_state(event_state),
+            settled_as: matches!(event_state, EventState::Settled).then(|| settled_as(outcomes)),
             attempt_history: attempts,
-            error: None,
-            waits_for: None,
-            emitted: Vec::new(),
-            duplicates: Vec::new(),
+            ..GroupDeliveryInfo::default()
+        };
+        if let EventState::Waiting { attempts, n_uncounted, next, .. } = event_state {
+            let due_ms = next.due_ms().filter(|_| *attempts > 0);
+            info.failed_attempts = *attempts;
+            info.uncounted_attempts = *n_uncounted;
+            info.next_attempt_at = due_ms.map(|at_ms| self.time_text_of(at_ms));
         }
-    }
-
-    /// Why an unsettled event waits, as far as the backlog of its group shows that.
-    ///
-    /// A backlog names only its largest keys. For the events of other keys, the event type can tell.
-    async fn waits_for(
-        &self,
-        backlog: &Backlog,
-        found: &StoredEvent,
-        has_failed: bool,
-    ) -> Option<WaitInfo> {
-        for key in &backlog.keys {
-            let mut wait = wait_info(&key.reason);
-            if (key.topic, key.offset) == (found.topic, found.offset) {
-                // The oldest event of a key has no earlier event, so it is running.
-                return Some(wait).filter(|wait| wait.reason != WaitReason::EarlierEvent);
-            }
-            // The backlog has only the start of each key.
-            let oldest = self.reader.event_at(key.topic, key.offset).await.ok().flatten();
-            if oldest.is_some_and(|it| !it.key().is_empty() && it.key() == found.event.key()) {
-                let earlier = WaitInfo::new(WaitReason::EarlierEvent, None);
-                if wait != earlier {
-                    wait.text = format!("{}, which waits for {}", earlier.text, wait.text);
-                }
-                return Some(wait);
-            }
-        }
-        backlog.reasons.iter().map(|count| wait_info(&count.reason)).find(|wait| {
-            wait.kind.as_deref() == Some(found.event.kind())
-                && (has_failed || wait.reason == WaitReason::NoHandler)
-        })
+        info
     }
 
     /// The event whose handler emitted this event.
@@ -355,27 +340,74 @@ impl Admin {
     }
 }
 
-/// How an event was settled, as far as its attempts show it. An event that was delivered several times is handled if
-/// any of its attempts handled it.
-fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
-    match attempts.last().map(|attempt| &attempt.outcome) {
-        _ if attempts.iter().any(|attempt| attempt.outcome == AttemptOutcome::Done) => {
-            SettledAs::Handled
-        }
-        Some(AttemptOutcome::Skipped) => SettledAs::Skipped,
-        Some(AttemptOutcome::Ignored) => SettledAs::Ignored,
-        _ => SettledAs::Unknown,
+/// The state of an event as far as the log shows it, which knows neither running events nor dead letters.
+pub(super) fn delivery_state(state: &EventState) -> DeliveryState {
+    match state {
+        EventState::Unknown => DeliveryState::NotSubscribed,
+        EventState::Waiting { attempts: 0, .. } => DeliveryState::Pending,
+        EventState::Waiting { next: NextAttempt::Paused, .. } => DeliveryState::Paused,
+        EventState::Waiting { .. } => DeliveryState::Retrying,
+        EventState::Settled => DeliveryState::Settled,
+        EventState::Redriven => DeliveryState::Redriven,
     }
 }
 
-type EventStates = Vec<(GroupId, String, EventState)>;
+/// How an event was settled, as far as the outcomes of its attempts show it, oldest first. An event that was delivered
+/// several times is handled if any of its attempts handled it.
+pub(super) fn settled_as<'a>(outcomes: impl Iterator<Item = &'a AttemptOutcome>) -> SettledAs {
+    let mut how = SettledAs::Unknown;
+    for outcome in outcomes {
+        how = match outcome {
+            AttemptOutcome::Done => return SettledAs::Handled,
+            AttemptOutcome::Skipped => SettledAs::Skipped,
+            AttemptOutcome::Ignored => SettledAs::Ignored,
+            _ => SettledAs::Unknown,
+        };
+    }
+    how
+}
 
-fn event_states(state: &StateMachine, topic: TopicId, offset: Offset) -> EventStates {
-    let event_state = |group| {
-        let (name, _) = state.group_topics(group)?;
-        Some((group, name.to_string(), state.event_state(group, topic, offset)))
+/// What a history lacks, and why. It is empty if nothing is missing.
+fn note(groups: &[GroupDeliveryInfo], is_complete: bool) -> String {
+    let lacks_attempts = groups.iter().any(|group| {
+        matches!(group.settled_as, Some(SettledAs::Unknown | SettledAs::ProbablyIgnored))
+            || group.attempt_history.len() < group.failed_attempts as usize
+    });
+    let notes =
+        [(!is_complete).then_some(INCOMPLETE_NOTE), lacks_attempts.then_some(FORGOTTEN_NOTE)];
+    notes.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+/// What the replicated state has about an event in one group.
+struct Recorded {
+    group: GroupId,
+    name: String,
+    state: EventState,
+    steps: Vec<Step>,
+    cancelled: Option<Cancelled>,
+}
+
+struct Cancelled {
+    at_ms: u64,
+    by: Option<String>,
+    steps: Vec<Step>,
+}
+
+fn recorded(state: &StateMachine, event: TopicOffset) -> Vec<Recorded> {
+    let of_group = |group| {
+        Some(Recorded {
+            group,
+            name: state.group_topics(group)?.0.to_string(),
+            state: state.event_state(group, event.topic, event.offset),
+            steps: state.steps_of(group, event).to_vec(),
+            cancelled: state.cancellation_of(group, event).map(|it| Cancelled {
+                at_ms: it.cancelled_ms,
+                by: it.by.as_ref().map(|name| name.as_str().to_owned()),
+                steps: it.steps.clone(),
+            }),
+        })
     };
-    state.readers(topic).filter_map(event_state).collect()
+    state.readers(event.topic).filter_map(of_group).collect()
 }
 
 fn attempts_of(group: GroupId, recorded: &[AttemptRecord]) -> Vec<AttemptInfo> {

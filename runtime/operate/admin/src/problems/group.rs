@@ -121,20 +121,21 @@ impl GroupProblems<'_> {
     fn not_running(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
             self.group;
+        // A service that drains still runs its last events.
+        let n_running = if *state == GroupState::Draining { self.backlog.running } else { 0 };
+        let n_waiting = (lag + redriven).saturating_sub(n_running);
         let advice = match state {
             GroupState::Running => return None,
             GroupState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
                 "Start it: it resumes where it stopped.".to_owned()
             }
-            _ if *oldest_unsettled_ms > CHANGING_MS => {
+            _ if n_waiting > 0 && self.waiting_ms() > CHANGING_MS => {
                 format!("It is still {state}: see its log.")
             }
             _ => return None,
         };
-        let mut detail = format!(
-            "{} for the service. {advice}",
-            count(lag + redriven, "event waits", "events wait")
-        );
+        let mut detail =
+            format!("{} for the service. {advice}", count(n_waiting, "event waits", "events wait"));
         if let Some(owner) = node {
             detail += &format!(
                 " This copy serves only {owner}. If that is gone for good, see `tidings service rm {name} --dry-run`."
@@ -550,8 +551,14 @@ impl GroupProblems<'_> {
         Some(self.problem(severity, kind, format!("{} {title}", self.group.service), detail))
     }
 
+    /// For how long events have waited. A long job that makes progress does not count, and neither does its key.
+    fn waiting_ms(&self) -> u64 {
+        self.group.oldest_waiting_ms.unwrap_or(self.group.oldest_unsettled_ms)
+    }
+
     fn is_behind(&self) -> bool {
-        self.group.lag > BEHIND_EVENTS && self.group.oldest_unsettled_ms > BEHIND_MS
+        let n_waiting = self.group.lag.saturating_sub(self.backlog.running);
+        n_waiting > BEHIND_EVENTS && self.waiting_ms() > BEHIND_MS
     }
 
     /// Names the bottleneck of a group whose events are late.

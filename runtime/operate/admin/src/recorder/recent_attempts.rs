@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidings_api::AttemptOutcome;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::limits::RECENT_ATTEMPTS_MAX;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::lock::lock;
 
@@ -36,6 +36,10 @@ pub(crate) struct AttemptRecord {
 }
 
 impl AttemptRecord {
+    pub(crate) const fn event(&self) -> TopicOffset {
+        TopicOffset::new(self.topic, self.offset)
+    }
+
     fn message_bytes(&self) -> usize {
         self.message.as_deref().map_or(0, str::len)
     }
@@ -65,6 +69,16 @@ impl RecentAttempts {
             }
             records.push_back(attempt);
         }
+    }
+
+    /// The newest attempts that are wanted, at most `limit`, the newest first.
+    pub(crate) fn newest(
+        &self,
+        limit: usize,
+        mut is_wanted: impl FnMut(&AttemptRecord) -> bool,
+    ) -> Vec<AttemptRecord> {
+        let ring = lock(&self.ring);
+        ring.records.iter().rev().filter(|it| is_wanted(it)).take(limit).cloned().collect()
     }
 
     /// The attempts on one event since this wall time, oldest first. Later times are found sooner.

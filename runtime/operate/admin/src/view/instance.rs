@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tidings_actors::delivery::activity::Activity;
 use tidings_actors::instance::question::InstanceReport;
-use tidings_actors::status::summary::ServiceSummary;
+use tidings_actors::status::summary::{CallSummary, SUMMARY_CALLS_MAX, ServiceSummary};
 use tidings_api::{
     BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, ServiceState,
     UndecodableInfo, printable, time_text,
@@ -220,7 +221,16 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
         blocked_by: service.blocked_by.as_ref().filter(is_event).map(blocked),
         catching_up_ms: service.catching_up_ms,
         undecodable: service.undecodable.iter().take(GROUP_TYPES_MAX).map(undecodable).collect(),
+        calls: service.calls.iter().take(SUMMARY_CALLS_MAX).map(checked_call).collect(),
     }
+}
+
+/// A call with its texts cut. They are data of the service, which each display escapes like a key.
+fn checked_call(call: &CallSummary) -> CallSummary {
+    let mut activity = Activity { progress: call.progress.clone(), step: call.step.clone() };
+    activity.cut();
+    let Activity { progress, step } = activity;
+    CallSummary { worker: name(&call.worker), progress, step, ..*call }
 }
 
 fn name(text: &str) -> String {

@@ -3,17 +3,21 @@
 //! A report with a wrong ack changes nothing, so that its author can correct it. A library has the outcomes of many
 //! handlers in one report and cannot correct any of them, so with `plan.workers` only that ack fails.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
+use tidings_actors::delivery::activity::Activity;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
-use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
+use tidings_api::{
+    LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome, ReportedRunning,
+};
 use tidings_node::http_consumers::{
-    Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome,
+    Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome, RunningHandler,
 };
 use tidings_types::layout::entries::Entry;
 use tidings_types::limits::KEY_TIMERS_MAX;
@@ -37,8 +41,12 @@ struct Checked<'a> {
 pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseStateInfo> {
     let id: LeaseId = call.path.lease.parse()?;
     let caller = call.request.caller();
-    let (report, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
+    let (mut report, _memory): (ReportRequest, _) =
+        api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
+    if !report.running.is_empty() {
+        api.leases().note_running(&id, running_handlers(mem::take(&mut report.running), &lease));
+    }
     let checking = Box::pin(check_report(report, &api, &caller, &lease));
     let checked = caller.within_time_limit(api.handle(), checking).await??;
     let mut outcomes = Vec::new();
@@ -70,6 +78,24 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let LeaseState { n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;
     ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
+}
+
+/// Finds the running events in their lease. A heartbeat must not fail because of a note for operators, so other events
+/// are left out, and long texts are cut.
+fn running_handlers(running: Vec<ReportedRunning>, lease: &Lease) -> Vec<RunningHandler> {
+    let events = lease.events.iter().enumerate();
+    let indexes: BTreeMap<_, _> =
+        events.map(|(idx, it)| ((it.topic.as_str(), it.delivery.offset), idx)).collect();
+    let mut handlers = BTreeMap::new();
+    for ReportedRunning { topic, offset, for_ms, progress, step } in running {
+        if let Some(idx) = indexes.get(&(topic.as_str(), offset)).copied() {
+            let mut activity = Activity { progress, step };
+            activity.cut();
+            let duration = Duration::from_millis(for_ms);
+            handlers.insert(idx, RunningHandler { idx, duration, activity });
+        }
+    }
+    handlers.into_values().collect()
 }
 
 /// Checks the whole report without changing anything.

@@ -81,6 +81,7 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
     );
     let is_named = || nodes[2].get("/v1/incidents").text().contains("bob: pause service mail");
     assert!((0..3_000).any(|_| is_named() || pause()));
+    assert!(!nodes[2].get("/v1/incidents").text().contains("create topic"), "that is routine work");
 }
 
 /// Bob reads pages without the first request of a backup.

@@ -22,6 +22,7 @@ mod tickets;
 mod times;
 mod values;
 mod versions;
+mod work;
 mod wrong_events;
 
 use std::io::{Read, Write};

@@ -124,6 +124,8 @@ fn allowed(route: Route) -> &'static str {
         | ListTopics
         | ShowTopic
         | ListGroups
+        | ListWork
+        | ListResults
         | ListRetrying
         | ListDeadLetters
         | ListDeadLettersOfGroup
@@ -218,7 +220,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
     ];
     let people = people.map(|(name, role, own)| Person::new(node, name, role, own));
     plant_data(node, &people[0]);
-    let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListGroups ShowGroup ListRetrying \
+    let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListGroups ShowGroup ListWork ListRetrying \
         ShowState ListStates ReadEntries ListDeadLetters ListDeadLettersOfGroup ShowDeadLetter ListSchedules ShowSchedule Watch";
     let mut wrong = Vec::new();
     for (&route, person) in Route::ALL.iter().flat_map(|it| people.iter().map(move |by| (it, by))) {

@@ -19,6 +19,7 @@ mod compaction;
 mod dead_letters;
 mod delivery;
 mod ignored;
+mod long_jobs;
 mod pausing;
 mod projection;
 mod reactions;

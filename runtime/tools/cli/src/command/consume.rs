@@ -216,7 +216,7 @@ impl Consumer<'_> {
 
     /// Repeats a report until it arrives, or until the lease must have expired.
     async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
-        let body = ReportRequest { outcomes };
+        let body = ReportRequest { outcomes, running: Vec::new() };
         let began = Instant::now();
         loop {
             match self.call(|| Report::request(lease, &body)).await {

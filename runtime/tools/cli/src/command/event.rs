@@ -1,11 +1,14 @@
 //! `tidings event`: the commands for single events, above all the delivery history and the chain of an event.
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use serde::Serialize;
 use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
     AttemptInfo, AttemptOutcome, ChainInfo, ChainQuery, DeliveryHistoryInfo, DeliveryState,
-    DuplicateInfo, EventRef, GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
+    DuplicateInfo, EventRef, GroupDeliveryInfo, HistoryQuery, IdQuery, StepInfo, printable,
+    time_text,
 };
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
@@ -15,7 +18,7 @@ use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
 
 use crate::command::answers::FirstAnswers;
-use crate::command::event_text::{self, status_line};
+use crate::command::event_text::{self, duration, excerpt, status_line};
 use crate::command::{event_tree, reply, scheduled};
 
 #[derive(Debug, Subcommand)]
@@ -155,6 +158,9 @@ fn show(Found { history, chain, answers }: &Found) -> String {
         for attempt in &group.attempt_history {
             text.push_str(&format!("\n  {}", tell(attempt)));
         }
+        for step in &group.steps {
+            text.push_str(&format!("\n  {}", step_line(step)));
+        }
         for DuplicateInfo { topic, id } in &group.duplicates {
             text.push_str(&format!(
                 "\n  duplicate: {id} was emitted to {topic} again, and not stored"
@@ -176,6 +182,17 @@ fn show(Found { history, chain, answers }: &Found) -> String {
         text.push_str(&format!("\n\n{}", event_tree::chain(chain, Some(shown))));
     }
     text
+}
+
+fn step_line(step: &StepInfo) -> String {
+    let at = time_text(step.started_ms);
+    let time = duration(Duration::from_millis(step.duration_ms));
+    let end = match (&step.error, &step.result) {
+        (Some(error), _) => format!("failed in {time}: {}", excerpt(error)),
+        (None, Some(result)) => format!("done in {time}: {}", excerpt(result.get())),
+        (None, None) => format!("done in {time}"),
+    };
+    printable(&format!("{at}  step {}  {end}", step.name))
 }
 
 pub(crate) fn tell(attempt: &AttemptInfo) -> String {

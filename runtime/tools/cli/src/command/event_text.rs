@@ -1,8 +1,11 @@
 //! Formats events for people.
 
+use std::time::Duration;
+
 use serde_json::value::RawValue;
-use tidings::api::{EventInfo, GroupDeliveryInfo, SettledAs, printable};
+use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, printable};
 use tidings_command::output::count_noun;
+use tidings_config::quantity::show_duration;
 
 /// Characters of a value in a list.
 const EXCERPT_CHARS: usize = 80;
@@ -38,8 +41,42 @@ pub(crate) fn excerpt(text: &str) -> String {
     if start.len() < text.len() { start + "…" } else { start }
 }
 
+/// A run time or a wait, in whole seconds from ten seconds on.
+pub(crate) fn duration(time: Duration) -> String {
+    match time.as_secs() {
+        ..10 => format!("{time:.1?}"),
+        seconds => show_duration(Duration::from_secs(seconds)),
+    }
+}
+
+/// What a running handler has said about its work, in parts that are safe to print.
+pub(crate) fn activity(progress: Option<&ProgressInfo>, step: Option<&str>) -> Vec<String> {
+    let mut parts = Vec::new();
+    if let Some(ProgressInfo { done, total, message }) = progress {
+        parts.extend(done.iter().map(|done| match total {
+            Some(total) => format!("{done} of {total}"),
+            None => format!("{done} done"),
+        }));
+        parts.extend(message.as_deref().map(printable));
+    }
+    parts.extend(step.map(|step| format!("in step {}", printable(step))));
+    parts
+}
+
 /// The state of an event in one group.
 pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
+    let GroupDeliveryInfo { group, instance, attempt, duration_ms, cancelled_at, .. } = history;
+    if let (Some(instance), Some(attempt), Some(ms)) = (instance, attempt, duration_ms) {
+        let time = duration(Duration::from_millis(*ms));
+        let mut parts =
+            vec![format!("{group}: running on {instance} for {time}, attempt {attempt}")];
+        parts.extend(activity(history.progress.as_ref(), history.step.as_deref()));
+        return parts.join("; ");
+    }
+    if let Some(at) = cancelled_at {
+        let by = history.cancelled_by.as_ref().map(|name| format!(" by {name}"));
+        return format!("{group}: cancelled{} at {at}", by.unwrap_or_default());
+    }
     let failed = match history.failed_attempts {
         0 => String::new(),
         n_failed => format!(", {}", count_noun(n_failed.into(), "failed attempt")),
@@ -52,7 +89,7 @@ pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
     };
     let waits = history.waits_for.as_ref().map(|wait| format!("; waits for {}", wait.text));
     let waits = waits.unwrap_or_default();
-    format!("{}: {}{failed}{uncounted}{next}{waits}", history.group, word_for(history))
+    format!("{group}: {}{failed}{uncounted}{next}{waits}", word_for(history))
 }
 
 fn word_for(history: &GroupDeliveryInfo) -> &str {
@@ -60,6 +97,7 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
         None => history.state.as_str(),
         Some(SettledAs::Other(word)) => word,
         Some(SettledAs::Handled) => "handled",
+        Some(SettledAs::Cancelled) => "cancelled",
         Some(SettledAs::Skipped) => "skipped",
         Some(SettledAs::Ignored) => "ignored (no handler for this type)",
         Some(SettledAs::ProbablyIgnored) => {
@@ -80,14 +118,23 @@ mod tests {
             state: state.into(),
             settled_as,
             failed_attempts,
-            uncounted_attempts: 0,
-            error: None,
-            waits_for: None,
-            next_attempt_at: None,
-            attempt_history: Vec::new(),
-            emitted: Vec::new(),
-            duplicates: Vec::new(),
+            ..GroupDeliveryInfo::default()
         })
+    }
+
+    #[test]
+    fn a_running_event_says_where_it_runs_and_how_far_it_is() {
+        let running = GroupDeliveryInfo {
+            group: "mail".to_owned(),
+            instance: Some("i1".to_owned()),
+            attempt: Some(2),
+            duration_ms: Some(61_250),
+            progress: Some(ProgressInfo { done: Some(7.into()), ..ProgressInfo::default() }),
+            step: Some("a\nb".to_owned()),
+            ..GroupDeliveryInfo::default()
+        };
+        let expected = r"mail: running on i1 for 1m 1s, attempt 2; 7 done; in step a\nb";
+        assert_eq!(status_line(&running), expected);
     }
 
     /// An event that no handler finished must not look as if it had been handled.

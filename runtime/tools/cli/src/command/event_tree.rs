@@ -62,7 +62,9 @@ fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
         SettledAs::Skipped => Some("skipped"),
         SettledAs::Ignored => Some("ignored"),
         SettledAs::ProbablyIgnored => Some("probably ignored"),
-        SettledAs::Handled | SettledAs::Unknown | SettledAs::Other(_) => None,
+        SettledAs::Handled | SettledAs::Cancelled | SettledAs::Unknown | SettledAs::Other(_) => {
+            None
+        }
     }
 }
 
@@ -114,6 +116,10 @@ fn answers_text(answers: &ChainAnswersInfo) -> String {
 }
 
 fn group_line(group: &GroupDeliveryInfo) -> String {
+    // An earlier attempt says nothing about these states.
+    if group.instance.is_some() || group.cancelled_at.is_some() {
+        return status_line(group);
+    }
     let last =
         group.attempt_history.last().filter(|attempt| attempt.outcome != AttemptOutcome::Ignored);
     let detail = match (group.error.as_ref().or(last.and_then(|it| it.message.as_ref())), last) {

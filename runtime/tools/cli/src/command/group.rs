@@ -131,6 +131,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 ]);
             } else if group.dead_letters > 0 {
                 output.next(&[&format!("tidings dead ls {}", group.name)]);
+            } else if group.lag > 0 {
+                output.next(&[&format!("tidings service work {}", group.name)]);
             } else if group.keyed_state.is_some() {
                 output.next(&[&format!("tidings state ls {}", group.name)]);
             } else {

@@ -108,10 +108,14 @@ fn keyed_state(state: &KeyedStateInfo) -> String {
 
 fn backlog(backlog: &BacklogInfo) -> Vec<String> {
     let mut lines = Vec::new();
-    if backlog.events + backlog.unread > 0 {
+    if backlog.running > 0 {
+        lines.push(format!("running: {}", count_noun(backlog.running, "event")));
+    }
+    let n_pending = backlog.events.saturating_sub(backlog.running);
+    if n_pending + backlog.unread > 0 {
         lines.push(format!(
             "pending: {} in delivery (limit: {}), and {} more in the log   memory: {} of {} KiB",
-            count_noun(backlog.events, "event"),
+            count_noun(n_pending, "event"),
             count(backlog.events_max),
             count(backlog.unread),
             count(backlog.payload_bytes.div_ceil(1_024)),

@@ -11,12 +11,14 @@ use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 use tidings_types::offset::EventPosition;
 
-use crate::command::{group, instance};
+use crate::command::{group, instance, work};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     #[command(flatten)]
     Group(group::Command),
+    /// List the events that run, with their progress, and those that wait, have failed or are done
+    Work(work::Args),
     /// Show services with their tasks and workers, current events and last crashes
     Tree {
         /// Only this service; from another node or an instance if this node does not run it
@@ -38,6 +40,7 @@ pub(crate) enum Command {
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
         Command::Group(command) => group::run(context, command).await,
+        Command::Work(args) => work::run(context, args).await,
         Command::Tree { group } => show_tree(context, group).await,
         Command::Instances => instance::list(context).await,
         Command::Restart { group } => restart(context, &group).await,
@@ -77,7 +80,7 @@ fn tree(services: &[ServiceInfo]) -> String {
 
 fn of_service(service: &ServiceInfo) -> String {
     let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
-    // An instance reports neither its strategy nor its children.
+    // An instance does not report its strategy.
     let strategy = strategy.as_str();
     let strategy =
         if strategy.is_empty() { "an instance".to_owned() } else { strategy.replace('_', " ") };

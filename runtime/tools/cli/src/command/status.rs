@@ -1,4 +1,4 @@
-//! `tidings status`: shows the status of a node, and why it is not ready.
+//! `tidings status`: shows the problems of a cluster, and then the status of its nodes and instances.
 
 use std::time::{Duration, Instant};
 
@@ -32,11 +32,14 @@ pub(crate) struct Args {
     /// Show the status again every second, until Ctrl-C
     #[arg(short, long, conflicts_with = "until_healthy")]
     watch: bool,
+    /// Also show the data directory, the positions in the log, and the checks that pass
+    #[arg(long)]
+    details: bool,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if args.watch {
-        return watch(context).await;
+        return watch(context, args.details).await;
     }
     let server = context.client()?;
     let deadline = Instant::now() + context.load()?.config.client.timeout;
@@ -53,7 +56,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }?;
     let output = &context.output;
-    output.one(&status, show)?;
+    output.one(&status, |status| show(status, args.details))?;
     let commands = status.problems.iter().map(|problem| problem.command.as_str());
     let mut next: Vec<_> = commands.take(PROBLEMS_SHOWN).collect();
     next.dedup();
@@ -71,11 +74,13 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 }
 
 /// Shows the status until the process ends. While no node answers, it says so.
-async fn watch(context: &Context) -> Result<(), CliError> {
+async fn watch(context: &Context, with_details: bool) -> Result<(), CliError> {
     let server = context.client()?;
     loop {
         match server.call(ShowStatus::request()).await {
-            Ok(status) => context.output.one(&status, |it| CLEAR_SCREEN.to_owned() + &show(it))?,
+            Ok(status) => context
+                .output
+                .one(&status, |it| CLEAR_SCREEN.to_owned() + &show(it, with_details))?,
             Err(error) => context.output.hint(&error.to_string()),
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -86,35 +91,28 @@ fn unready(status: &StatusInfo) -> Option<&CheckInfo> {
     status.checks.iter().find(|check| !check.ok)
 }
 
-fn show(status: &StatusInfo) -> String {
-    let StatusInfo {
-        node,
-        version,
-        role,
-        term,
-        commit_index: commit,
-        applied_index: applied,
-        data_dir: data,
-        disk_space: space,
-        ..
-    } = status;
-    let is_ready = unready(status).is_none();
-    let readiness = if is_ready { "ready" } else { "NOT READY" };
+fn show(status: &StatusInfo, with_details: bool) -> String {
+    let mut lines: Vec<_> = status.problems.iter().flat_map(problem_lines).collect();
+    let noted = status.checks.iter().filter(|check| !check.ok || check.is_degraded);
+    // Only a bridge is degraded. The node works without it.
+    lines.extend(noted.map(|check| check_line(if check.ok { "warn" } else { "FAIL" }, check)));
+    if lines.is_empty() {
+        lines.push("no problems".to_owned());
+    }
+    let StatusInfo { node, version, role, cluster, cluster_version, .. } = status;
+    let readiness = if unready(status).is_none() { "ready" } else { "NOT READY" };
     let uptime = show_duration(Duration::from_millis(status.uptime_ms / 1_000 * 1_000));
-    let mut lines = vec![
-        format!("{node}   {readiness}   {role} in term {term}   tidings {version}   up {uptime}"),
+    lines.extend([
+        String::new(),
+        format!("{node}   {readiness}   {role}   tidings {version}   up {uptime}"),
         format!(
-            "  cluster  {}   version {}   incarnation {}",
-            status.cluster, status.cluster_version, status.incarnation
-        ),
-        format!("  data     {data}   log {}   space: {space}", rounded(status.log_bytes)),
-        format!("  log      committed {}   applied {}", count(*commit), count(*applied)),
-        format!(
-            "  holds    {}   {}",
+            "  holds    {}   {}   log {}",
             count_noun(status.topics, "topic"),
-            count_noun(status.groups, "service")
+            count_noun(status.groups, "service"),
+            rounded(status.log_bytes)
         ),
-    ];
+        format!("  cluster  {cluster}   version {cluster_version}"),
+    ]);
     lines.extend(status.cell.as_ref().map(cell_line));
     if let Some(restored) = &status.restored {
         let known =
@@ -125,24 +123,9 @@ fn show(status: &StatusInfo) -> String {
     if let Some(address) = own.and_then(|it| it.instances_address.as_ref()) {
         lines.push(format!("  admits   instances on {address}"));
     }
-    let has_problem = |group: &str| {
-        status.problems.iter().any(|it| it.severity > 1 && it.group.as_deref() == Some(group))
-    };
-    for check in &status.checks {
-        let mark = if !check.ok {
-            "FAIL"
-        } else if check.is_degraded {
-            // A bridge. The node works without it.
-            "warn"
-        } else if bridge_name(&check.check).is_some() && has_problem(&check.check) {
-            // A bridge can be idle on this node while it fails on another.
-            continue;
-        } else {
-            "ok  "
-        };
-        lines.push(format!("  {mark}     {}: {}", check.check, check.detail));
+    if with_details {
+        lines.extend(detail_lines(status));
     }
-    lines.extend(status.problems.iter().flat_map(problem_lines));
     if status.nodes.len() > 1 {
         lines.extend([String::new(), nodes_table(&status.nodes)]);
     }
@@ -150,6 +133,32 @@ fn show(status: &StatusInfo) -> String {
         lines.extend([String::new(), instances_table(&status.instances)]);
     }
     lines.join("\n")
+}
+
+/// The internals of the node, and its checks that pass.
+fn detail_lines(status: &StatusInfo) -> Vec<String> {
+    let StatusInfo { data_dir, disk_space, incarnation, term, .. } = status;
+    let mut lines = vec![
+        format!("  data     {data_dir}   space: {disk_space}   incarnation {incarnation}"),
+        format!(
+            "  log      term {term}   committed {}   applied {}",
+            count(status.commit_index),
+            count(status.applied_index)
+        ),
+    ];
+    let has_problem = |group: &str| {
+        status.problems.iter().any(|it| it.severity > 1 && it.group.as_deref() == Some(group))
+    };
+    // A bridge can be idle on this node while it fails on another.
+    let fails_elsewhere = |check: &str| bridge_name(check).is_some() && has_problem(check);
+    let passed =
+        status.checks.iter().filter(|it| it.ok && !it.is_degraded && !fails_elsewhere(&it.check));
+    lines.extend(passed.map(|check| check_line("  ok", check)));
+    lines
+}
+
+fn check_line(mark: &str, check: &CheckInfo) -> String {
+    format!("{mark}     {}: {}", check.check, check.detail)
 }
 
 fn cell_line(cell: &CellInfo) -> String {
@@ -167,8 +176,8 @@ fn problem_lines(problem: &ProblemInfo) -> Vec<String> {
     let ProblemInfo { severity, title, detail, error, .. } = problem;
     let mark = if *severity > 2 { "PROBLEM" } else { "note   " };
     let error = error.iter().flat_map(|error| error.lines());
-    let error = error.map(|line| format!("             {}", printable(line)));
-    [format!("  {mark}  {title}. {detail}")].into_iter().chain(error).collect()
+    let error = error.map(|line| format!("           {}", printable(line)));
+    [format!("{mark}  {title}. {detail}")].into_iter().chain(error).collect()
 }
 
 /// Shows a size, rounded to MiB.

@@ -40,6 +40,8 @@ impl GroupDispatcher {
     pub(in crate::dispatcher) fn backlog(&self, now_ms: u64) -> Backlog {
         Backlog {
             n_unread: self.scan.n_unread(),
+            n_running: self.in_flight().filter(|it| it.is_running).count() as u64,
+            oldest_queued: self.scheduler.oldest_queued(),
             members: self.members.loads(self.scheduler.batches()),
             unhealthy_members: self.members.unhealthy(&self.scheduler, now_ms),
             ..self.scheduler.backlog(self.outcome_queue.is_quota_full())

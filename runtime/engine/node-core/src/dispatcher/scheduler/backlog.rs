@@ -55,11 +55,11 @@ impl Scheduler {
             .collect()
     }
 
-    fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
+    pub(super) fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
         self.table.queues().iter(Queue::Ready(AttemptKind::First)..)
     }
 
-    fn reason(&self, queue: Queue, is_quota_full: bool) -> WaitReason {
+    pub(super) fn reason(&self, queue: Queue, is_quota_full: bool) -> WaitReason {
         if let Queue::Handler(restriction) = queue
             && let Some(filter) = self.types.missing_handler(restriction)
         {

@@ -150,12 +150,14 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
 
     node.publish(ping("rally")).await;
     sleep(1.mins()).await;
+    assert!(problems(&node, ProblemKind::EventCycle).await.is_empty(), "30 turns are no cycle");
+    sleep(3.mins()).await;
     let cycles = problems(&node, ProblemKind::EventCycle).await;
     let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.group.as_deref()).collect();
     assert_eq!(groups, ["player", "wall"].into());
     assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
     let pongs = node.published::<Pong>().await;
-    assert!(pongs.iter().filter(|pong| pong.mode == "rally").count() > 28, "the cycle was cut");
+    assert!(pongs.iter().filter(|pong| pong.mode == "rally").count() > 110, "the cycle was cut");
 
     node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
     sleep(70.secs()).await;

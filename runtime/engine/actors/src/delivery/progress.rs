@@ -1,0 +1,78 @@
+//! The means by which a Rust handler tells operators how far it has come.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tidings_core::worker_batches::Delivery;
+use tidings_types::offset::TopicOffset;
+use tidings_types::seam::Clock;
+
+use crate::delivery::activity::{Activity, RunningCall};
+use crate::delivery::worker_inbox::WorkerInbox;
+
+/// Takes the progress of the handlers of one worker. The default belongs to no worker, and drops it.
+#[derive(Clone, Default)]
+pub struct ProgressSink(Option<Arc<Worker>>);
+
+struct Worker {
+    inbox: Arc<WorkerInbox>,
+    clock: Arc<dyn Clock>,
+}
+
+impl ProgressSink {
+    pub(crate) fn new(inbox: Arc<WorkerInbox>, clock: Arc<dyn Clock>) -> Self {
+        Self(Some(Arc::new(Worker { inbox, clock })))
+    }
+
+    /// The reporter for the call that handles this delivery.
+    pub fn reporter(&self, delivery: &Delivery) -> ProgressReporter {
+        let event = TopicOffset::new(delivery.topic, delivery.offset);
+        ProgressReporter { sink: self.clone(), event, attempt: delivery.attempt }
+    }
+}
+
+impl fmt::Debug for ProgressSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProgressSink").finish_non_exhaustive()
+    }
+}
+
+/// Reports the progress of one handler call. Its methods only write memory, and do nothing once the call has ended.
+#[derive(Clone, Debug)]
+pub struct ProgressReporter {
+    sink: ProgressSink,
+    event: TopicOffset,
+    attempt: u32,
+}
+
+impl ProgressReporter {
+    /// Says that `done` of `total` units of work are done. The message stays.
+    pub fn set_progress(&self, done: u64, total: u64) {
+        self.change(|activity| {
+            let progress = activity.progress.get_or_insert_default();
+            progress.done = Some(done.into());
+            progress.total = Some(total.into());
+        });
+    }
+
+    /// Sets the message. The numbers stay.
+    pub fn set_message(&self, message: String) {
+        self.change(|activity| activity.progress.get_or_insert_default().message = Some(message));
+    }
+
+    /// Names the newest step that runs; `None` if no step runs.
+    pub fn set_step(&self, step: Option<String>) {
+        self.change(|activity| activity.step = step);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Activity)) {
+        let Some(Worker { inbox, clock }) = self.sink.0.as_deref() else { return };
+        let running = inbox.with_batches(|batches| {
+            batches.running().map(|running| RunningCall::new(&running.delivery, running.since))
+        });
+        let is_own = |call: &RunningCall| call.event == self.event && call.attempt == self.attempt;
+        if let Some(call) = running.filter(is_own) {
+            inbox.activity().change(call, clock.now(), change);
+        }
+    }
+}

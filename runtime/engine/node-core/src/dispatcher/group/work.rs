@@ -1,0 +1,59 @@
+//! Work: the events of a group that are at its members, and why other events wait.
+
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::OpenBatch;
+use crate::dispatcher::step::Sessions;
+use crate::work::{EventWait, InFlightEvent, UnsettledEvent, WaitCause};
+
+impl GroupDispatcher {
+    /// The unsettled events that members have got and have not reported.
+    pub(in crate::dispatcher) fn in_flight(&self) -> impl Iterator<Item = InFlightEvent> {
+        self.scheduler.batches().open().flat_map(move |OpenBatch { sent, since_ms, n_ahead }| {
+            let member = self.members.get(sent.member);
+            let declaration = member.declaration.as_ref();
+            // A member that drains has returned the batches that it had not started.
+            let has_worker = declaration.is_none() || n_ahead < member.n_workers;
+            let unreported = sent.events.iter().skip(sent.n_reported).enumerate();
+            unreported.filter_map(move |(idx, &id)| {
+                let id = id?;
+                let tracked = self.scheduler.get(id);
+                let is_next =
+                    idx == 0 || declaration.is_some_and(|it| self.scheduler.is_batched(id, it));
+                (!tracked.is_settled).then(|| InFlightEvent {
+                    event: tracked.address(),
+                    member: member.node,
+                    attempt: tracked.attempts().saturating_add(1),
+                    since_ms,
+                    is_running: has_worker && is_next,
+                })
+            })
+        })
+    }
+
+    /// Why an event waits, given that it does not run.
+    pub(in crate::dispatcher) fn wait_of(
+        &self,
+        event: UnsettledEvent,
+        sessions: &Sessions,
+    ) -> EventWait {
+        let wait = self.scheduler.wait_of(event, self.outcome_queue.is_quota_full());
+        match (wait, self.halt(sessions)) {
+            (EventWait::Own(own), Some(cause)) if own != WaitCause::Commit => EventWait::Own(cause),
+            (EventWait::BehindWaiting { first, .. }, Some(cause)) => {
+                EventWait::BehindWaiting { first, cause }
+            }
+            (wait, _) => wait,
+        }
+    }
+
+    /// Why the group starts no event at all.
+    fn halt(&self, sessions: &Sessions) -> Option<WaitCause> {
+        if self.is_paused {
+            Some(WaitCause::Paused)
+        } else if !self.members.can_deliver(sessions) {
+            Some(WaitCause::NoMember)
+        } else {
+            self.is_throttled.then_some(WaitCause::PublishRate)
+        }
+    }
+}

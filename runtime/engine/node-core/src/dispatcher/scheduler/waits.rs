@@ -1,0 +1,71 @@
+//! Tells operators why a single event waits.
+
+use tidings_types::offset::TopicOffset;
+
+use super::Scheduler;
+use crate::backlog::WaitReason;
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::work::{EventWait, UnsettledEvent, WaitCause};
+
+/// The keys of each queue, and of all queues, among which the oldest event is searched.
+const QUEUE_KEYS_SEARCHED: usize = 1_000;
+const KEYS_SEARCHED: usize = 10_000;
+
+impl Scheduler {
+    /// Why an event waits, given that it does not run.
+    pub(in crate::dispatcher) fn wait_of(
+        &self,
+        UnsettledEvent { event, key_hash }: UnsettledEvent,
+        is_quota_full: bool,
+    ) -> EventWait {
+        let has_outcome =
+            |id: &TrackedId| !matches!(self.get(*id).stage(), Stage::Waiting | Stage::InFlight);
+        let first_of_key = || self.table.key(self.table.find_key(key_hash)?).first();
+        let Some(id) = self.find(event).filter(has_outcome).or_else(first_of_key) else {
+            return EventWait::Own(self.cause_of_unread());
+        };
+        let first = self.get(id).address();
+        let cause = self.cause_of(id, is_quota_full);
+        if first == event {
+            EventWait::Own(cause)
+        } else if self.get(id).stage() == Stage::InFlight {
+            EventWait::BehindRunning(first)
+        } else {
+            EventWait::BehindWaiting { first, cause }
+        }
+    }
+
+    fn cause_of(&self, id: TrackedId, is_quota_full: bool) -> WaitCause {
+        let tracked = self.get(id);
+        match (tracked.stage(), self.table.key(tracked.key).place()) {
+            (Stage::InFlight, _) => WaitCause::Backlog(WaitReason::FreeWorker),
+            (Stage::Waiting, Some(place)) => {
+                WaitCause::Backlog(self.reason(place.queue, is_quota_full))
+            }
+            (Stage::DeadLettering, _) if is_quota_full => {
+                WaitCause::Backlog(WaitReason::DeadLetterQuota)
+            }
+            _ => WaitCause::Commit,
+        }
+    }
+
+    /// The leader reads only a little ahead of the workers, so an unread event waits for what the events before it do.
+    fn cause_of_unread(&self) -> WaitCause {
+        if self.is_full() {
+            WaitCause::ReadingLimit
+        } else if self.is_at_limit() {
+            WaitCause::Backlog(WaitReason::GroupLimit)
+        } else {
+            WaitCause::Backlog(WaitReason::FreeWorker)
+        }
+    }
+
+    /// About the oldest event that waits for something other than an event of its key.
+    pub(in crate::dispatcher) fn oldest_queued(&self) -> Option<TopicOffset> {
+        let keys =
+            self.all_queues().flat_map(|(_, queued)| queued.keys.iter().take(QUEUE_KEYS_SEARCHED));
+        let firsts = keys.take(KEYS_SEARCHED).filter_map(|&(_, key)| self.table.key(key).first());
+        let oldest = firsts.min_by_key(|&id| self.get(id).order)?;
+        Some(self.get(oldest).address())
+    }
+}

@@ -1,0 +1,132 @@
+//! The results of many events of a topic in each group, for a list of events.
+//!
+//! It says less than a delivery history, and so needs only a few questions for each group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tidings_api::{DeliveryState, EventResultsInfo, GroupResultInfo, SettledAs};
+use tidings_state_machine::{EventState, GroupView, StateMachine};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::name::{TopicName, service_of};
+use tidings_types::offset::{EventPosition, Offset, TopicOffset};
+
+use crate::admin::Admin;
+use crate::dead_letters::rows::Scope;
+use crate::error::FindError;
+use crate::events::delivery_history::{delivery_state, settled_as};
+
+/// The states of some events in one group, as the log has them.
+struct GroupStates {
+    group: GroupView,
+    states: Vec<(Offset, EventState)>,
+    cancelled: BTreeSet<Offset>,
+}
+
+impl Admin {
+    /// The result of each of these events in each group that subscribes to the topic, by offset.
+    ///
+    /// # Errors
+    /// If the topic does not exist or is at a broker, the store cannot be read, or the node does not reply.
+    pub async fn results(
+        &self,
+        topic: &TopicName,
+        offsets: BTreeSet<Offset>,
+    ) -> Result<Vec<EventResultsInfo>, FindError> {
+        let topic = self.reader.topic(topic).await?.id;
+        let mut outcomes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let attempts = self
+            .recorder
+            .attempts
+            .newest(usize::MAX, |it| it.topic == topic && offsets.contains(&it.offset));
+        for attempt in attempts.into_iter().rev() {
+            outcomes.entry((attempt.group, attempt.offset)).or_default().push(attempt.outcome);
+        }
+        let mut results: BTreeMap<_, _> = offsets.iter().map(|&it| (it, Vec::new())).collect();
+        let wanted = offsets.clone();
+        let groups = self.node.read_state(move |state| group_states(state, topic, &wanted)).await?;
+        for GroupStates { group, states, cancelled } in groups {
+            let dead = self.dead_among(&group, topic, &offsets).await?;
+            let has_unsettled = states.iter().any(|(_, state)| *state != EventState::Settled);
+            let running = if has_unsettled {
+                self.running_in(group.id, topic).await?
+            } else {
+                BTreeSet::new()
+            };
+            for (offset, event_state) in states {
+                let state = match event_state {
+                    EventState::Settled if dead.contains(&offset) => DeliveryState::Dead,
+                    EventState::Settled => DeliveryState::Settled,
+                    _ if running.contains(&offset) => DeliveryState::Running,
+                    _ => delivery_state(&event_state),
+                };
+                let how = if cancelled.contains(&offset) {
+                    SettledAs::Cancelled
+                } else {
+                    settled_as(outcomes.get(&(group.id, offset)).into_iter().flatten())
+                };
+                results.entry(offset).or_default().push(GroupResultInfo {
+                    group: group.name.to_string(),
+                    service: service_of(group.name.as_str()).0.to_owned(),
+                    settled_as: (state == DeliveryState::Settled).then_some(how),
+                    state,
+                });
+            }
+        }
+        let results = results.into_iter();
+        Ok(results
+            .map(|(offset, groups)| EventResultsInfo { offset: offset.get(), groups })
+            .collect())
+    }
+
+    async fn running_in(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+    ) -> Result<BTreeSet<Offset>, FindError> {
+        let in_flight = self.reports.in_flight(group).await?.into_iter();
+        let running = in_flight.filter(|it| it.is_running && it.event.topic == topic);
+        Ok(running.map(|it| it.event.offset).collect())
+    }
+
+    /// The offsets among these whose events are dead letters of a group.
+    async fn dead_among(
+        &self,
+        group: &GroupView,
+        topic: TopicId,
+        offsets: &BTreeSet<Offset>,
+    ) -> Result<BTreeSet<Offset>, FindError> {
+        let mut dead = BTreeSet::new();
+        if group.n_dead == 0 {
+            return Ok(dead);
+        }
+        let positions = offsets.iter().map(|&it| (topic, EventPosition::from(it))).collect();
+        let scope = Scope::Positions(Arc::new(positions));
+        let mut after = None;
+        loop {
+            let chunk = self.read_chunk(group.id, &scope, after).await?;
+            dead.extend(chunk.rows.iter().map(|row| row.offset));
+            after = chunk.next;
+            if after.is_none() {
+                return Ok(dead);
+            }
+        }
+    }
+}
+
+fn group_states(
+    state: &StateMachine,
+    topic: TopicId,
+    offsets: &BTreeSet<Offset>,
+) -> Vec<GroupStates> {
+    let of_group = |id| {
+        let is_cancelled =
+            |offset: &Offset| state.cancellation_of(id, TopicOffset::new(topic, *offset)).is_some();
+        Some(GroupStates {
+            group: state.group_by_id(id)?,
+            states: offsets.iter().map(|&it| (it, state.event_state(id, topic, it))).collect(),
+            cancelled: offsets.iter().copied().filter(is_cancelled).collect(),
+        })
+    };
+    state.readers(topic).filter_map(of_group).collect()
+}

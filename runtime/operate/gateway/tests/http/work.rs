@@ -1,0 +1,60 @@
+//! Operators see which events of a client run and how far they are, and why the other events wait.
+
+use serde_json::{Value, json};
+
+use crate::common::{Served, pause};
+use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report};
+
+const WORK: &str = "/v1/groups/mail/work";
+
+/// Waits until the part of a response at a JSON pointer has a value, and returns the response.
+#[track_caller]
+fn wait_for(node: &Served, path: &str, pointer: &str, expected: &Value) -> Value {
+    for _ in 0..6_000 {
+        let found = node.get(path).json();
+        if found.pointer(pointer) == Some(expected) {
+            return found;
+        }
+        pause();
+    }
+    panic!("{pointer} is not {expected}: {}", node.get(path).text());
+}
+
+#[test]
+fn a_leased_event_runs_and_its_key_waits_for_it() {
+    let node = Served::start_in_memory();
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&node, &["ann", "ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let progress = json!({"done": 3, "total": 4, "message": "pages"});
+    let running =
+        json!({"topic": "users", "offset": 0, "for_ms": 0, "progress": progress, "step": "zip"});
+    assert_eq!(node.post(&lease, &json!({"running": [running]}).to_string()).status, 200);
+
+    let work = wait_for(&node, WORK, "/items/0/progress", &progress);
+    assert_eq!(work["counts"], json!({"running": 1, "waiting": 1, "failed": 0}));
+    let first = &work["items"][0];
+    assert_eq!([&first["state"], &first["instance"], &first["step"]], ["running", "i1", "zip"]);
+    let wait = &work["items"][1]["waits_for"];
+    assert_eq!(wait["text"], "users@0, an earlier event of its key, which is running");
+    assert_eq!((&wait["topic"], &wait["offset"]), (&json!("users"), &json!(0)));
+    let history = node.get("/v1/topics/users/events/0").json();
+    let group = &history["groups"][0];
+    assert_eq!((&group["state"], &group["progress"]), (&json!("running"), &progress));
+    assert_eq!(history["note"], "");
+    let tree = node.get("/v1/services/mail").json();
+    assert_eq!(tree["children"][0]["running"]["offset"], 0, "{tree}");
+
+    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let dead = report(1, json!({"outcome": "dead_letter", "error": "no address"}));
+    assert_eq!(node.post(&lease, &dead).status, 200);
+    wait_for(&node, &format!("{WORK}?state=failed"), "/items/0/error", &json!("no address"));
+    let done = wait_for(&node, &format!("{WORK}?state=done"), "/items/0/offset", &json!(0));
+    assert_eq!(done["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));
+    assert!(done["items"][0]["duration_ms"].is_u64(), "{done}");
+    let results = node.get("/v1/topics/users/results?offsets=0,1").json();
+    let of_mail = |idx: usize, field: &str| results[idx]["groups"][0][field].clone();
+    assert_eq!([of_mail(0, "settled_as"), of_mail(1, "state")], ["handled", "dead"]);
+    assert_eq!(node.get("/v1/topics/users/results?offsets=x").status, 400);
+}
