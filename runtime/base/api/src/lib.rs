@@ -42,6 +42,7 @@ mod openapi;
 pub mod payload;
 mod plan;
 mod problem;
+mod progress;
 mod publish;
 mod request;
 pub mod routes;
@@ -55,6 +56,7 @@ mod text;
 mod topics;
 #[cfg(test)]
 mod versions_test;
+mod work;
 
 pub use asks::*;
 pub use audit::*;
@@ -75,6 +77,7 @@ pub use instances::*;
 pub use leases::*;
 pub use plan::*;
 pub use problem::*;
+pub use progress::*;
 pub use publish::*;
 pub use request::*;
 pub use schedules::*;
@@ -85,3 +88,4 @@ pub use steps::*;
 pub use test_mode::*;
 pub use text::*;
 pub use topics::*;
+pub use work::*;

@@ -56,6 +56,7 @@ pub(crate) mod state;
 pub(crate) mod steps;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
+pub(crate) mod work;
 
 /// State of all handlers. Cheap to clone.
 #[derive(Clone)]

@@ -17,6 +17,7 @@ use tidings_core::worker_batches::{
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::sync;
 
+use crate::delivery::activity::{RunningCall, WorkerActivity};
 use crate::delivery::handler_panic::HandlerPanic;
 
 /// Tells a worker that its inbox has work.
@@ -46,6 +47,7 @@ pub struct WorkerInbox {
     polled_since_us: AtomicU64,
     /// The panic that ends the worker, until its supervisor takes it.
     panic: Mutex<Option<HandlerPanic>>,
+    activity: WorkerActivity,
 }
 
 impl Default for WorkerInbox {
@@ -57,7 +59,24 @@ impl Default for WorkerInbox {
 impl WorkerInbox {
     pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
-        Self { shared, polled_since_us: AtomicU64::new(0), panic: Mutex::new(None) }
+        Self {
+            shared,
+            polled_since_us: AtomicU64::new(0),
+            panic: Mutex::new(None),
+            activity: WorkerActivity::default(),
+        }
+    }
+
+    /// The notes on the calls that run in this worker.
+    pub const fn activity(&self) -> &WorkerActivity {
+        &self.activity
+    }
+
+    /// The calls that run in this worker, or in its client.
+    pub(crate) fn running_calls(&self) -> Vec<RunningCall> {
+        self.activity.calls(self.with_batches(|batches| {
+            batches.all_running().map(|it| RunningCall::new(&it.delivery, it.since)).collect()
+        }))
     }
 
     /// Adds a batch and notifies the worker.
