@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_core::Message;
-use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_core::declaration::{Batching, Declaration, Limit, Period, Rate, TenantLimit};
 use tidings_core::session::{MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader};
 use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, StateChange,
@@ -335,10 +335,14 @@ impl Attacker<'_> {
     }
 
     fn limit(&mut self) -> Limit {
-        Limit {
-            concurrency: NonZeroU32::new(self.number() as u32),
-            per_second: NonZeroU32::new(self.number() as u32),
-        }
+        let concurrency = NonZeroU32::new(self.number() as u32);
+        let n_attempts = self.number() as u32;
+        let period = match n_attempts % 3 {
+            0 => Period::Second,
+            1 => Period::Minute,
+            _ => Period::Hour,
+        };
+        Limit { concurrency, rate: Rate::new(n_attempts, period) }
     }
 
     fn declaration(&mut self) -> Declaration {

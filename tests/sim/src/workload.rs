@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_core::declaration::{Batching, Declaration, Limit, Period, Rate, TenantLimit};
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::name::TopicName;
@@ -313,7 +313,10 @@ impl Workload {
 fn random_limit(rng: &mut SimRng, concurrency_max: u64, rate_min: u64) -> Limit {
     let mut some =
         |min, max| NonZeroU32::new(rng.between(min, max) as u32).filter(|_| rng.percent(12));
-    Limit { concurrency: some(1, concurrency_max), per_second: some(rate_min, 2 * rate_min) }
+    let concurrency = some(1, concurrency_max);
+    let rate =
+        some(rate_min, 2 * rate_min).map(|n_attempts| Rate { n_attempts, period: Period::Second });
+    Limit { concurrency, rate }
 }
 
 /// The tenant of a key. Events without a key share one tenant.

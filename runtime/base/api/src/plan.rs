@@ -70,6 +70,8 @@ pub struct HandlerRequest {
     /// For this time from the grant of its event, no lease of a silent client expires. It needs `workers`.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub stall_ms: Option<u64>,
+    /// How urgent the events of the handler are, `normal` by default.
+    pub priority: Option<HandlerPriority>,
 }
 
 /// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.
@@ -98,7 +100,7 @@ pub struct RetryPolicyRequest {
     pub attempts: Option<NonZeroU32>,
 }
 
-/// A limit across all members of a group.
+/// A limit across all members of a group. It has one rate at most.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -109,9 +111,15 @@ pub struct LimitRequest {
     /// Attempts that start in a second.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub per_second: Option<NonZeroU32>,
+    /// Attempts that start in a minute.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_minute: Option<NonZeroU32>,
+    /// Attempts that start in an hour.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_hour: Option<NonZeroU32>,
 }
 
-/// A limit that applies to each tenant separately.
+/// A limit that applies to each tenant separately. It has one rate at most.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -122,6 +130,10 @@ pub struct TenantLimitRequest {
     pub concurrency: Option<NonZeroU32>,
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub per_second: Option<NonZeroU32>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_minute: Option<NonZeroU32>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_hour: Option<NonZeroU32>,
 }
 
 /// The size of a batch, and how long events wait for more events while their batch is not full.
@@ -133,6 +145,16 @@ pub struct BatchingRequest {
     pub size: u64,
     #[serde(default, deserialize_with = "null_as_default")]
     pub wait_ms: u64,
+}
+
+/// The priority of a handler. While events of two priorities wait, each step up gets four times as many workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum HandlerPriority {
+    Low,
+    Normal,
+    High,
 }
 
 /// The first event of a new group: the earliest retained event, or the next new event.

@@ -30,6 +30,22 @@ pub struct Declaration {
     pub tenant_limit: Option<TenantLimit>,
     /// Its cron schedules. `handled` has the types of their ticks.
     pub schedules: DeclaredSchedules,
+    /// The events whose handler has the priority [`Priority::High`].
+    pub high: EventFilters,
+    /// The events whose handler has the priority [`Priority::Low`].
+    pub low: EventFilters,
+}
+
+/// How urgent the events of a handler are, compared with the other events of its service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// The events get a quarter as many workers as normal events.
+    Low,
+    /// The priority of a handler without this option.
+    #[default]
+    Normal,
+    /// The events get four times as many workers as normal events.
+    High,
 }
 
 /// How batches are formed for handlers that take several events in one call.
@@ -47,8 +63,23 @@ pub struct Batching {
 pub struct Limit {
     /// Handler calls that run at the same time.
     pub concurrency: Option<NonZeroU32>,
-    /// Attempts that start in a second. Each event of a batch counts.
-    pub per_second: Option<NonZeroU32>,
+    /// How often attempts start. Each event of a batch counts.
+    pub rate: Option<Rate>,
+}
+
+/// A number of attempts in a period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rate {
+    pub n_attempts: NonZeroU32,
+    pub period: Period,
+}
+
+/// The period of a [`Rate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Period {
+    Second,
+    Minute,
+    Hour,
 }
 
 /// A limit that applies to each tenant separately.
@@ -87,9 +118,29 @@ impl Declaration {
         !self.batched.is_empty() && filter().is_none_or(|it| self.batched.position(it).is_some())
     }
 
-    /// The filters of the events that the service handles, ignores, and takes in batches.
+    /// The priority of the handler that gets an event. `None` if no handler gets it.
+    pub fn priority(&self, topic: &str, event_type: &str) -> Option<Priority> {
+        let Some(handled) = &self.handled else { return Some(Priority::Normal) };
+        let filter = handled.find(topic, event_type)?;
+        if filter.event_type.is_none() && self.ignored.matches(topic, event_type) {
+            None
+        } else if self.high.position(filter).is_some() {
+            Some(Priority::High)
+        } else if self.low.position(filter).is_some() {
+            Some(Priority::Low)
+        } else {
+            Some(Priority::Normal)
+        }
+    }
+
+    /// Whether a handler has another priority than the normal one.
+    pub fn has_priorities(&self) -> bool {
+        !self.high.is_empty() || !self.low.is_empty()
+    }
+
+    /// All sets of filters in the declaration.
     pub fn filter_sets(&self) -> impl Iterator<Item = &EventFilters> {
-        self.handled.iter().chain([&self.ignored, &self.batched])
+        self.handled.iter().chain([&self.ignored, &self.batched, &self.high, &self.low])
     }
 }
 
@@ -97,10 +148,67 @@ impl Limit {
     /// The lower concurrency and the lower rate of two limits.
     #[must_use]
     pub fn strictest(self, other: Self) -> Self {
-        let lower = |a: Option<NonZeroU32>, b: Option<NonZeroU32>| a.into_iter().chain(b).min();
+        let rates = self.rate.into_iter().chain(other.rate);
         Self {
-            concurrency: lower(self.concurrency, other.concurrency),
-            per_second: lower(self.per_second, other.per_second),
+            concurrency: self.concurrency.into_iter().chain(other.concurrency).min(),
+            // Of two equal rates, the one with the shorter period allows smaller bursts.
+            rate: rates.min_by_key(|it| (it.n_per_hour(), it.period.seconds())),
         }
+    }
+}
+
+impl Rate {
+    /// The rate of this many attempts in a period. `None` if their number is zero.
+    pub fn new(n_attempts: u32, period: Period) -> Option<Self> {
+        Some(Self { n_attempts: NonZeroU32::new(n_attempts)?, period })
+    }
+
+    fn n_per_hour(self) -> u64 {
+        u64::from(self.n_attempts.get()) * (Period::Hour.seconds() / self.period.seconds())
+    }
+}
+
+impl Period {
+    pub const fn seconds(self) -> u64 {
+        match self {
+            Self::Second => 1,
+            Self::Minute => 60,
+            Self::Hour => 3_600,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::filter::EventFilter;
+
+    use super::*;
+
+    #[test]
+    fn the_strictest_rate_is_the_lowest_in_any_unit() {
+        let limit = |n, period| Limit { concurrency: None, rate: Rate::new(n, period) };
+        let strictest = limit(100, Period::Hour);
+        for other in [limit(1, Period::Second), limit(2, Period::Minute), Limit::default()] {
+            assert_eq!(other.strictest(strictest), strictest);
+            assert_eq!(strictest.strictest(other), strictest);
+        }
+    }
+
+    #[test]
+    fn an_event_has_the_priority_of_its_own_handler() {
+        let filters = |kinds: &[&str]| -> EventFilters {
+            kinds.iter().map(|kind| EventFilter::of_type(kind)).collect()
+        };
+        let declaration = Declaration {
+            handled: Some(filters(&["reset.v1", "welcome.v1", "*"])),
+            ignored: filters(&["old.v1"]),
+            high: filters(&["reset.v1"]),
+            low: filters(&["*"]),
+            ..Declaration::default()
+        };
+        assert_eq!(declaration.priority("mail", "reset.v1"), Some(Priority::High));
+        assert_eq!(declaration.priority("mail", "welcome.v1"), Some(Priority::Normal));
+        assert_eq!(declaration.priority("mail", "other.v1"), Some(Priority::Low));
+        assert_eq!(declaration.priority("mail", "old.v1"), None);
     }
 }

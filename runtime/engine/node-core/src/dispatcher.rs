@@ -56,6 +56,7 @@ mod isolation;
 mod isolation_test;
 mod key_commits;
 mod key_table;
+mod lanes;
 mod log_scan;
 mod member_health;
 mod member_messages;
@@ -66,6 +67,8 @@ mod outcome_queue;
 mod payload_store;
 mod pending_proposals;
 mod poison_turns;
+#[cfg(test)]
+mod priorities_test;
 #[cfg(test)]
 mod promises_test;
 mod reservations;

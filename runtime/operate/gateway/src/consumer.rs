@@ -8,11 +8,11 @@ use tidings_actors::instance::question::Program;
 use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_api::error_codes;
 use tidings_api::{
-    ClientRequest, HandlerRequest, Language, LastResort, LeaseRequest, PlanRequest,
-    RetryPolicyRequest, StartPosition,
+    ClientRequest, HandlerPriority, HandlerRequest, Language, LastResort, LeaseRequest,
+    LimitRequest, PlanRequest, RetryPolicyRequest, StartPosition, TenantLimitRequest,
 };
 use tidings_core::cron;
-use tidings_core::declaration::{Batching, Limit, TenantLimit};
+use tidings_core::declaration::{Batching, Limit, Period, Priority, Rate, TenantLimit};
 use tidings_core::retry::RetryPolicy;
 use tidings_node::http_consumers::{
     ClientIdentity, Consumer, LeaseError, LeaseTerms, Plan, PlannedHandler, WORKERS_MAX,
@@ -158,7 +158,6 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
         },
         None => Batching::default(),
     };
-    let limit = options.limit.clone().unwrap_or_default();
     let plan = Plan {
         handlers: handlers(body, options)?,
         workers: workers.transpose()?.map(|n| n as usize),
@@ -172,17 +171,37 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
         },
         is_broadcast: options.broadcast,
         propagated: options.propagate.clone(),
-        limit: Limit { concurrency: limit.concurrency, per_second: limit.per_second },
-        tenant_limit: options.limit_per_key_prefix.as_ref().map(|it| TenantLimit {
-            separator: it.separator,
-            limit: Limit { concurrency: it.concurrency, per_second: it.per_second },
-        }),
+        limit: limit("plan.limit", &options.limit.clone().unwrap_or_default())?,
+        tenant_limit: options.limit_per_key_prefix.as_ref().map(tenant_limit).transpose()?,
         batching,
         state_version: options.state_version,
         schedules: schedules(group, options)?,
     };
     check_names(&plan).and_then(|()| check_options(&plan))?;
     Ok(plan)
+}
+
+fn limit(field: &str, body: &LimitRequest) -> Result<Limit, Problem> {
+    let given = [
+        (body.per_second, Period::Second),
+        (body.per_minute, Period::Minute),
+        (body.per_hour, Period::Hour),
+    ];
+    let mut rates =
+        given.into_iter().filter_map(|(n, period)| Some(Rate { n_attempts: n?, period }));
+    let rate = rates.next();
+    if rates.next().is_some() {
+        return Err(wrong(format!(
+            "{field} takes only one of per_second, per_minute and per_hour"
+        )));
+    }
+    Ok(Limit { concurrency: body.concurrency, rate })
+}
+
+fn tenant_limit(body: &TenantLimitRequest) -> Result<TenantLimit, Problem> {
+    let &TenantLimitRequest { separator, concurrency, per_second, per_minute, per_hour } = body;
+    let of_each = LimitRequest { concurrency, per_second, per_minute, per_hour };
+    Ok(TenantLimit { separator, limit: limit("plan.limit_per_key_prefix", &of_each)? })
 }
 
 /// The cron schedules that the handlers of a plan declare. The expressions are checked when the client joins, and not
@@ -218,6 +237,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         policy,
         is_batched: false,
         stall: Duration::ZERO,
+        priority: Priority::Normal,
     };
     let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
     Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
@@ -249,7 +269,12 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     };
     let stall_ms = within("stall_ms", body.stall_ms.unwrap_or_default(), STALL_MS)?;
     let stall = Duration::from_millis(stall_ms);
-    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch, stall })
+    let priority = match body.priority {
+        Some(HandlerPriority::Low) => Priority::Low,
+        Some(HandlerPriority::Normal) | None => Priority::Normal,
+        Some(HandlerPriority::High) => Priority::High,
+    };
+    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch, stall, priority })
 }
 
 fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<RetryPolicy, Problem> {
@@ -336,6 +361,15 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_has_one_rate() {
+        let hourly = LimitRequest { per_hour: 100.try_into().ok(), ..LimitRequest::default() };
+        let rate = limit("plan.limit", &hourly).ok().and_then(|it| it.rate);
+        assert_eq!(rate, Rate::new(100, Period::Hour));
+        let both = LimitRequest { per_minute: 10.try_into().ok(), ..hourly };
+        assert!(limit("plan.limit", &both).is_err());
+    }
 
     #[test]
     fn the_user_agent_tells_the_language() {

@@ -28,7 +28,7 @@ use tidings_actors::service::{HandlerPolicy, ServiceSpec};
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::{WebhookConfig, WebhookStart};
-use tidings_core::declaration::{Declaration, Limit};
+use tidings_core::declaration::{Declaration, Limit, Period, Rate};
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_node::service::node_handler;
@@ -133,7 +133,7 @@ fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Result<Declar
         ignored: ignored.into(),
         limit: Limit {
             concurrency: NonZeroU32::new(config.concurrency.into()),
-            per_second: NonZeroU32::new(config.rate.into()),
+            rate: Rate::new(config.rate.into(), Period::Second),
         },
         ..Declaration::default()
     })

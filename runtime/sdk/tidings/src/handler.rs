@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use tidings_actors::service::OnMaxAttempts;
+use tidings_core::declaration::Priority;
 
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};
@@ -95,6 +96,16 @@ pub trait HandlerExt<A>: Sized {
         WithOption { handler: self, option: HandlerOption::Timeout(timeout) }
     }
 
+    /// How urgent the events of the handler are, as in `Self::reset_password.priority(Priority::High)`.
+    /// Default: [`Priority::Normal`].
+    ///
+    /// An urgent event takes the next free worker, instead of waiting behind a backlog. While events of several
+    /// priorities wait, each step up gets four times as many workers, so none of them starves. No running handler is
+    /// interrupted, and the events of a key keep their order: an urgent event lifts the earlier events of its key.
+    fn priority(self, priority: Priority) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::Priority(priority) }
+    }
+
     /// Number of attempts of the handler, and the delays between them.
     ///
     /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
@@ -155,6 +166,7 @@ pub(crate) enum HandlerOption {
     Retry(Retry),
     WaitLimit(Duration),
     OnMaxAttempts(OnMaxAttempts),
+    Priority(Priority),
 }
 
 /// A [`Method`] that takes an event or a batch `I`, the context `C`, and no state.

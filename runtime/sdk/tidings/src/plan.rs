@@ -12,7 +12,7 @@ use tidings_types::ask::ANSWERS_TYPE_PREFIX;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
-use tidings_types::filter::{ANY_TYPE, EventFilter};
+use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::GroupStart;
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 
@@ -29,6 +29,7 @@ use crate::run::FindDatabase;
 use crate::run::{BatchFn, EachFn, EventCx, Runner};
 
 pub use tidings_actors::service::OnMaxAttempts;
+pub use tidings_core::declaration::Priority;
 pub use tidings_core::supervision::{Restart, Strategy};
 
 /// Default number of workers per process.
@@ -530,6 +531,10 @@ impl<S> Plan<S> {
             |(topic, kind): (&str, &str)| Some(EventFilter::new(topic.parse().ok()?, kind));
         let ignored = self.ignored.iter().map(|kind| EventFilter::of_type(kind));
         let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
+        let with_priority = |priority: Priority| -> EventFilters {
+            let handlers = self.handlers.iter().filter(|it| it.priority == priority);
+            handlers.flat_map(PlannedHandler::types).filter_map(filter).collect()
+        };
         let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
             separator,
             limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
@@ -543,6 +548,8 @@ impl<S> Plan<S> {
             tenant_limit,
             // They are added once they are checked.
             schedules: DeclaredSchedules::new(),
+            high: with_priority(Priority::High),
+            low: with_priority(Priority::Low),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::any::TypeId;
 
 use tidings_actors::service::HandlerPolicy;
+use tidings_core::declaration::Priority;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::name::TIMER_TOPIC_PREFIX;
@@ -37,6 +38,7 @@ pub struct PlannedHandler<S> {
     pub(crate) schedule: Option<(&'static str, Timing)>,
     /// The option `zone`, until it becomes a part of the schedule.
     zone: Option<String>,
+    pub(crate) priority: Priority,
 }
 
 impl<S> PlannedHandler<S> {
@@ -57,6 +59,7 @@ impl<S> PlannedHandler<S> {
             database: None,
             schedule: None,
             zone: None,
+            priority: Priority::Normal,
         }
     }
 
@@ -170,6 +173,7 @@ impl<S, H: Plannable<S, A, M>, A, M> Plannable<S, WithOption<A>, M> for WithOpti
             HandlerOption::Retry(retry) => planned.policy.retry = retry.policy,
             HandlerOption::WaitLimit(limit) => planned.policy.wait_limit = limit,
             HandlerOption::OnMaxAttempts(fate) => planned.policy.on_max_attempts = fate,
+            HandlerOption::Priority(priority) => planned.priority = priority,
         }
         planned
     }

@@ -21,7 +21,7 @@ pub use crate::limit::Limit;
 pub use crate::map::Map;
 pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
-pub use crate::plan::{Plan, Restart, Strategy};
+pub use crate::plan::{Plan, Priority, Restart, Strategy};
 #[cfg(feature = "postgres")]
 pub use crate::postgres::{Postgres, Transactional};
 #[cfg(feature = "projection")]

@@ -210,7 +210,7 @@ pub enum PlanError {
         group: &'static str,
         /// `limit` or `limit_per_key_prefix`.
         method: &'static str,
-        /// `concurrency` or `per_second`.
+        /// `concurrency`, `per_second`, `per_minute` or `per_hour`.
         setting: &'static str,
     },
     /// The limits per key prefix do not agree on where a prefix ends.

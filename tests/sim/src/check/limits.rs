@@ -21,7 +21,7 @@ pub(crate) fn check_limits(
     n_held: usize,
     stats: &mut Stats,
 ) -> Result<(), String> {
-    for (Limit { concurrency, per_second }, of_tenant) in
+    for (Limit { concurrency, rate }, of_tenant) in
         [(workload.limit, None), (workload.tenant_limit, Some(tenant(attempt.key)))]
     {
         let who = || of_tenant.map_or("the group".to_owned(), |it| format!("tenant {it}"));
@@ -35,7 +35,8 @@ pub(crate) fn check_limits(
                 ));
             }
         }
-        if let Some(max) = per_second.map(|max| max.get() as usize) {
+        if let Some(rate) = rate {
+            let max = u64::from(rate.n_attempts.get()).div_ceil(rate.period.seconds()) as usize;
             let n_starts = model.recent_of(of_tenant).count();
             stats.at_rate_limit += u64::from(n_starts >= max * 9 / 10);
             if n_starts > max + max * RATE_TOLERANCE_PERCENT / 100 + 1 + n_held {

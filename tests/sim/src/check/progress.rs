@@ -111,9 +111,11 @@ impl Moment<'_> {
     /// to wait now.
     fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
         let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
-        // Another group takes half of the pool, and beyond it one event in flight and one event in
-        // its cache. This group gets half of the rest, of which a quarter is for the cache.
-        let rest = (self.workload.payload_bytes / 2).saturating_sub(2 * size(self.largest_bytes));
+        // Another group takes half of the pool, an eighth for timers that pass its full cache, and beyond that one
+        // event in flight and one event in its cache. This group gets half of the rest, of which a quarter is for the
+        // cache.
+        let rest =
+            (self.workload.payload_bytes / 8 * 3).saturating_sub(2 * size(self.largest_bytes));
         let n_bytes_max = rest / 8 * 3;
         let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();
         let n_unsettled: usize = self.model.unsettled.values().map(|it| size(it.n_bytes)).sum();

@@ -32,7 +32,7 @@ impl Simulation {
         }
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
         // At the lowest rate limit, the backlog of a busy run takes longer than any recovery.
-        let has_rate_limit = self.plan.workload.limit.per_second.is_some();
+        let has_rate_limit = self.plan.workload.limit.rate.is_some();
         let drain_us = if has_rate_limit { 2 * DRAIN_US } else { DRAIN_US };
         // After a shortage, the work is finished twice: before and after the disks get their space back.
         let drain_us = if self.plan.shortage.is_some() { 2 * drain_us } else { drain_us };

@@ -138,6 +138,8 @@ pub(super) struct World {
     pub(super) emits_to: TopicId,
     /// Approximate payload size.
     pub(super) payload_bytes: u64,
+    /// The type of published events.
+    pub(super) event_type: &'static str,
     /// Checks each batch completely, which is slow for many events.
     pub(super) is_strict: bool,
     n_failures_reported: usize,
@@ -210,6 +212,7 @@ impl World {
             last_batch: Vec::new(),
             emits_to: TopicId::new(0),
             payload_bytes: 60,
+            event_type: "t.v1",
             is_strict: true,
             n_failures_reported: 0,
             n_dead_letters_reported: 0,
@@ -767,7 +770,7 @@ impl World {
             let payload = vec![b'p'; self.rng.below(self.payload_bytes) as usize];
             builder.push(&NewEvent {
                 id: &id,
-                kind: "t.v1",
+                kind: self.event_type,
                 key: key.as_bytes(),
                 time_ms: 0,
                 headers: b"",

@@ -48,11 +48,20 @@ pub(super) struct EventTypes {
     /// Whether any event can have a restriction. Outside of a deploy, one version has all remembered filters, and no
     /// event needs a look.
     may_restrict: bool,
+    /// The topics of the group's timers and ticks.
+    own_topics: Vec<TopicId>,
 }
 
 impl EventTypes {
     pub(super) fn set_topics(&mut self, topics: &BTreeMap<TopicId, TopicName>) {
         self.topics.clone_from(topics);
+        let own = topics.iter().filter(|(_, name)| name.is_timer_topic() || name.is_tick_topic());
+        self.own_topics = own.map(|(&topic, _)| topic).collect();
+    }
+
+    /// The topics to which the leader appends the group's timers, answers and ticks when they are due.
+    pub(super) fn own_topics(&self) -> &[TopicId] {
+        &self.own_topics
     }
 
     pub(super) const fn topics(&self) -> &BTreeMap<TopicId, TopicName> {

@@ -190,7 +190,9 @@ impl GroupDispatcher {
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
     fn scan_events(&mut self, may_deliver: bool, step: &mut StepContext<'_>) -> bool {
         let mut n_scanned = 0;
-        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0)
+        let own_topics = self.scheduler.types.own_topics();
+        let seeks_due = own_topics.iter().any(|&topic| self.scan.has_unread_in(topic));
+        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0, seeks_due)
             && let Some(scanned) = self.scan.next(step)
         {
             n_scanned += 1;

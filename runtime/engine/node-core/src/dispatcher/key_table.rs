@@ -30,6 +30,7 @@ use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::{MemberIdx, Restriction};
+use crate::dispatcher::lanes::{Lane, PerLane};
 use crate::dispatcher::tenants::{TenantId, Turn};
 use crate::dispatcher::tracked_events::{
     KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
@@ -70,11 +71,22 @@ pub(super) struct Key {
     pub(super) has_stale_payloads: bool,
     /// The turn of a key that has passed the limit of its tenant.
     pub(super) turn: Option<Turn>,
-    /// The kind of attempt in whose rounds it has that turn.
-    pub(super) turn_kind: Option<AttemptKind>,
+    /// The kind of attempt and the lane in whose rounds it has that turn.
+    pub(super) turn_kind: Option<(AttemptKind, Lane)>,
+    /// The queued events of each lane.
+    n_in_lanes: PerLane<u32>,
+    /// The lane of a more urgent key that waits for the permit of this key.
+    pub(super) lifted_to: Option<Lane>,
 }
 
 impl Key {
+    /// The most urgent lane of the events that wait for this key.
+    pub(super) fn lane(&self) -> Lane {
+        let own = Lane::ALL.into_iter().find(|&lane| *self.n_in_lanes.get(lane) > 0);
+        let own = own.unwrap_or_default();
+        self.lifted_to.filter(|_| self.has_permit).map_or(own, |lane| lane.min(own))
+    }
+
     pub(super) const fn first(&self) -> Option<TrackedId> {
         self.first
     }
@@ -118,6 +130,8 @@ pub(super) struct KeyTable {
     ids: HashMap<u64, KeyId>,
     large: BTreeSet<KeyId>,
     n_ordered: u64,
+    /// The queued events of each lane.
+    n_in_lanes: PerLane<usize>,
 }
 
 impl KeyTable {
@@ -242,6 +256,36 @@ impl KeyTable {
         }
     }
 
+    /// Moves an event to another lane. The caller places its key.
+    pub(super) fn set_lane(&mut self, id: TrackedId, lane: Lane) {
+        let tracked = self.events.get(id);
+        let is_queued = tracked.order.is_some() && tracked.stage() != Stage::Done;
+        if is_queued {
+            self.leave_lane(id);
+        }
+        self.events.get_mut(id).lane = lane;
+        if is_queued {
+            self.enter_lane(id);
+        }
+    }
+
+    /// The number of queued events in a lane.
+    pub(super) fn n_in_lane(&self, lane: Lane) -> usize {
+        *self.n_in_lanes.get(lane)
+    }
+
+    fn enter_lane(&mut self, id: TrackedId) {
+        let &TrackedEvent { key, lane, .. } = self.events.get(id);
+        *self.key_mut(key).n_in_lanes.get_mut(lane) += 1;
+        *self.n_in_lanes.get_mut(lane) += 1;
+    }
+
+    fn leave_lane(&mut self, id: TrackedId) {
+        let &TrackedEvent { key, lane, .. } = self.events.get(id);
+        *self.key_mut(key).n_in_lanes.get_mut(lane) -= 1;
+        *self.n_in_lanes.get_mut(lane) -= 1;
+    }
+
     /// Gives the first deferred event of a key its payload.
     pub(super) fn cache(&mut self, id: TrackedId, event: &Event) {
         self.events.set_payload(id, event);
@@ -335,6 +379,7 @@ impl KeyTable {
         if next.is_none() {
             self.key_mut(key).last = Some(id);
         }
+        self.enter_lane(id);
         self.resize(key, self.key(key).n_queued + 1);
     }
 
@@ -358,6 +403,7 @@ impl KeyTable {
                 *end = previous;
             }
         }
+        self.leave_lane(id);
         self.resize(key, self.key(key).n_queued - 1);
     }
 
@@ -383,7 +429,7 @@ impl KeyTable {
         let key = self.key_mut(key);
         let n_before = std::mem::replace(&mut key.n_queued, n_queued);
         if let Some(place) = key.place {
-            self.queues.resize(place.queue, n_before as usize, n_queued as usize);
+            self.queues.resize(place, n_before as usize, n_queued as usize);
         }
     }
 }
@@ -468,6 +514,12 @@ impl Queue {
         !self.is_ready() && !matches!(self, Self::Isolation | Self::Load(_) | Self::Row(_))
     }
 
+    /// Whether the ranks in this queue begin with a [`Lane`].
+    pub(super) const fn has_lanes(self) -> bool {
+        self.is_ready()
+            || matches!(self, Self::Load(_) | Self::Row(_) | Self::Handler(_) | Self::Tenant(_))
+    }
+
     /// Whether keys wait only for a worker here.
     const fn is_ready(self) -> bool {
         matches!(self, Self::Ready(_) | Self::ReadyAt(_) | Self::ReadyFor(_) | Self::Routed(..))
@@ -481,12 +533,44 @@ pub(super) struct Place {
     pub(super) rank: u64,
 }
 
+impl Place {
+    /// Whether the place is in another lane than the normal one.
+    fn is_prioritized(self) -> bool {
+        Lane::of_rank(self.rank) != Lane::Normal && self.queue.has_lanes()
+    }
+}
+
 /// The keys in one queue.
 #[derive(Debug, Default)]
 pub(super) struct QueuedKeys {
     pub(super) keys: BTreeSet<(u64, KeyId)>,
     /// The events of these keys.
     pub(super) n_events: usize,
+    /// The part of each lane, if the queue [has lanes](Queue::has_lanes).
+    lanes: PerLane<LaneCounts>,
+}
+
+/// The number of keys in one lane of a queue, and of their events.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LaneCounts {
+    pub(super) n_keys: usize,
+    pub(super) n_events: usize,
+}
+
+impl QueuedKeys {
+    /// The ranks and the ids of the keys in a lane.
+    fn in_lane(&self, lane: Lane) -> impl DoubleEndedIterator<Item = (u64, KeyId)> {
+        let (first, last) = lane.ranks().into_inner();
+        self.keys.range((first, KeyId(0))..=(last, KeyId(u32::MAX))).copied()
+    }
+
+    fn first_in(&self, lane: Lane) -> Option<(u64, KeyId)> {
+        match self.lanes.get(lane).n_keys {
+            0 => None,
+            n_keys if n_keys == self.keys.len() => self.keys.first().copied(),
+            _ => self.in_lane(lane).next(),
+        }
+    }
 }
 
 /// All queues of one group.
@@ -495,21 +579,32 @@ pub(super) struct KeyQueues {
     queues: BTreeMap<Queue, QueuedKeys>,
     n_blocked_events: usize,
     n_routed_keys: usize,
+    n_prioritized_keys: usize,
 }
 
 impl KeyQueues {
-    pub(super) fn insert(&mut self, Place { queue, rank }: Place, key: KeyId, n_events: usize) {
+    pub(super) fn insert(&mut self, place: Place, key: KeyId, n_events: usize) {
+        let Place { queue, rank } = place;
         let queued = self.queues.entry(queue).or_default();
         queued.keys.insert((rank, key));
         queued.n_events += n_events;
+        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        counts.n_keys += 1;
+        counts.n_events += n_events;
+        self.n_prioritized_keys += usize::from(place.is_prioritized());
         self.n_routed_keys += usize::from(matches!(queue, Queue::Routed(..)));
         self.n_blocked_events += if queue.is_blocked() { n_events } else { 0 };
     }
 
-    pub(super) fn remove(&mut self, Place { queue, rank }: Place, key: KeyId, n_events: usize) {
+    pub(super) fn remove(&mut self, place: Place, key: KeyId, n_events: usize) {
+        let Place { queue, rank } = place;
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.keys.remove(&(rank, key));
         queued.n_events -= n_events;
+        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        counts.n_keys -= 1;
+        counts.n_events -= n_events;
+        self.n_prioritized_keys -= usize::from(place.is_prioritized());
         match queue {
             Queue::Routed(..) => self.n_routed_keys -= 1,
             _ if queue.is_blocked() => self.n_blocked_events -= n_events,
@@ -522,10 +617,12 @@ impl KeyQueues {
         }
     }
 
-    /// Updates the counts after a key in this queue has got or lost events.
-    pub(super) fn resize(&mut self, queue: Queue, n_before: usize, n_after: usize) {
+    /// Updates the counts after the key at this place has got or lost events.
+    pub(super) fn resize(&mut self, Place { queue, rank }: Place, n_before: usize, n_after: usize) {
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.n_events = queued.n_events + n_after - n_before;
+        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        counts.n_events = counts.n_events + n_after - n_before;
         if queue.is_blocked() {
             self.n_blocked_events = self.n_blocked_events + n_after - n_before;
         }
@@ -556,8 +653,32 @@ impl KeyQueues {
         })
     }
 
-    pub(super) fn last_rank(&self, queue: Queue) -> Option<u64> {
-        self.queues.get(&queue)?.keys.last().map(|&(rank, _)| rank)
+    /// Whether a key waits in another lane than the normal one.
+    pub(super) const fn are_lanes_used(&self) -> bool {
+        self.n_prioritized_keys > 0
+    }
+
+    /// The lanes in which keys may wait, the most urgent first.
+    pub(super) const fn lanes(&self) -> &'static [Lane] {
+        if self.are_lanes_used() { &Lane::ALL } else { &[Lane::Normal] }
+    }
+
+    /// The rank and the id of the first key in a lane.
+    pub(super) fn first_in(&self, queue: Queue, lane: Lane) -> Option<(u64, KeyId)> {
+        self.queues.get(&queue)?.first_in(lane)
+    }
+
+    pub(super) fn last_rank_in(&self, queue: Queue, lane: Lane) -> Option<u64> {
+        self.queues.get(&queue)?.in_lane(lane).next_back().map(|(rank, _)| rank)
+    }
+
+    pub(super) fn keys_in(&self, queue: Queue, lane: Lane) -> impl Iterator<Item = KeyId> {
+        let queued = self.queues.get(&queue).into_iter();
+        queued.flat_map(move |queued| queued.in_lane(lane)).map(|(_, key)| key)
+    }
+
+    pub(super) fn counts_in(&self, queue: Queue, lane: Lane) -> LaneCounts {
+        self.queues.get(&queue).map(|queued| *queued.lanes.get(lane)).unwrap_or_default()
     }
 
     pub(super) fn keys(&self, queue: Queue) -> impl Iterator<Item = KeyId> {
@@ -566,11 +687,6 @@ impl KeyQueues {
 
     pub(super) fn len(&self, queue: Queue) -> usize {
         self.queues.get(&queue).map_or(0, |queued| queued.keys.len())
-    }
-
-    /// The events of the keys in a queue.
-    pub(super) fn n_events(&self, queue: Queue) -> usize {
-        self.queues.get(&queue).map_or(0, |queued| queued.n_events)
     }
 
     pub(super) fn is_empty(&self, queue: Queue) -> bool {
@@ -591,6 +707,13 @@ impl KeyQueues {
         self.iter(from).next().is_some_and(|(queue, _)| queue.is_ready())
     }
 
+    /// Whether a key in this lane waits only for a worker.
+    pub(super) fn has_ready_in(&self, lane: Lane) -> bool {
+        let queues = self.iter(Queue::Ready(AttemptKind::First)..);
+        let mut ready = queues.take_while(|(queue, _)| queue.is_ready());
+        ready.any(|(_, queued)| queued.lanes.get(lane).n_keys > 0)
+    }
+
     pub(super) const fn has_routed(&self) -> bool {
         self.n_routed_keys > 0
     }
@@ -604,11 +727,32 @@ impl KeyQueues {
         })
     }
 
+    /// The same for the keys in one lane.
+    pub(super) fn routes_in(
+        &self,
+        kind: AttemptKind,
+        lane: Lane,
+    ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
+        self.routes(kind).filter_map(move |(route, _)| {
+            Some((route, self.first_in(Queue::Routed(kind, route), lane)?))
+        })
+    }
+
+    /// The queues of the ready keys that are bound to no member and to no version of the service.
+    pub(super) fn unbound(&self, kind: AttemptKind) -> impl Iterator<Item = Queue> {
+        let routes = self.routes(kind).filter(|(route, _)| route.restriction.is_none());
+        routes.map(move |(route, _)| Queue::Routed(kind, route)).chain([Queue::Ready(kind)])
+    }
+
+    /// The lowest rank of the keys in one lane of the [unbound](Self::unbound) queues.
+    pub(super) fn first_ready_in(&self, kind: AttemptKind, lane: Lane) -> Option<u64> {
+        let firsts = self.unbound(kind).filter_map(|queue| self.first_in(queue, lane));
+        firsts.map(|(rank, _)| rank).min()
+    }
+
     /// The lowest rank of the ready keys that are bound to no member and to no version of the service.
     pub(super) fn first_ready(&self, kind: AttemptKind) -> Option<u64> {
-        let routed = self.routes(kind).filter(|(route, _)| route.restriction.is_none());
-        let firsts = routed.map(|(_, first)| first).chain(self.first(Queue::Ready(kind)));
-        firsts.map(|(rank, _)| rank).min()
+        self.unbound(kind).filter_map(|queue| self.first(queue)).map(|(rank, _)| rank).min()
     }
 
     /// The events of all keys in [blocked](Queue::is_blocked) queues.

@@ -154,6 +154,10 @@ impl LogScan {
         !self.fetched.is_empty() || !self.behind.is_empty()
     }
 
+    pub(super) fn has_unread_in(&self, topic: TopicId) -> bool {
+        self.subscriptions.get(&topic).is_some_and(|it| it.n_unread() > 0)
+    }
+
     pub(super) fn n_unread(&self) -> u64 {
         self.subscriptions.values().map(SubscriptionReader::n_unread).sum()
     }

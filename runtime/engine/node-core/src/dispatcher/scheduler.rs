@@ -9,7 +9,8 @@
 //!
 //! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
 //! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
-//! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt.
+//! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt. [`shares`] puts
+//! events into lanes, and says which lane is next.
 
 mod backlog;
 mod batch;
@@ -18,6 +19,7 @@ mod cache;
 mod gates;
 mod routes;
 mod rows;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,6 +42,7 @@ use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::{EventTypes, MemberIdx};
 use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
 use crate::dispatcher::key_table::{AttemptKind, KeyTable, Queue};
+use crate::dispatcher::lanes::{Lane, LaneTurns, Priorities};
 use crate::dispatcher::log_scan::ScannedEvent;
 use crate::dispatcher::member_health::MemberHealth;
 use crate::dispatcher::offset_index::OffsetIndex;
@@ -65,7 +68,11 @@ pub(super) struct Scheduler {
     health: MemberHealth,
     candidates: Vec<Candidate>,
     tenants: Tenants,
-    rounds: BTreeMap<AttemptKind, Rounds>,
+    rounds: BTreeMap<(AttemptKind, Lane), Rounds>,
+    priorities: Priorities,
+    lane_turns: BTreeMap<AttemptKind, LaneTurns>,
+    /// The monotonic time of the first step.
+    first_mono_ms: Option<u64>,
     /// The limit of the whole group, and the tokens of its rate.
     limit: Limit,
     bucket: TokenBucket,
@@ -104,14 +111,15 @@ struct CurrentStep {
     n_moves_left: usize,
     /// Cluster time of this step.
     now_ms: u64,
-    /// Monotonic time of this step, which token buckets and tenants use.
+    /// Monotonic time since the first step, which token buckets and tenants use.
     mono_ms: u64,
     budget: Budget,
 }
 
 impl Scheduler {
     /// Sets the times and the budget of a step. Must be called first in each step.
-    pub(super) const fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+    pub(super) fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+        let mono_ms = mono_ms.saturating_sub(*self.first_mono_ms.get_or_insert(mono_ms));
         self.step = CurrentStep { n_moves_left: gates::MOVES_PER_STEP, now_ms, mono_ms, budget };
     }
 
@@ -195,13 +203,17 @@ impl Scheduler {
         self.types.update(remembered, members);
         let declarations = members.iter().map(|(_, declaration)| declaration);
         let limits = declarations.clone().map(|declaration| declaration.limit);
-        self.limit = limits.fold(Limit::default(), Limit::strictest);
+        let limit = limits.fold(Limit::default(), Limit::strictest);
+        if limit.rate != self.limit.rate {
+            self.bucket.change_rate(limit.rate, self.step.mono_ms);
+        }
+        self.limit = limit;
         let strictest = |first: TenantLimit, other: TenantLimit| TenantLimit {
             limit: first.limit.strictest(other.limit),
             ..first
         };
         let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(strictest);
-        if self.tenants.set_limit(tenant_limit) {
+        if self.tenants.set_limit(tenant_limit, self.step.mono_ms) {
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);
@@ -217,6 +229,7 @@ impl Scheduler {
             }
         }
         changed.into_iter().for_each(|key| self.place(key));
+        self.declare_priorities(members);
     }
 
     /// Adds the next event of the log.
@@ -254,6 +267,7 @@ impl Scheduler {
         {
             self.end_turns(overtaken);
         }
+        self.update_lane(id, &event);
         self.place(key);
     }
 
@@ -302,7 +316,9 @@ impl Scheduler {
 
     /// Adds a batch that is at a member.
     pub(super) fn add_batch(&mut self, sent: SentBatch) {
-        self.batches.add(sent, &mut self.table.events);
+        let first = sent.events.iter().flatten().next();
+        let lane = first.map(|&id| self.table.key(self.get(id).key).lane()).unwrap_or_default();
+        self.batches.add(sent, lane, &mut self.table.events);
     }
 
     /// See [`InFlightBatches::report`].

@@ -5,7 +5,8 @@
 //! delivered, so that events which wait for a worker cannot start in a burst later.
 //!
 //! Tenants take turns for workers, in rounds: the key with the n-th permit of its tenant is n rounds ahead of
-//! the current round. So the first key of a tenant waits for about one key of each other tenant.
+//! the current round. So the first key of a tenant waits for about one key of each other tenant. Each
+//! [lane](super::lanes) has its own rounds, and the lanes of one tenant take turns for its permits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -13,7 +14,13 @@ use std::num::NonZeroU64;
 use tidings_core::declaration::{Limit, TenantLimit};
 use tidings_types::key::key_hash;
 
+use crate::dispatcher::lanes::{Lane, LaneTurns};
 use crate::dispatcher::token_bucket::TokenBucket;
+use crate::dispatcher::tracked_events::KeyId;
+
+/// The number of tenants beyond which a tenant without events is forgotten before its bucket is full again. With a
+/// rate for an hour, a group would otherwise remember every tenant of the last hour.
+const TENANTS_MAX: usize = 1_000_000;
 
 /// The hash of a key prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +69,9 @@ struct Usage {
     /// Keys that have a permit and are not delivered yet.
     n_permits: u32,
     bucket: TokenBucket,
+    /// The key that has got a permit last, while it has that permit.
+    last_holder: Option<KeyId>,
+    turns: LaneTurns,
 }
 
 /// The part of a key before its first separator.
@@ -79,12 +89,14 @@ impl Tenants {
 
     /// Sets the limit. Returns whether keys now have other tenants than before; then all permits and
     /// counts are void.
-    pub(super) fn set_limit(&mut self, limit: Option<TenantLimit>) -> bool {
+    pub(super) fn set_limit(&mut self, limit: Option<TenantLimit>, now_ms: u64) -> bool {
         let has_other_tenants = self.separator() != limit.map(|limit| limit.separator);
         if has_other_tenants {
             *self = Self::default();
         } else if self.limit != limit {
             self.timers = self.usage.keys().map(|&tenant| (0, tenant)).collect();
+            let rate = limit.and_then(|it| it.limit.rate);
+            self.usage.values_mut().for_each(|usage| usage.bucket.change_rate(rate, now_ms));
         }
         self.limit = limit;
         has_other_tenants
@@ -95,14 +107,34 @@ impl Tenants {
         Some(TenantId(key_hash(prefix(key, self.separator()?), "")))
     }
 
-    /// Gives a permit, if the limit allows another permit.
-    pub(super) fn try_permit(&mut self, tenant: TenantId, now_ms: u64) -> bool {
+    /// Gives a key in this lane a permit, if the limit allows another permit.
+    pub(super) fn try_permit(
+        &mut self,
+        tenant: TenantId,
+        key: KeyId,
+        lane: Lane,
+        now_ms: u64,
+    ) -> bool {
         let concurrency = self.limit().concurrency;
         let has_token = self.has_token(tenant, now_ms);
         let usage = self.usage.entry(tenant).or_default();
         let has_place = concurrency.is_none_or(|max| usage.n_running + usage.n_permits < max.get());
-        usage.n_permits += u32::from(has_token && has_place);
+        if has_token && has_place {
+            usage.n_permits += 1;
+            usage.last_holder = Some(key);
+            usage.turns.take(lane);
+        }
         has_token && has_place
+    }
+
+    /// The turns of a tenant's lanes for its permits.
+    pub(super) fn turns(&self, tenant: TenantId) -> LaneTurns {
+        self.usage.get(&tenant).map(|usage| usage.turns).unwrap_or_default()
+    }
+
+    /// The key that has got the last permit of a tenant, unless it has used or returned that permit.
+    pub(super) fn last_holder(&self, tenant: TenantId) -> Option<KeyId> {
+        self.usage.get(&tenant)?.last_holder
     }
 
     /// Whether the running keys and the permits of a tenant together exceed its concurrency.
@@ -112,19 +144,21 @@ impl Tenants {
     }
 
     /// Takes back the permit of a key that has used it, or does not need it any more.
-    pub(super) fn return_permit(&mut self, tenant: TenantId) {
-        self.change(tenant).n_permits -= 1;
+    pub(super) fn return_permit(&mut self, tenant: TenantId, key: KeyId) {
+        let usage = self.change(tenant);
+        usage.n_permits -= 1;
+        usage.last_holder = usage.last_holder.filter(|&holder| holder != key);
     }
 
     /// Whether there is a token that no permit reserves.
     pub(super) fn has_token(&self, tenant: TenantId, now_ms: u64) -> bool {
         let usage = self.usage.get(&tenant).copied().unwrap_or_default();
-        u64::from(usage.n_permits) < usage.bucket.n_tokens(self.limit().per_second, now_ms)
+        u64::from(usage.n_permits) < usage.bucket.n_tokens(self.limit().rate, now_ms)
     }
 
     pub(super) fn take_token(&mut self, tenant: TenantId, now_ms: u64) {
-        let per_second = self.limit().per_second;
-        self.change(tenant).bucket.take(per_second, now_ms);
+        let rate = self.limit().rate;
+        self.change(tenant).bucket.take(rate, now_ms);
     }
 
     pub(super) fn key_started(&mut self, tenant: TenantId) {
@@ -157,10 +191,14 @@ impl Tenants {
 
     /// Lets a tenant rest that can give no more permits now. It is due again with its next token or its next change.
     pub(super) fn rest(&mut self, tenant: TenantId, has_waiting_keys: bool, now_ms: u64) {
-        let Some(&Usage { n_running, n_permits, bucket }) = self.usage.get(&tenant) else { return };
+        let Some(&Usage { n_running, n_permits, bucket, .. }) = self.usage.get(&tenant) else {
+            return;
+        };
         let is_unused = !has_waiting_keys && n_running == 0 && n_permits == 0;
-        let at_ms = match self.limit().per_second {
-            _ if is_unused => Some(bucket.full_ms()),
+        let at_ms = match self.limit().rate {
+            Some(rate) if is_unused && self.usage.len() <= TENANTS_MAX => {
+                Some(bucket.full_ms(rate))
+            }
             Some(rate) if has_waiting_keys => bucket.more_than_ms(n_permits.into(), rate),
             _ => None,
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidings_actors::service::HandlerPolicy;
-use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_core::declaration::{Batching, Declaration, Limit, Priority, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::ask::is_answers_type;
 use tidings_types::credential::TopicPattern;
@@ -48,6 +48,7 @@ pub struct PlannedHandler {
     pub is_batched: bool,
     /// How long it may keep its client from sending heartbeats.
     pub stall: Duration,
+    pub priority: Priority,
 }
 
 impl Plan {
@@ -96,7 +97,15 @@ impl Plan {
             limit: self.limit,
             tenant_limit: self.tenant_limit,
             schedules: self.schedules.clone(),
+            high: self.filters_with(Priority::High),
+            low: self.filters_with(Priority::Low),
         }
+    }
+
+    /// The filters of the handlers with this priority.
+    fn filters_with(&self, priority: Priority) -> EventFilters {
+        let handlers = self.handlers.iter().filter(|handler| handler.priority == priority);
+        handlers.flat_map(PlannedHandler::filters).collect()
     }
 
     /// The handler of an event.

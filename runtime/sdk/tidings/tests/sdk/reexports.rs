@@ -18,7 +18,7 @@ use tidings::config::{
 };
 use tidings::error::ServiceFailure;
 use tidings::failure::{DeadReason, FinalError};
-use tidings::plan::{OnMaxAttempts, Restart, Strategy};
+use tidings::plan::{OnMaxAttempts, Priority, Restart, Strategy};
 use tidings::query::{ForeignKey, ReadStateError};
 use tidings::testkit::{DeadLetterReason, TestNode};
 use tidings::{Offset, RetryClass};
@@ -34,6 +34,11 @@ fn closed_enums(restart: Restart, strategy: Strategy, class: RetryClass) {
     let (Strategy::OneForOne | Strategy::OneForAll | Strategy::RestForOne) = strategy;
     let (Never | SameRequest | AfterRefresh | Unknown) = class;
     is_plain((Restart::default(), Strategy::default(), class, class.as_str()));
+}
+
+fn priorities(priority: Priority) {
+    let (Priority::Low | Priority::Normal | Priority::High) = priority;
+    is_plain(priority.max(Priority::default()));
 }
 
 fn open_enums() {

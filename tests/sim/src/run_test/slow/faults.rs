@@ -1,8 +1,6 @@
 //! Tests of named faults under load. The checker verifies all invariants after each run.
 
-use std::num::NonZeroU32;
-
-use tidings_core::declaration::Limit;
+use tidings_core::declaration::{Limit, Period, Rate};
 
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;
@@ -301,7 +299,7 @@ fn snapshot_is_installed_despite_purges_and_crashes() {
 #[test]
 #[ignore = "slow"]
 fn rate_limit_holds_after_a_restart() {
-    let limit = Limit { concurrency: None, per_second: NonZeroU32::new(200) };
+    let limit = Limit { concurrency: None, rate: Rate::new(200, Period::Second) };
     let with_backlog = |mut plan: Plan| {
         plan.workload.limit = limit;
         plan.workload.burst_percent = 30;

@@ -9,9 +9,18 @@ use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::SentBatch;
 use crate::dispatcher::key_table::AttemptKind;
+use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::scheduler::BatchSize;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::TrackedId;
+
+/// The choice of the events for a batch.
+#[derive(Clone, Copy, Debug)]
+struct NextBatch {
+    kind: AttemptKind,
+    lane: Lane,
+    size: BatchSize,
+}
 
 impl GroupDispatcher {
     pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
@@ -30,11 +39,11 @@ impl GroupDispatcher {
             else {
                 break;
             };
-            let Some((kind, size)) = self.next_batch(member) else {
+            let Some(NextBatch { kind, lane, size }) = self.next_batch(member) else {
                 without_work.push(member);
                 continue;
             };
-            let ids = self.scheduler.take_batch(member, kind, size);
+            let ids = self.scheduler.take_batch(member, kind, lane, size);
             self.send_batch(member, kind, &ids, step);
             self.members.chose(member);
             self.is_turn_of_first = kind == AttemptKind::Retry;
@@ -43,26 +52,31 @@ impl GroupDispatcher {
         has_delivered
     }
 
-    /// The kind of attempts and the size of the next batch for a member. While first attempts are ready, retries
-    /// get every second batch and half of the workers at most.
-    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(AttemptKind, BatchSize)> {
+    /// The next batch for a member. While first attempts are ready, retries get every second batch and half of the
+    /// workers at most. The lanes share the part of each kind.
+    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<NextBatch> {
         let member = self.members.get(member_idx);
         let n_events = member.speed.batch_size();
         let n_with_last_key = if self.is_stateful() { member.speed.run_size() } else { n_events };
         let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
         let declaration = member.declaration.as_ref()?;
-        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|id| {
+        let first = self.scheduler.lanes_by_claim(AttemptKind::First).find_map(|lane| {
+            let id = self.scheduler.peek(member_idx, AttemptKind::First, lane)?;
             let is_batched = self.scheduler.is_batched(id, declaration);
-            if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive }
+            let size = if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive };
+            let waits = self.scheduler.waits_to_fill(member_idx, lane, size);
+            (!waits).then_some(NextBatch { kind: AttemptKind::First, lane, size })
         });
-        let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
         let n_retries = self.scheduler.batches().running(member_idx).n_retries;
         let may_retry =
             first.is_none() || (!self.is_turn_of_first && 2 * n_retries < member.n_workers);
-        if may_retry && self.scheduler.peek(member_idx, AttemptKind::Retry).is_some() {
-            return Some((AttemptKind::Retry, adaptive));
+        if !may_retry {
+            return first;
         }
-        first.map(|size| (AttemptKind::First, size))
+        let kind = AttemptKind::Retry;
+        let mut lanes = self.scheduler.lanes_by_claim(kind);
+        let lane = lanes.find(|&lane| self.scheduler.peek(member_idx, kind, lane).is_some());
+        lane.map(|lane| NextBatch { kind, lane, size: adaptive }).or(first)
     }
 
     pub(in crate::dispatcher) fn send_batch(

@@ -18,6 +18,7 @@ use super::routes::Access;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
+use crate::dispatcher::lanes::{Lane, PerLane};
 use crate::dispatcher::member_health::Handlers;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
@@ -33,13 +34,19 @@ pub(in crate::dispatcher) enum BatchSize {
 /// The state of first attempts that wait until there are enough of them for a full batch.
 #[derive(Debug, Default)]
 pub(super) struct Filling {
+    lanes: PerLane<LaneFilling>,
+    /// Whether a free worker is waiting for a full batch.
+    pub(super) is_waiting: bool,
+}
+
+/// The wait of one lane for a full batch. A batch has only keys of one lane.
+#[derive(Debug, Default)]
+struct LaneFilling {
     /// Since when first attempts are ready.
     since_ms: Option<u64>,
     /// The order up to which events were read before a wait ended. If a limit or an earlier event of their key has kept
     /// these events out of that batch, they do not wait again.
     waited_order: u64,
-    /// Whether a free worker is waiting for a full batch.
-    pub(super) is_waiting: bool,
 }
 
 /// A batch that is being filled, and the room that it has left.
@@ -82,18 +89,19 @@ impl Scheduler {
     /// Whether the group has reached its concurrency or its rate. A worker runs one call at a time, so the concurrency
     /// is the number of batches.
     pub(super) fn is_at_limit(&self) -> bool {
-        let Limit { concurrency, per_second } = self.limit;
+        let Limit { concurrency, rate } = self.limit;
         concurrency.is_some_and(|max| self.batches.n_running() >= max.get() as usize)
-            || self.bucket.n_tokens(per_second, self.step.mono_ms) == 0
+            || self.bucket.n_tokens(rate, self.step.mono_ms) == 0
     }
 
-    /// The event with which the next batch for this kind of attempt would start.
+    /// The event with which the next batch for this kind of attempt in this lane would start.
     pub(in crate::dispatcher) fn peek(
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
+        lane: Lane,
     ) -> Option<TrackedId> {
-        let key = self.next_key(member, kind)?;
+        let key = self.next_key(member, kind, lane)?;
         self.table.key(key).first().filter(|&id| self.payload(id).is_some())
     }
 
@@ -109,26 +117,32 @@ impl Scheduler {
         })
     }
 
-    /// Whether first attempts wait until there are enough of them for a full batch.
+    /// Whether the first attempts in a lane wait until there are enough of them for a full batch.
     pub(in crate::dispatcher) fn waits_to_fill(
         &mut self,
         member: MemberIdx,
+        lane: Lane,
         size: BatchSize,
     ) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
         let kind = AttemptKind::First;
         let queues = self.table.queues();
-        let routed = || self.routes_of(member, kind).map(|(route, _)| Queue::Routed(kind, route));
+        let routed =
+            || self.routes_of(member, kind, lane).map(|(route, _)| Queue::Routed(kind, route));
         let ready = || self.queues_of(member, kind).chain(routed());
-        let n_ready: usize = ready().map(|queue| queues.n_events(queue)).sum();
-        let first_order = |queue| self.get(self.table.key(queues.first(queue)?.1).first()?).order;
-        let has_waited =
-            ready().filter_map(first_order).any(|it| it.get() <= self.filling.waited_order);
+        let n_ready: usize = ready().map(|queue| queues.counts_in(queue, lane).n_events).sum();
+        let firsts =
+            ready().filter_map(|queue| self.table.key(queues.first_in(queue, lane)?.1).first());
+        let &LaneFilling { since_ms, waited_order } = self.filling.lanes.get(lane);
+        // A more urgent event waits behind an event that is lifted.
+        let is_overdue = firsts.map(|id| self.get(id)).any(|first| {
+            first.lane > lane || first.order.is_some_and(|it| it.get() <= waited_order)
+        });
         let is_cache_full = self.events().cached().n_bytes >= self.step.budget.cache_bytes() / 2;
-        let may_wait = n_ready < size && !is_cache_full && !has_waited;
-        let due_ms = self.filling.since_ms.unwrap_or(self.step.now_ms).saturating_add(millis(wait));
+        let may_wait = n_ready < size && !is_cache_full && !is_overdue;
+        let due_ms = since_ms.unwrap_or(self.step.now_ms).saturating_add(millis(wait));
         if may_wait && due_ms <= self.step.now_ms {
-            self.filling.waited_order = self.table.last_order();
+            self.filling.lanes.get_mut(lane).waited_order = self.table.last_order();
         }
         self.filling.is_waiting = may_wait && self.step.now_ms < due_ms;
         self.filling.is_waiting
@@ -139,6 +153,7 @@ impl Scheduler {
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
+        lane: Lane,
         size: BatchSize,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(size);
@@ -147,13 +162,14 @@ impl Scheduler {
             BatchSize::Fixed(_) => batch.n_events_max,
         };
         while batch.ids.len() < n_events
-            && let Some(key) = self.next_key(member, kind)
+            && let Some(key) = self.next_key(member, kind, lane)
             && self.take_events(member, key, &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
+        self.lane_turns.entry(kind).or_default().take(lane);
         // Events for a handler of single events must not start the wait of a batch again.
         if matches!(size, BatchSize::Fixed(_)) {
-            self.filling.since_ms = None;
+            self.filling.lanes.get_mut(lane).since_ms = None;
         }
         batch.ids
     }
@@ -211,25 +227,38 @@ impl Scheduler {
         waits: W,
     ) -> impl Iterator<Item = u64> + use<W> {
         let is_any_ready = self.is_any_ready();
-        let since_ms = is_any_ready.then(|| self.filling.since_ms.unwrap_or(self.step.now_ms));
-        self.filling.since_ms = since_ms;
+        let queues = self.table.queues();
+        let starts_ms = Lane::ALL.map(|lane| {
+            let is_ready = if queues.are_lanes_used() {
+                queues.has_ready_in(lane)
+            } else {
+                is_any_ready && lane == Lane::Normal
+            };
+            let filling = self.filling.lanes.get_mut(lane);
+            filling.since_ms = is_ready.then_some(filling.since_ms.unwrap_or(self.step.now_ms));
+            filling.since_ms
+        });
         self.filling.is_waiting &= is_any_ready;
-        let rate = self.limit.per_second.filter(|_| is_any_ready);
+        let rate = self.limit.rate.filter(|_| is_any_ready);
         let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
         let token_ms = token_ms.map(|at_ms| self.cluster_ms(at_ms));
-        waits.filter_map(move |wait| Some(since_ms?.saturating_add(millis(wait)))).chain(token_ms)
+        let ends_ms = move |wait: Duration| {
+            starts_ms
+                .into_iter()
+                .flatten()
+                .map(move |since_ms| since_ms.saturating_add(millis(wait)))
+        };
+        waits.flat_map(ends_ms).chain(token_ms)
     }
 
     fn open_batch(&self, size: BatchSize) -> OpenBatch {
-        let per_second = self.limit.per_second;
+        let rate = self.limit.rate;
         let (n_events, n_bytes, n_tokens) = match size {
             BatchSize::Adaptive { n_with_last_key: n_events, .. } => {
-                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.step.mono_ms))
+                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(rate, self.step.mono_ms))
             }
-            // The batch may take the tokens of a whole second in advance. The next batch waits
-            // longer.
             BatchSize::Fixed(Batching { size, .. }) => {
-                let n_tokens = per_second.map_or(u64::MAX, |rate| rate.get().into());
+                let n_tokens = self.bucket.n_tokens_for_batch(rate, self.step.mono_ms);
                 (size, BATCH_HANDLER_BYTES_MAX, n_tokens)
             }
         };
@@ -253,23 +282,25 @@ impl Scheduler {
         [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
     }
 
-    /// The routes from which a member may take an event now, each with its first key.
+    /// The routes from which a member may take an event in a lane now, each with its first key.
     fn routes_of(
         &self,
         member: MemberIdx,
         kind: AttemptKind,
+        lane: Lane,
     ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
-        let routes = self.table.queues().routes(kind);
+        let routes = self.table.queues().routes_in(kind, lane);
         routes.filter(move |&(route, (_, key))| self.access(member, route, key).is_some())
     }
 
-    /// The first key that this member may take.
-    fn next_key(&mut self, member: MemberIdx, kind: AttemptKind) -> Option<KeyId> {
+    /// The first key in a lane that this member may take.
+    fn next_key(&mut self, member: MemberIdx, kind: AttemptKind, lane: Lane) -> Option<KeyId> {
         loop {
-            let firsts =
-                self.queues_of(member, kind).filter_map(|it| self.table.queues().first(it));
+            let firsts = self
+                .queues_of(member, kind)
+                .filter_map(|it| self.table.queues().first_in(it, lane));
             let (_, key) = if self.table.queues().has_routed() {
-                firsts.chain(self.routes_of(member, kind).map(|(_, first)| first)).min()?
+                firsts.chain(self.routes_of(member, kind, lane).map(|(_, first)| first)).min()?
             } else {
                 firsts.min()?
             };
@@ -298,7 +329,8 @@ impl Scheduler {
             self.health.start_probe(Handlers { breaker, member }, event, self.step.now_ms);
         }
         if let Some(turn) = self.table.key_mut(key).turn.take() {
-            self.rounds.entry(AttemptKind::of(self.get(first))).or_default().start(turn);
+            let turn_kind = (AttemptKind::of(self.get(first)), self.table.key(key).lane());
+            self.rounds.entry(turn_kind).or_default().start(turn);
         }
         let has_permit = self.table.key(key).has_permit;
         self.return_permit(key);
@@ -354,7 +386,7 @@ impl Scheduler {
         assert_eq!(self.get(id).stage(), Stage::Waiting, "only a waiting event is delivered");
         if self.has_limits() && self.is_limited(id) {
             batch.n_tokens = batch.n_tokens.saturating_sub(1);
-            self.bucket.take(self.limit.per_second, self.step.mono_ms);
+            self.bucket.take(self.limit.rate, self.step.mono_ms);
             if let Some(tenant) = self.table.key(self.get(id).key).tenant {
                 self.tenants.take_token(tenant, self.step.mono_ms);
             }

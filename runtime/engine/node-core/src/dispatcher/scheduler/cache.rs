@@ -9,6 +9,10 @@
 //! | of a blocked key | a quarter |
 //! | behind another event of their key | half; or full, up to an equal share for each worker |
 //! | that can start | full; and always one, if no other event is ready |
+//! | that can start, in a [lane](crate::dispatcher::lanes) with few ready keys | one and a half times full; twice, for its first key |
+//!
+//! An event can overtake others only once it is read, and with it all earlier events, because one of them may have its
+//! key. So the scan reads as far as the budget allows if handlers have priorities, and up to each timer or tick.
 
 use tidings_log::Block;
 use tidings_types::layout::records::Event;
@@ -19,19 +23,31 @@ use tidings_types::seam::millis;
 use super::Scheduler;
 use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
+use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
+/// The ready keys that a lane may have although other lanes fill the cache.
+const LANE_RESERVE_KEYS: usize = 256;
+
+/// A read of a deferred event.
+#[derive(Debug)]
+struct Load {
+    kind: AttemptKind,
+    lane: Lane,
+    from: TopicOffset,
+}
+
 /// The reads of deferred events, and how fast the cache empties.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     /// The workers of all members.
     n_workers: usize,
-    /// The current read for each kind of attempt.
-    loads: Vec<(AttemptKind, TopicOffset)>,
+    /// The current read for each kind of attempt and each lane.
+    loads: Vec<Load>,
     /// The time before which no read starts.
     load_after_ms: u64,
     /// The event whose read has failed and was reported.
@@ -51,6 +67,10 @@ impl Scheduler {
         self.cache.n_workers = n_workers;
     }
 
+    pub(super) const fn n_workers(&self) -> usize {
+        self.cache.n_workers
+    }
+
     /// Whether the group may read no further event. Events that members have reported before they were read do
     /// not count: they can start again only once the scan has reached them.
     pub(in crate::dispatcher) fn is_full(&self) -> bool {
@@ -58,8 +78,13 @@ impl Scheduler {
     }
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
-    /// for which the cache has room.
-    pub(in crate::dispatcher) fn wants_event(&self, may_deliver: bool, is_filling: bool) -> bool {
+    /// for which the cache has room. It `seeks_due` while a timer or a tick is not read.
+    pub(in crate::dispatcher) fn wants_event(
+        &self,
+        may_deliver: bool,
+        is_filling: bool,
+        seeks_due: bool,
+    ) -> bool {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
             && self.events().cached().n_bytes < self.step.budget.cache_bytes() / 2;
@@ -67,13 +92,21 @@ impl Scheduler {
             (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
                 && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
         };
+        let hides_events_behind_due = || {
+            let n_due = self.table.n_in_lane(Lane::Due);
+            n_due > 0 && n_unblocked < READ_AHEAD_EVENTS + n_due
+        };
         // Fast handlers reach the next events sooner than the scan and a second read would. With tenants, any
         // unread event may have the next turn.
         let reads_past = || {
             self.cache.flows_until_ms <= self.step.now_ms
-                && (self.tenants.separator().is_some() || needs_events())
+                && (self.tenants.separator().is_some()
+                    || seeks_due
+                    || hides_events_behind_due()
+                    || needs_events())
         };
-        !self.is_full() && (reads_ahead || (may_deliver && reads_past()))
+        !self.is_full()
+            && (reads_ahead || (may_deliver && (self.priorities.are_declared() || reads_past())))
     }
 
     /// Counts delivered events, to know how fast the cache empties.
@@ -95,6 +128,7 @@ impl Scheduler {
     /// Takes an event that was read. Caches it if it is `needed` or there is room for it.
     pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
         self.learn_from(id, event);
+        self.update_lane(id, event);
         let key = self.get(id).key;
         let found = self.table.key(key);
         let is_first = found.first() == Some(id);
@@ -105,7 +139,7 @@ impl Scheduler {
         let has_room = if is_blocked {
             self.has_room_for_blocked()
         } else if is_first {
-            is_needed || self.has_cache_room() || self.is_starved(AttemptKind::First)
+            is_needed || self.has_room_for_first(id) || self.is_starved(AttemptKind::First)
         } else {
             self.has_room_behind(key, event.encoded_bytes())
         };
@@ -143,6 +177,35 @@ impl Scheduler {
         cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.step.budget.cache_bytes() / 4
     }
 
+    /// Whether the cache has room for an event that is the next one of its key.
+    fn has_room_for_first(&self, id: TrackedId) -> bool {
+        if self.is_cache_half_empty() {
+            return true;
+        }
+        let tracked = self.get(id);
+        let lane = self.table.key(tracked.key).lane();
+        // While the scan reads past the cache, the newest events must leave its room to the older ones.
+        let would_overtake = tracked.order.is_some_and(|it| it.get() == self.table.last_order())
+            && self.tenants.separator().is_none()
+            && self.table.queues().counts_in(Queue::Load(AttemptKind::First), lane).n_keys > 0;
+        !would_overtake
+            && (self.has_cache_room()
+                || self.is_lane_short(AttemptKind::First, lane, LANE_RESERVE_KEYS))
+    }
+
+    /// Whether fewer than `n_keys_min` keys of a lane have their payload, and its reserve has memory for another one.
+    fn is_lane_short(&self, kind: AttemptKind, lane: Lane, n_keys_min: usize) -> bool {
+        let queues = self.table.queues();
+        if lane == Lane::Normal && !queues.are_lanes_used() {
+            return false;
+        }
+        let with_payloads = queues.unbound(kind).chain([Queue::Row(None)]);
+        let n_keys: usize = with_payloads.map(|queue| queues.counts_in(queue, lane).n_keys).sum();
+        let cache_bytes = self.step.budget.cache_bytes();
+        let reserve_bytes = if n_keys == 0 { cache_bytes } else { cache_bytes / 2 };
+        n_keys < n_keys_min && self.events().cached().n_bytes < cache_bytes + reserve_bytes
+    }
+
     fn has_room_behind(&self, key: KeyId, n_bytes: usize) -> bool {
         let share = self.step.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
         let is_within_share = self.table.key(key).payload_bytes() + n_bytes <= share;
@@ -159,25 +222,19 @@ impl Scheduler {
             && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
     }
 
-    /// Reads the oldest deferred event for each kind of attempt that could start.
+    /// Reads the oldest deferred event for each kind of attempt and each lane that could start.
     pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
         for kind in [AttemptKind::First, AttemptKind::Retry] {
-            let is_reading = self.cache.loads.iter().any(|&(other, _)| other == kind);
-            let first = self.table.queues().first(Queue::Load(kind));
-            let Some((rank, key)) = first.filter(|_| !is_reading) else { continue };
-            // Under a steady load, newer events would otherwise keep the cache full for ever.
-            let is_overtaken = kind == AttemptKind::First
-                && self.table.queues().first_ready(kind).is_some_and(|ready| rank < ready);
-            let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(kind);
-            if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
-                && is_wanted
-                && self.step.now_ms >= self.cache.load_after_ms
-            {
-                let group = step.group;
-                let topic = tracked.topic;
-                let from = tracked.offset;
-                self.cache.loads.push((kind, TopicOffset::new(topic, from)));
-                step.out.reads.push(EventRead { group, topic, from, max_bytes: READ_STEP_BYTES });
+            for &lane in self.table.queues().lanes() {
+                if let Some(from) = self.next_load(kind, lane) {
+                    self.cache.loads.push(Load { kind, lane, from });
+                    step.out.reads.push(EventRead {
+                        group: step.group,
+                        topic: from.topic,
+                        from: from.offset,
+                        max_bytes: READ_STEP_BYTES,
+                    });
+                }
             }
         }
         if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {
@@ -185,9 +242,28 @@ impl Scheduler {
         }
     }
 
+    /// The deferred event that should be read now for a kind of attempt in a lane.
+    fn next_load(&self, kind: AttemptKind, lane: Lane) -> Option<TopicOffset> {
+        let queues = self.table.queues();
+        let (rank, key) = queues.first_in(Queue::Load(kind), lane)?;
+        let from = self.get(self.table.key(key).first()?).address();
+        let is_reading = |it: &Load| (it.kind == kind && it.lane == lane) || it.from == from;
+        if self.cache.loads.iter().any(is_reading) || self.step.now_ms < self.cache.load_after_ms {
+            return None;
+        }
+        // Under a steady load, newer events would otherwise keep the cache full for ever.
+        let is_overtaken = kind == AttemptKind::First
+            && queues.first_ready_in(kind, lane).is_some_and(|ready| rank < ready);
+        let is_wanted = is_overtaken
+            || self.is_cache_half_empty()
+            || self.is_starved(kind)
+            || self.is_lane_short(kind, lane, LANE_RESERVE_KEYS / 2);
+        is_wanted.then_some(from)
+    }
+
     /// Whether a deferred event is being read from this position.
     pub(in crate::dispatcher) fn is_loading(&self, from: TopicOffset) -> bool {
-        self.cache.loads.iter().any(|&(_, event)| event == from)
+        self.cache.loads.iter().any(|load| load.from == from)
     }
 
     /// Takes the result of the read of a deferred event. It also brings the payloads of the following events.
@@ -198,7 +274,7 @@ impl Scheduler {
         gaps: &mut Gaps,
         step: &mut StepContext<'_>,
     ) {
-        self.cache.loads.retain(|&(_, event)| event != from);
+        self.cache.loads.retain(|load| load.from != from);
         let blocks = match result {
             ReadResult::Blocks(blocks) => blocks,
             ReadResult::End => {

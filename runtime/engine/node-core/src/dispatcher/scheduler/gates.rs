@@ -10,6 +10,7 @@ use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::Restriction;
 use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
+use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
 /// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
@@ -26,11 +27,24 @@ const fn at(queue: Queue, rank: u64) -> Option<Place> {
     Some(Place { queue, rank })
 }
 
+/// The queues through which a key goes that has waited in [`Queue::Handler`].
+const fn queues_after_handler(restriction: Restriction) -> [Queue; 4] {
+    [
+        Queue::ReadyFor(restriction),
+        Queue::Load(AttemptKind::First),
+        Queue::Load(AttemptKind::Retry),
+        Queue::Row(Some(restriction)),
+    ]
+}
+
 impl Scheduler {
     /// Moves a key to the queue that its next event belongs in.
     pub(super) fn place(&mut self, key: KeyId) {
         let before = self.table.key(key).place();
-        let place = self.find_place(key);
+        let mut place = self.find_place(key);
+        if let Some(place) = place.as_mut().filter(|place| place.queue.has_lanes()) {
+            place.rank = self.table.key(key).lane().rank(place.rank);
+        }
         self.table.move_to(key, place);
         let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
         if place.is_none() || is_blocked {
@@ -87,15 +101,16 @@ impl Scheduler {
 
     fn take_turn(&mut self, key: KeyId, kind: AttemptKind) -> u64 {
         let key = self.table.key_mut(key);
-        if key.turn_kind.replace(kind) != Some(kind) {
+        let turn_kind = (kind, key.lane());
+        if key.turn_kind.replace(turn_kind) != Some(turn_kind) {
             key.turn = None;
         }
         let n_permits = || key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
-        let next_turn = || self.rounds.entry(kind).or_default().next_turn(n_permits());
+        let next_turn = || self.rounds.entry(turn_kind).or_default().next_turn(n_permits());
         key.turn.get_or_insert_with(next_turn).get()
     }
 
-    /// The gates after the limit of the tenant. Keys are ranked by their turn if the group has tenants, and
+    /// The gates after the limit of the tenant. The keys of a lane are ranked by their turn if the group has tenants, and
     /// otherwise by their age.
     fn unblocked_place(
         &self,
@@ -188,14 +203,17 @@ impl Scheduler {
         }
         let found = self.table.key(key);
         let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
+        let lane = found.lane();
         let has_permit = self.unread.n_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
-            && self.tenants.try_permit(tenant, self.step.mono_ms);
-        self.table.key_mut(key).has_permit = has_permit;
+            && self.tenants.try_permit(tenant, key, lane, self.step.mono_ms);
+        let found = self.table.key_mut(key);
+        found.has_permit = has_permit;
+        found.lifted_to = None;
         at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
     }
 
-    /// Whether an event with this rank may be ready for the members that accept its type.
+    /// Whether an event with this rank may be ready for the members that accept its type. Each lane has room for one.
     ///
     /// The payloads of its own key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
@@ -205,8 +223,10 @@ impl Scheduler {
         let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
         let has_room =
             queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
+        let lane = self.table.key(key).lane();
         self.types.is_accepted(restriction)
-            && (has_room || queues.last_rank(ready).is_none_or(|last| rank <= last))
+            && (has_room
+                || queues.last_rank_in(ready, lane).is_none_or(|last| lane.rank(rank) <= last))
     }
 
     /// Whether the limits of the author apply to an event, as far as that is known without its
@@ -218,13 +238,23 @@ impl Scheduler {
 
     /// Whether no other key is ahead of this key in a queue.
     fn is_next(&self, queue: Queue, key: KeyId) -> bool {
-        self.table.queues().first(queue).is_none_or(|(_, first)| first == key)
+        self.next_in(queue).is_none_or(|(_, next)| next == key)
+    }
+
+    /// The rank and the id of the key that leaves a queue next. No lane can keep the others at a gate for ever.
+    fn next_in(&self, queue: Queue) -> Option<(u64, KeyId)> {
+        let first = || self.table.queues().first(queue);
+        match queue {
+            Queue::Tenant(tenant) => self.next_of_tenant(tenant),
+            Queue::Handler(restriction) => self.first_left_out(restriction).or_else(first),
+            _ => first(),
+        }
     }
 
     pub(super) fn return_permit(&mut self, key: KeyId) {
-        let key = self.table.key_mut(key);
-        if let Some(tenant) = key.tenant.filter(|_| std::mem::take(&mut key.has_permit)) {
-            self.tenants.return_permit(tenant);
+        let found = self.table.key_mut(key);
+        if let Some(tenant) = found.tenant.filter(|_| std::mem::take(&mut found.has_permit)) {
+            self.tenants.return_permit(tenant, key);
         }
     }
 
@@ -257,6 +287,7 @@ impl Scheduler {
         {
             let queue = Queue::Tenant(tenant);
             self.let_pass(queue, |_| true);
+            self.lift_permit_holder(tenant);
             match self.step.n_moves_left {
                 0 => self.tenants.wake(tenant),
                 _ => self.tenants.rest(
@@ -278,10 +309,10 @@ impl Scheduler {
     /// Places the first keys of a queue again, until one of them stays there.
     fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
         while self.step.n_moves_left > 0
-            && let Some(first) = self.table.queues().first(queue).filter(|_| is_open(self))
+            && let Some(first) = self.next_in(queue).filter(|_| is_open(self))
         {
             self.place(first.1);
-            if self.table.queues().first(queue) == Some(first) {
+            if self.next_in(queue) == Some(first) {
                 return;
             }
             self.step.n_moves_left -= 1;
@@ -306,15 +337,22 @@ impl Scheduler {
 
     /// Whether another key that waits for a member with this type should get its payload back.
     fn wants_more_for(&self, restriction: Restriction) -> bool {
-        let queues = [
-            Queue::ReadyFor(restriction),
-            Queue::Load(AttemptKind::First),
-            Queue::Load(AttemptKind::Retry),
-            Queue::Row(Some(restriction)),
-        ];
+        let queues = queues_after_handler(restriction);
         let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
         let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
-        self.types.is_accepted(restriction) && n_keys < n_keys_max
+        self.types.is_accepted(restriction)
+            && (n_keys < n_keys_max || self.first_left_out(restriction).is_some())
+    }
+
+    /// The first key that waits for a member with this type while no key of its lane is on its way there.
+    fn first_left_out(&self, restriction: Restriction) -> Option<(u64, KeyId)> {
+        let queues = self.table.queues();
+        let is_left_out = |&lane: &Lane| {
+            let mut later = queues_after_handler(restriction).into_iter();
+            queues.are_lanes_used() && later.all(|it| queues.counts_in(it, lane).n_keys == 0)
+        };
+        let mut lanes = Lane::ALL.into_iter().filter(is_left_out);
+        lanes.find_map(|lane| queues.first_in(Queue::Handler(restriction), lane))
     }
 
     /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So
