@@ -58,7 +58,6 @@ mod isolation;
 mod isolation_test;
 mod key_commits;
 mod key_table;
-mod lanes;
 mod log_scan;
 mod member_health;
 mod member_messages;
@@ -71,6 +70,7 @@ mod pending_proposals;
 mod poison_turns;
 #[cfg(test)]
 mod priorities_test;
+mod priority_classes;
 #[cfg(test)]
 mod promises_test;
 mod reservations;

@@ -12,7 +12,7 @@ use tidings_core::worker_batches::{BatchId, BatchReport, FailedKeys};
 
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::AttemptKind;
-use crate::dispatcher::lanes::Lane;
+use crate::dispatcher::priority_classes::PriorityClass;
 use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
 
 /// Identifies a batch in its group. The id of a batch is unique only at its member.
@@ -47,7 +47,7 @@ struct InFlightBatch {
     /// Closed positions that are not confirmed yet.
     unconfirmed: Positions,
     is_dirty: bool,
-    lane: Lane,
+    class: PriorityClass,
 }
 
 /// A batch with events that have no outcome yet.
@@ -87,8 +87,8 @@ pub(super) struct InFlightBatches {
     running: BTreeMap<MemberIdx, Running>,
     /// Batches that changed in this step.
     dirty: Vec<usize>,
-    /// The batches in `reporting`, by their kind and their lane.
-    n_in_lanes: BTreeMap<(AttemptKind, Lane), usize>,
+    /// The batches in `reporting`, by their kind and their class.
+    n_in_classes: BTreeMap<(AttemptKind, PriorityClass), usize>,
 }
 
 impl InFlightBatches {
@@ -96,7 +96,7 @@ impl InFlightBatches {
     pub(super) fn add(
         &mut self,
         sent: SentBatch,
-        lane: Lane,
+        class: PriorityClass,
         since_ms: u64,
         events: &mut TrackedEvents,
     ) {
@@ -113,7 +113,7 @@ impl InFlightBatches {
             let running = self.running.entry(sent.member).or_default();
             running.n_batches += 1;
             running.n_retries += usize::from(sent.kind == AttemptKind::Retry);
-            *self.n_in_lanes.entry((sent.kind, lane)).or_default() += 1;
+            *self.n_in_classes.entry((sent.kind, class)).or_default() += 1;
         }
         let unconfirmed = Positions::default();
         self.batches.insert(InFlightBatch {
@@ -122,7 +122,7 @@ impl InFlightBatches {
             n_open,
             unconfirmed,
             is_dirty: false,
-            lane,
+            class,
         });
     }
 
@@ -172,9 +172,9 @@ impl InFlightBatches {
         self.reporting.len()
     }
 
-    /// The same for one kind of attempt in one lane.
-    pub(super) fn n_running_in(&self, kind: AttemptKind, lane: Lane) -> usize {
-        self.n_in_lanes.get(&(kind, lane)).copied().unwrap_or_default()
+    /// The same for one kind of attempt in one class.
+    pub(super) fn n_running_in(&self, kind: AttemptKind, class: PriorityClass) -> usize {
+        self.n_in_classes.get(&(kind, class)).copied().unwrap_or_default()
     }
 
     /// Applies a report to the next events of its batch. Reports on unknown batches are ignored:
@@ -191,7 +191,7 @@ impl InFlightBatches {
     ) -> Result<Option<Reported>, BadMessage> {
         let batch = MemberBatch { member, batch: report.batch };
         let Some(&idx) = self.reporting.get(&batch) else { return Ok(None) };
-        let InFlightBatch { sent, unconfirmed, lane, .. } = self.get_mut(idx);
+        let InFlightBatch { sent, unconfirmed, class, .. } = self.get_mut(idx);
         let first = sent.n_reported;
         let end = sent.n_reported + report.outcomes.len();
         let ended = sent.events.get(first..end).unwrap_or_default().to_vec();
@@ -210,8 +210,8 @@ impl InFlightBatches {
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
             let is_retry = sent.kind == AttemptKind::Retry;
-            let counted_as = (sent.kind, *lane);
-            *self.n_in_lanes.entry(counted_as).or_default() -= 1;
+            let counted_as = (sent.kind, *class);
+            *self.n_in_classes.entry(counted_as).or_default() -= 1;
             self.reporting.remove(&batch);
             let running = self.running.entry(member).or_default();
             running.n_batches -= 1;
@@ -229,12 +229,12 @@ impl InFlightBatches {
         events: &mut TrackedEvents,
     ) -> Vec<TrackedId> {
         let mut returned = Vec::new();
-        self.batches.retain(|idx, InFlightBatch { sent, lane, .. }| {
+        self.batches.retain(|idx, InFlightBatch { sent, class, .. }| {
             if sent.member != member {
                 return true;
             }
             if sent.n_reported < sent.events.len() {
-                *self.n_in_lanes.entry((sent.kind, *lane)).or_default() -= 1;
+                *self.n_in_classes.entry((sent.kind, *class)).or_default() -= 1;
             }
             for (position, id) in sent.events.iter().enumerate() {
                 if let Some(tracked) = id.and_then(|id| events.find_mut(id)) {

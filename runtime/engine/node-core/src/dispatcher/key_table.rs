@@ -30,7 +30,7 @@ use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::{MemberIdx, Restriction};
-use crate::dispatcher::lanes::{Lane, PerLane};
+use crate::dispatcher::priority_classes::{PerClass, PriorityClass};
 use crate::dispatcher::tenants::{TenantId, Turn};
 use crate::dispatcher::tracked_events::{
     KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
@@ -71,20 +71,20 @@ pub(super) struct Key {
     pub(super) has_stale_payloads: bool,
     /// The turn of a key that has passed the limit of its tenant.
     pub(super) turn: Option<Turn>,
-    /// The kind of attempt and the lane in whose rounds it has that turn.
-    pub(super) turn_kind: Option<(AttemptKind, Lane)>,
-    /// The queued events of each lane.
-    n_in_lanes: PerLane<u32>,
-    /// The lane of a more urgent key that waits for the permit of this key.
-    pub(super) lifted_to: Option<Lane>,
+    /// The kind of attempt and the class in whose rounds it has that turn.
+    pub(super) turn_kind: Option<(AttemptKind, PriorityClass)>,
+    /// The queued events of each class.
+    n_in_classes: PerClass<u32>,
+    /// The class of a more urgent key that waits for the permit of this key.
+    pub(super) lifted_to: Option<PriorityClass>,
 }
 
 impl Key {
-    /// The most urgent lane of the events that wait for this key.
-    pub(super) fn lane(&self) -> Lane {
-        let own = Lane::ALL.into_iter().find(|&lane| *self.n_in_lanes.get(lane) > 0);
+    /// The most urgent class of the events that wait for this key.
+    pub(super) fn class(&self) -> PriorityClass {
+        let own = PriorityClass::ALL.into_iter().find(|&class| *self.n_in_classes.get(class) > 0);
         let own = own.unwrap_or_default();
-        self.lifted_to.filter(|_| self.has_permit).map_or(own, |lane| lane.min(own))
+        self.lifted_to.filter(|_| self.has_permit).map_or(own, |class| class.min(own))
     }
 
     pub(super) const fn first(&self) -> Option<TrackedId> {
@@ -130,8 +130,8 @@ pub(super) struct KeyTable {
     ids: HashMap<u64, KeyId>,
     large: BTreeSet<KeyId>,
     n_ordered: u64,
-    /// The queued events of each lane.
-    n_in_lanes: PerLane<usize>,
+    /// The queued events of each class.
+    n_in_classes: PerClass<usize>,
 }
 
 impl KeyTable {
@@ -256,34 +256,34 @@ impl KeyTable {
         }
     }
 
-    /// Moves an event to another lane. The caller places its key.
-    pub(super) fn set_lane(&mut self, id: TrackedId, lane: Lane) {
+    /// Moves an event to another class. The caller places its key.
+    pub(super) fn set_class(&mut self, id: TrackedId, class: PriorityClass) {
         let tracked = self.events.get(id);
         let is_queued = tracked.order.is_some() && tracked.stage() != Stage::Done;
         if is_queued {
-            self.leave_lane(id);
+            self.leave_class(id);
         }
-        self.events.get_mut(id).lane = lane;
+        self.events.get_mut(id).class = class;
         if is_queued {
-            self.enter_lane(id);
+            self.enter_class(id);
         }
     }
 
-    /// The number of queued events in a lane.
-    pub(super) fn n_in_lane(&self, lane: Lane) -> usize {
-        *self.n_in_lanes.get(lane)
+    /// The number of queued events in a class.
+    pub(super) fn n_in_class(&self, class: PriorityClass) -> usize {
+        *self.n_in_classes.get(class)
     }
 
-    fn enter_lane(&mut self, id: TrackedId) {
-        let &TrackedEvent { key, lane, .. } = self.events.get(id);
-        *self.key_mut(key).n_in_lanes.get_mut(lane) += 1;
-        *self.n_in_lanes.get_mut(lane) += 1;
+    fn enter_class(&mut self, id: TrackedId) {
+        let &TrackedEvent { key, class, .. } = self.events.get(id);
+        *self.key_mut(key).n_in_classes.get_mut(class) += 1;
+        *self.n_in_classes.get_mut(class) += 1;
     }
 
-    fn leave_lane(&mut self, id: TrackedId) {
-        let &TrackedEvent { key, lane, .. } = self.events.get(id);
-        *self.key_mut(key).n_in_lanes.get_mut(lane) -= 1;
-        *self.n_in_lanes.get_mut(lane) -= 1;
+    fn leave_class(&mut self, id: TrackedId) {
+        let &TrackedEvent { key, class, .. } = self.events.get(id);
+        *self.key_mut(key).n_in_classes.get_mut(class) -= 1;
+        *self.n_in_classes.get_mut(class) -= 1;
     }
 
     /// Gives the first deferred event of a key its payload.
@@ -379,7 +379,7 @@ impl KeyTable {
         if next.is_none() {
             self.key_mut(key).last = Some(id);
         }
-        self.enter_lane(id);
+        self.enter_class(id);
         self.resize(key, self.key(key).n_queued + 1);
     }
 
@@ -403,7 +403,7 @@ impl KeyTable {
                 *end = previous;
             }
         }
-        self.leave_lane(id);
+        self.leave_class(id);
         self.resize(key, self.key(key).n_queued - 1);
     }
 
@@ -514,8 +514,8 @@ impl Queue {
         !self.is_ready() && !matches!(self, Self::Isolation | Self::Load(_) | Self::Row(_))
     }
 
-    /// Whether the ranks in this queue begin with a [`Lane`].
-    pub(super) const fn has_lanes(self) -> bool {
+    /// Whether the ranks in this queue begin with a [`PriorityClass`].
+    pub(super) const fn has_classes(self) -> bool {
         self.is_ready()
             || matches!(self, Self::Load(_) | Self::Row(_) | Self::Handler(_) | Self::Tenant(_))
     }
@@ -534,9 +534,9 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Whether the place is in another lane than the normal one.
+    /// Whether the place is in another class than the normal one.
     fn is_prioritized(self) -> bool {
-        Lane::of_rank(self.rank) != Lane::Normal && self.queue.has_lanes()
+        PriorityClass::of_rank(self.rank) != PriorityClass::Normal && self.queue.has_classes()
     }
 }
 
@@ -546,29 +546,29 @@ pub(super) struct QueuedKeys {
     pub(super) keys: BTreeSet<(u64, KeyId)>,
     /// The events of these keys.
     pub(super) n_events: usize,
-    /// The part of each lane, if the queue [has lanes](Queue::has_lanes).
-    lanes: PerLane<LaneCounts>,
+    /// The part of each class, if the queue [has classes](Queue::has_classes).
+    classes: PerClass<ClassCounts>,
 }
 
-/// The number of keys in one lane of a queue, and of their events.
+/// The number of keys in one class of a queue, and of their events.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LaneCounts {
+pub(super) struct ClassCounts {
     pub(super) n_keys: usize,
     pub(super) n_events: usize,
 }
 
 impl QueuedKeys {
-    /// The ranks and the ids of the keys in a lane.
-    fn in_lane(&self, lane: Lane) -> impl DoubleEndedIterator<Item = (u64, KeyId)> {
-        let (first, last) = lane.ranks().into_inner();
+    /// The ranks and the ids of the keys in a class.
+    fn in_class(&self, class: PriorityClass) -> impl DoubleEndedIterator<Item = (u64, KeyId)> {
+        let (first, last) = class.ranks().into_inner();
         self.keys.range((first, KeyId(0))..=(last, KeyId(u32::MAX))).copied()
     }
 
-    fn first_in(&self, lane: Lane) -> Option<(u64, KeyId)> {
-        match self.lanes.get(lane).n_keys {
+    fn first_in(&self, class: PriorityClass) -> Option<(u64, KeyId)> {
+        match self.classes.get(class).n_keys {
             0 => None,
             n_keys if n_keys == self.keys.len() => self.keys.first().copied(),
-            _ => self.in_lane(lane).next(),
+            _ => self.in_class(class).next(),
         }
     }
 }
@@ -588,7 +588,7 @@ impl KeyQueues {
         let queued = self.queues.entry(queue).or_default();
         queued.keys.insert((rank, key));
         queued.n_events += n_events;
-        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        let counts = queued.classes.get_mut(PriorityClass::of_rank(rank));
         counts.n_keys += 1;
         counts.n_events += n_events;
         self.n_prioritized_keys += usize::from(place.is_prioritized());
@@ -601,7 +601,7 @@ impl KeyQueues {
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.keys.remove(&(rank, key));
         queued.n_events -= n_events;
-        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        let counts = queued.classes.get_mut(PriorityClass::of_rank(rank));
         counts.n_keys -= 1;
         counts.n_events -= n_events;
         self.n_prioritized_keys -= usize::from(place.is_prioritized());
@@ -621,7 +621,7 @@ impl KeyQueues {
     pub(super) fn resize(&mut self, Place { queue, rank }: Place, n_before: usize, n_after: usize) {
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.n_events = queued.n_events + n_after - n_before;
-        let counts = queued.lanes.get_mut(Lane::of_rank(rank));
+        let counts = queued.classes.get_mut(PriorityClass::of_rank(rank));
         counts.n_events = counts.n_events + n_after - n_before;
         if queue.is_blocked() {
             self.n_blocked_events = self.n_blocked_events + n_after - n_before;
@@ -653,32 +653,36 @@ impl KeyQueues {
         })
     }
 
-    /// Whether a key waits in another lane than the normal one.
-    pub(super) const fn are_lanes_used(&self) -> bool {
+    /// Whether a key waits in another class than the normal one.
+    pub(super) const fn are_classes_used(&self) -> bool {
         self.n_prioritized_keys > 0
     }
 
-    /// The lanes in which keys may wait, the most urgent first.
-    pub(super) const fn lanes(&self) -> &'static [Lane] {
-        if self.are_lanes_used() { &Lane::ALL } else { &[Lane::Normal] }
+    /// The classes in which keys may wait, the most urgent first.
+    pub(super) const fn classes(&self) -> &'static [PriorityClass] {
+        if self.are_classes_used() { &PriorityClass::ALL } else { &[PriorityClass::Normal] }
     }
 
-    /// The rank and the id of the first key in a lane.
-    pub(super) fn first_in(&self, queue: Queue, lane: Lane) -> Option<(u64, KeyId)> {
-        self.queues.get(&queue)?.first_in(lane)
+    /// The rank and the id of the first key in a class.
+    pub(super) fn first_in(&self, queue: Queue, class: PriorityClass) -> Option<(u64, KeyId)> {
+        self.queues.get(&queue)?.first_in(class)
     }
 
-    pub(super) fn last_rank_in(&self, queue: Queue, lane: Lane) -> Option<u64> {
-        self.queues.get(&queue)?.in_lane(lane).next_back().map(|(rank, _)| rank)
+    pub(super) fn last_rank_in(&self, queue: Queue, class: PriorityClass) -> Option<u64> {
+        self.queues.get(&queue)?.in_class(class).next_back().map(|(rank, _)| rank)
     }
 
-    pub(super) fn keys_in(&self, queue: Queue, lane: Lane) -> impl Iterator<Item = KeyId> {
+    pub(super) fn keys_in(
+        &self,
+        queue: Queue,
+        class: PriorityClass,
+    ) -> impl Iterator<Item = KeyId> {
         let queued = self.queues.get(&queue).into_iter();
-        queued.flat_map(move |queued| queued.in_lane(lane)).map(|(_, key)| key)
+        queued.flat_map(move |queued| queued.in_class(class)).map(|(_, key)| key)
     }
 
-    pub(super) fn counts_in(&self, queue: Queue, lane: Lane) -> LaneCounts {
-        self.queues.get(&queue).map(|queued| *queued.lanes.get(lane)).unwrap_or_default()
+    pub(super) fn counts_in(&self, queue: Queue, class: PriorityClass) -> ClassCounts {
+        self.queues.get(&queue).map(|queued| *queued.classes.get(class)).unwrap_or_default()
     }
 
     pub(super) fn keys(&self, queue: Queue) -> impl Iterator<Item = KeyId> {
@@ -707,11 +711,11 @@ impl KeyQueues {
         self.iter(from).next().is_some_and(|(queue, _)| queue.is_ready())
     }
 
-    /// Whether a key in this lane waits only for a worker.
-    pub(super) fn has_ready_in(&self, lane: Lane) -> bool {
+    /// Whether a key in this class waits only for a worker.
+    pub(super) fn has_ready_in(&self, class: PriorityClass) -> bool {
         let queues = self.iter(Queue::Ready(AttemptKind::First)..);
         let mut ready = queues.take_while(|(queue, _)| queue.is_ready());
-        ready.any(|(_, queued)| queued.lanes.get(lane).n_keys > 0)
+        ready.any(|(_, queued)| queued.classes.get(class).n_keys > 0)
     }
 
     pub(super) const fn has_routed(&self) -> bool {
@@ -727,14 +731,14 @@ impl KeyQueues {
         })
     }
 
-    /// The same for the keys in one lane.
+    /// The same for the keys in one class.
     pub(super) fn routes_in(
         &self,
         kind: AttemptKind,
-        lane: Lane,
+        class: PriorityClass,
     ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
         self.routes(kind).filter_map(move |(route, _)| {
-            Some((route, self.first_in(Queue::Routed(kind, route), lane)?))
+            Some((route, self.first_in(Queue::Routed(kind, route), class)?))
         })
     }
 
@@ -744,9 +748,9 @@ impl KeyQueues {
         routes.map(move |(route, _)| Queue::Routed(kind, route)).chain([Queue::Ready(kind)])
     }
 
-    /// The lowest rank of the keys in one lane of the [unbound](Self::unbound) queues.
-    pub(super) fn first_ready_in(&self, kind: AttemptKind, lane: Lane) -> Option<u64> {
-        let firsts = self.unbound(kind).filter_map(|queue| self.first_in(queue, lane));
+    /// The lowest rank of the keys in one class of the [unbound](Self::unbound) queues.
+    pub(super) fn first_ready_in(&self, kind: AttemptKind, class: PriorityClass) -> Option<u64> {
+        let firsts = self.unbound(kind).filter_map(|queue| self.first_in(queue, class));
         firsts.map(|(rank, _)| rank).min()
     }
 

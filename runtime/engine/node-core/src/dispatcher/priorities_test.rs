@@ -16,8 +16,8 @@ use tidings_types::offset::{Offset, TopicOffset};
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::driver_test::{NODE, World};
 use crate::dispatcher::key_table::AttemptKind;
-use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::log_scan::ScannedEvent;
+use crate::dispatcher::priority_classes::PriorityClass;
 use crate::dispatcher::scheduler::Scheduler;
 
 const HIGH: &str = "high.v1";
@@ -216,9 +216,9 @@ fn a_backlog_of_due_events_holds_up_no_later_event() {
     assert_eq!(subject.n_started(NORMAL), 1);
 }
 
-/// The events of the first lane fill the cache, so the other lanes depend on their reserves.
+/// The events of the first class fill the cache, so the other classes depend on their reserves.
 #[test]
-fn lanes_share_the_workers_by_their_weights() {
+fn classes_share_the_workers_by_their_weights() {
     for kinds in [[LOW, NORMAL, TICK, HIGH], [HIGH, TICK, NORMAL, LOW]] {
         let mut subject = Subject::with_small_cache(29, with_priorities());
         kinds.into_iter().for_each(|kind| subject.publish(kind, 1_000));
@@ -228,7 +228,7 @@ fn lanes_share_the_workers_by_their_weights() {
 }
 
 #[test]
-fn lanes_take_turns_for_a_single_worker() {
+fn classes_take_turns_for_a_single_worker() {
     let mut subject = Subject::new(1, with_priorities());
     subject.publish(HIGH, 200);
     subject.publish(NORMAL, 200);
@@ -236,9 +236,9 @@ fn lanes_take_turns_for_a_single_worker() {
     assert_eq!([subject.n_started(HIGH), subject.n_started(NORMAL)], [80, 20]);
 }
 
-/// A lane that rarely starts a job could still collect all workers, one after the other.
+/// A class that rarely starts a job could still collect all workers, one after the other.
 #[test]
-fn long_jobs_of_one_lane_never_keep_all_workers() {
+fn long_jobs_of_one_class_never_keep_all_workers() {
     for (fast, slow, n_slow) in [(HIGH, LOW, 1), (LOW, HIGH, 7)] {
         let mut subject = Subject::new(8, with_priorities());
         subject.slow = slow;
@@ -284,9 +284,9 @@ fn an_urgent_event_gets_the_next_place_of_the_groups_concurrency() {
     assert_eq!([subject.n_started(HIGH), subject.n_started(NORMAL)], [1, 3]);
 }
 
-/// The urgent handlers are slow, so their lane has far more workers than its weight would give it.
+/// The urgent handlers are slow, so their class has far more workers than its weight would give it.
 #[test]
-fn lanes_share_a_rate_by_their_weights() {
+fn classes_share_a_rate_by_their_weights() {
     let mut subject = Subject::new(64, with_rate(34, Period::Second));
     subject.slow = HIGH;
     subject.slow_ms = 1_500;
@@ -309,7 +309,7 @@ fn an_urgent_event_lifts_the_key_that_has_the_permit_of_its_tenant() {
 }
 
 #[test]
-fn the_lanes_of_a_tenant_take_turns_for_its_permits() {
+fn the_classes_of_a_tenant_take_turns_for_its_permits() {
     let mut subject = Subject::new(8, with_one_key_per_tenant());
     subject.publish(HIGH, 100);
     subject.publish(LOW, 100);
@@ -393,15 +393,15 @@ fn at(offset: u64) -> TopicOffset {
     TopicOffset::new(TopicId::new(1), Offset::new(offset))
 }
 
-/// The rows of one lane may fill the memory, or each read.
+/// The rows of one class may fill the memory, or each read.
 #[test]
-fn each_lane_without_a_ready_key_gets_rows() {
+fn each_class_without_a_ready_key_gets_rows() {
     for (many, one) in [(NORMAL, HIGH), (HIGH, LOW)] {
         let mut scheduler = Scheduler::default();
         scheduler.require_rows();
         fill(&mut scheduler, &[with_priorities()], &[vec![many; 100], vec![one]].concat());
         let last = scheduler.get(scheduler.find(at(100)).unwrap()).key;
-        let keys = scheduler.keys_of_starved_lanes();
+        let keys = scheduler.keys_of_starved_classes();
         assert!(keys.contains(&last) && keys.len() < 20, "{keys:?}");
     }
 }
@@ -410,20 +410,21 @@ fn each_lane_without_a_ready_key_gets_rows() {
 fn the_highest_priority_among_the_versions_applies() {
     let mut scheduler = Scheduler::default();
     fill(&mut scheduler, &[without_priorities(), with_priorities()], &[HIGH, LOW]);
-    let lane = |offset| scheduler.get(scheduler.find(at(offset)).unwrap()).lane;
-    assert_eq!([lane(0), lane(1)], [Lane::High, Lane::Normal]);
+    let class = |offset| scheduler.get(scheduler.find(at(offset)).unwrap()).class;
+    assert_eq!([class(0), class(1)], [PriorityClass::High, PriorityClass::Normal]);
 }
 
-/// Only a few hundred keys can be ready for the members of one version, and one lane has more than that.
+/// Only a few hundred keys can be ready for the members of one version, and one class has more than that.
 #[test]
-fn each_lane_reaches_the_only_version_that_handles_it() {
+fn each_class_reaches_the_only_version_that_handles_it() {
     let old = Declaration { handled: Some(filters(&["old.v1"])), ..Declaration::default() };
     let members = [with_priorities(), old];
-    for (many, one, lane) in [(NORMAL, HIGH, Lane::High), (HIGH, LOW, Lane::Low)] {
+    for (many, one, class) in [(NORMAL, HIGH, PriorityClass::High), (HIGH, LOW, PriorityClass::Low)]
+    {
         let mut scheduler = Scheduler::default();
         fill(&mut scheduler, &members, &[vec![many; 400], vec![one]].concat());
         let last = scheduler.find(at(400));
-        assert_eq!(scheduler.peek(0, AttemptKind::First, lane), last);
-        assert_eq!(scheduler.peek(1, AttemptKind::First, lane), None);
+        assert_eq!(scheduler.peek(0, AttemptKind::First, class), last);
+        assert_eq!(scheduler.peek(1, AttemptKind::First, class), None);
     }
 }

@@ -10,7 +10,7 @@
 //! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
 //! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
 //! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt. [`shares`] puts
-//! events into lanes, and says which lane is next.
+//! events into classes, and says which class is next.
 
 mod backlog;
 mod batch;
@@ -44,10 +44,10 @@ use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::{EventTypes, MemberIdx};
 use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
 use crate::dispatcher::key_table::{AttemptKind, KeyTable, Queue};
-use crate::dispatcher::lanes::{Lane, LaneTurns, Priorities};
 use crate::dispatcher::log_scan::ScannedEvent;
 use crate::dispatcher::member_health::MemberHealth;
 use crate::dispatcher::offset_index::OffsetIndex;
+use crate::dispatcher::priority_classes::{ClassTurns, Priorities, PriorityClass};
 use crate::dispatcher::tenants::{Rounds, Tenants};
 use crate::dispatcher::token_bucket::TokenBucket;
 use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
@@ -70,9 +70,9 @@ pub(super) struct Scheduler {
     health: MemberHealth,
     candidates: Vec<Candidate>,
     tenants: Tenants,
-    rounds: BTreeMap<(AttemptKind, Lane), Rounds>,
+    rounds: BTreeMap<(AttemptKind, PriorityClass), Rounds>,
     priorities: Priorities,
-    lane_turns: BTreeMap<AttemptKind, LaneTurns>,
+    class_turns: BTreeMap<AttemptKind, ClassTurns>,
     /// The monotonic time of the first step.
     first_mono_ms: Option<u64>,
     /// The limit of the whole group, and the tokens of its rate.
@@ -269,7 +269,7 @@ impl Scheduler {
         {
             self.end_turns(overtaken);
         }
-        self.update_lane(id, &event);
+        self.update_class(id, &event);
         self.place(key);
     }
 
@@ -338,8 +338,8 @@ impl Scheduler {
     /// Adds a batch that is at a member.
     pub(super) fn add_batch(&mut self, sent: SentBatch) {
         let first = sent.events.iter().flatten().next();
-        let lane = first.map(|&id| self.table.key(self.get(id).key).lane()).unwrap_or_default();
-        self.batches.add(sent, lane, self.step.now_ms, &mut self.table.events);
+        let class = first.map(|&id| self.table.key(self.get(id).key).class()).unwrap_or_default();
+        self.batches.add(sent, class, self.step.now_ms, &mut self.table.events);
     }
 
     /// See [`InFlightBatches::report`].

@@ -6,7 +6,7 @@
 //!
 //! Tenants take turns for workers, in rounds: the key with the n-th permit of its tenant is n rounds ahead of
 //! the current round. So the first key of a tenant waits for about one key of each other tenant. Each
-//! [lane](super::lanes) has its own rounds, and the lanes of one tenant take turns for its permits.
+//! [priority class](super::priority_classes) has its own rounds, and the classes of one tenant take turns for its permits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -14,7 +14,7 @@ use std::num::NonZeroU64;
 use tidings_core::declaration::{Limit, TenantLimit};
 use tidings_types::key::key_hash;
 
-use crate::dispatcher::lanes::{Lane, LaneTurns};
+use crate::dispatcher::priority_classes::{ClassTurns, PriorityClass};
 use crate::dispatcher::token_bucket::TokenBucket;
 use crate::dispatcher::tracked_events::KeyId;
 
@@ -71,7 +71,7 @@ struct Usage {
     bucket: TokenBucket,
     /// The key that has got a permit last, while it has that permit.
     last_holder: Option<KeyId>,
-    turns: LaneTurns,
+    turns: ClassTurns,
 }
 
 /// The part of a key before its first separator.
@@ -107,12 +107,12 @@ impl Tenants {
         Some(TenantId(key_hash(prefix(key, self.separator()?), "")))
     }
 
-    /// Gives a key in this lane a permit, if the limit allows another permit.
+    /// Gives a key in this class a permit, if the limit allows another permit.
     pub(super) fn try_permit(
         &mut self,
         tenant: TenantId,
         key: KeyId,
-        lane: Lane,
+        class: PriorityClass,
         now_ms: u64,
     ) -> bool {
         let concurrency = self.limit().concurrency;
@@ -122,13 +122,13 @@ impl Tenants {
         if has_token && has_place {
             usage.n_permits += 1;
             usage.last_holder = Some(key);
-            usage.turns.take(lane);
+            usage.turns.take(class);
         }
         has_token && has_place
     }
 
-    /// The turns of a tenant's lanes for its permits.
-    pub(super) fn turns(&self, tenant: TenantId) -> LaneTurns {
+    /// The turns of a tenant's classes for its permits.
+    pub(super) fn turns(&self, tenant: TenantId) -> ClassTurns {
         self.usage.get(&tenant).map(|usage| usage.turns).unwrap_or_default()
     }
 

@@ -23,8 +23,8 @@ use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::payload_store::{PayloadId, PayloadStore};
+use crate::dispatcher::priority_classes::PriorityClass;
 
 /// Identifies an event in [`TrackedEvents`] until it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,8 +110,8 @@ pub(super) struct TrackedEvent {
     /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
     n_bytes: u32,
     stage: Stage,
-    /// The lane of the event. Only the key table changes it, because it counts the events of each lane.
-    pub(super) lane: Lane,
+    /// The priority class of the event. Only the key table changes it, because it counts the events of each class.
+    pub(super) class: PriorityClass,
 }
 
 /// The place of an event in the order of delivery.
@@ -208,7 +208,7 @@ impl TrackedEvents {
             payload: None,
             n_bytes: 0,
             stage: Stage::Waiting,
-            lane: Lane::Normal,
+            class: PriorityClass::Normal,
         }))
     }
 

@@ -9,7 +9,7 @@ use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::SentBatch;
 use crate::dispatcher::key_table::AttemptKind;
-use crate::dispatcher::lanes::Lane;
+use crate::dispatcher::priority_classes::PriorityClass;
 use crate::dispatcher::scheduler::BatchSize;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::TrackedId;
@@ -18,7 +18,7 @@ use crate::dispatcher::tracked_events::TrackedId;
 #[derive(Clone, Copy, Debug)]
 struct NextBatch {
     kind: AttemptKind,
-    lane: Lane,
+    class: PriorityClass,
     size: BatchSize,
 }
 
@@ -39,11 +39,11 @@ impl GroupDispatcher {
             else {
                 break;
             };
-            let Some(NextBatch { kind, lane, size }) = self.next_batch(member) else {
+            let Some(NextBatch { kind, class, size }) = self.next_batch(member) else {
                 without_work.push(member);
                 continue;
             };
-            let ids = self.scheduler.take_batch(member, kind, lane, size);
+            let ids = self.scheduler.take_batch(member, kind, class, size);
             self.send_batch(member, kind, &ids, step);
             self.members.chose(member);
             self.is_turn_of_first = kind == AttemptKind::Retry;
@@ -53,19 +53,19 @@ impl GroupDispatcher {
     }
 
     /// The next batch for a member. While first attempts are ready, retries get every second batch and half of the
-    /// workers at most. The lanes share the part of each kind.
+    /// workers at most. The classes share the part of each kind.
     fn next_batch(&mut self, member_idx: MemberIdx) -> Option<NextBatch> {
         let member = self.members.get(member_idx);
         let n_events = member.speed.batch_size();
         let n_with_last_key = if self.is_stateful() { member.speed.run_size() } else { n_events };
         let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
         let declaration = member.declaration.as_ref()?;
-        let first = self.scheduler.lanes_by_claim(AttemptKind::First).find_map(|lane| {
-            let id = self.scheduler.peek(member_idx, AttemptKind::First, lane)?;
+        let first = self.scheduler.classes_by_claim(AttemptKind::First).find_map(|class| {
+            let id = self.scheduler.peek(member_idx, AttemptKind::First, class)?;
             let is_batched = self.scheduler.is_batched(id, declaration);
             let size = if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive };
-            let waits = self.scheduler.waits_to_fill(member_idx, lane, size);
-            (!waits).then_some(NextBatch { kind: AttemptKind::First, lane, size })
+            let waits = self.scheduler.waits_to_fill(member_idx, class, size);
+            (!waits).then_some(NextBatch { kind: AttemptKind::First, class, size })
         });
         let n_retries = self.scheduler.batches().running(member_idx).n_retries;
         let may_retry =
@@ -74,9 +74,9 @@ impl GroupDispatcher {
             return first;
         }
         let kind = AttemptKind::Retry;
-        let mut lanes = self.scheduler.lanes_by_claim(kind);
-        let lane = lanes.find(|&lane| self.scheduler.peek(member_idx, kind, lane).is_some());
-        lane.map(|lane| NextBatch { kind, lane, size: adaptive }).or(first)
+        let mut classes = self.scheduler.classes_by_claim(kind);
+        let class = classes.find(|&class| self.scheduler.peek(member_idx, kind, class).is_some());
+        class.map(|class| NextBatch { kind, class, size: adaptive }).or(first)
     }
 
     pub(in crate::dispatcher) fn send_batch(

@@ -18,8 +18,8 @@ use super::routes::Access;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
-use crate::dispatcher::lanes::{Lane, PerLane};
 use crate::dispatcher::member_health::Handlers;
+use crate::dispatcher::priority_classes::{PerClass, PriorityClass};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
 /// How many events a batch may have.
@@ -34,14 +34,14 @@ pub(in crate::dispatcher) enum BatchSize {
 /// The state of first attempts that wait until there are enough of them for a full batch.
 #[derive(Debug, Default)]
 pub(super) struct Filling {
-    lanes: PerLane<LaneFilling>,
+    classes: PerClass<ClassFilling>,
     /// Whether a free worker is waiting for a full batch.
     pub(super) is_waiting: bool,
 }
 
-/// The wait of one lane for a full batch. A batch has only keys of one lane.
+/// The wait of one class for a full batch. A batch has only keys of one class.
 #[derive(Debug, Default)]
-struct LaneFilling {
+struct ClassFilling {
     /// Since when first attempts are ready.
     since_ms: Option<u64>,
     /// The order up to which events were read before a wait ended. If a limit or an earlier event of their key has kept
@@ -94,14 +94,14 @@ impl Scheduler {
             || self.bucket.n_tokens(rate, self.step.mono_ms) == 0
     }
 
-    /// The event with which the next batch for this kind of attempt in this lane would start.
+    /// The event with which the next batch for this kind of attempt in this class would start.
     pub(in crate::dispatcher) fn peek(
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
-        lane: Lane,
+        class: PriorityClass,
     ) -> Option<TrackedId> {
-        let key = self.next_key(member, kind, lane)?;
+        let key = self.next_key(member, kind, class)?;
         self.table.key(key).first().filter(|&id| self.payload(id).is_some())
     }
 
@@ -117,32 +117,32 @@ impl Scheduler {
         })
     }
 
-    /// Whether the first attempts in a lane wait until there are enough of them for a full batch.
+    /// Whether the first attempts in a class wait until there are enough of them for a full batch.
     pub(in crate::dispatcher) fn waits_to_fill(
         &mut self,
         member: MemberIdx,
-        lane: Lane,
+        class: PriorityClass,
         size: BatchSize,
     ) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
         let kind = AttemptKind::First;
         let queues = self.table.queues();
         let routed =
-            || self.routes_of(member, kind, lane).map(|(route, _)| Queue::Routed(kind, route));
+            || self.routes_of(member, kind, class).map(|(route, _)| Queue::Routed(kind, route));
         let ready = || self.queues_of(member, kind).chain(routed());
-        let n_ready: usize = ready().map(|queue| queues.counts_in(queue, lane).n_events).sum();
+        let n_ready: usize = ready().map(|queue| queues.counts_in(queue, class).n_events).sum();
         let firsts =
-            ready().filter_map(|queue| self.table.key(queues.first_in(queue, lane)?.1).first());
-        let &LaneFilling { since_ms, waited_order } = self.filling.lanes.get(lane);
+            ready().filter_map(|queue| self.table.key(queues.first_in(queue, class)?.1).first());
+        let &ClassFilling { since_ms, waited_order } = self.filling.classes.get(class);
         // A more urgent event waits behind an event that is lifted.
         let is_overdue = firsts.map(|id| self.get(id)).any(|first| {
-            first.lane > lane || first.order.is_some_and(|it| it.get() <= waited_order)
+            first.class > class || first.order.is_some_and(|it| it.get() <= waited_order)
         });
         let is_cache_full = self.events().cached().n_bytes >= self.step.budget.cache_bytes() / 2;
         let may_wait = n_ready < size && !is_cache_full && !is_overdue;
         let due_ms = since_ms.unwrap_or(self.step.now_ms).saturating_add(millis(wait));
         if may_wait && due_ms <= self.step.now_ms {
-            self.filling.lanes.get_mut(lane).waited_order = self.table.last_order();
+            self.filling.classes.get_mut(class).waited_order = self.table.last_order();
         }
         self.filling.is_waiting = may_wait && self.step.now_ms < due_ms;
         self.filling.is_waiting
@@ -153,7 +153,7 @@ impl Scheduler {
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
-        lane: Lane,
+        class: PriorityClass,
         size: BatchSize,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(size);
@@ -162,14 +162,14 @@ impl Scheduler {
             BatchSize::Fixed(_) => batch.n_events_max,
         };
         while batch.ids.len() < n_events
-            && let Some(key) = self.next_key(member, kind, lane)
+            && let Some(key) = self.next_key(member, kind, class)
             && self.take_events(member, key, &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
-        self.lane_turns.entry(kind).or_default().take(lane);
+        self.class_turns.entry(kind).or_default().take(class);
         // Events for a handler of single events must not start the wait of a batch again.
         if matches!(size, BatchSize::Fixed(_)) {
-            self.filling.lanes.get_mut(lane).since_ms = None;
+            self.filling.classes.get_mut(class).since_ms = None;
         }
         batch.ids
     }
@@ -229,13 +229,13 @@ impl Scheduler {
     ) -> impl Iterator<Item = u64> + use<W> {
         let is_any_ready = self.is_any_ready();
         let queues = self.table.queues();
-        let starts_ms = Lane::ALL.map(|lane| {
-            let is_ready = if queues.are_lanes_used() {
-                queues.has_ready_in(lane)
+        let starts_ms = PriorityClass::ALL.map(|class| {
+            let is_ready = if queues.are_classes_used() {
+                queues.has_ready_in(class)
             } else {
-                is_any_ready && lane == Lane::Normal
+                is_any_ready && class == PriorityClass::Normal
             };
-            let filling = self.filling.lanes.get_mut(lane);
+            let filling = self.filling.classes.get_mut(class);
             filling.since_ms = is_ready.then_some(filling.since_ms.unwrap_or(self.step.now_ms));
             filling.since_ms
         });
@@ -283,25 +283,30 @@ impl Scheduler {
         [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
     }
 
-    /// The routes from which a member may take an event in a lane now, each with its first key.
+    /// The routes from which a member may take an event in a class now, each with its first key.
     fn routes_of(
         &self,
         member: MemberIdx,
         kind: AttemptKind,
-        lane: Lane,
+        class: PriorityClass,
     ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
-        let routes = self.table.queues().routes_in(kind, lane);
+        let routes = self.table.queues().routes_in(kind, class);
         routes.filter(move |&(route, (_, key))| self.access(member, route, key).is_some())
     }
 
-    /// The first key in a lane that this member may take.
-    fn next_key(&mut self, member: MemberIdx, kind: AttemptKind, lane: Lane) -> Option<KeyId> {
+    /// The first key in a class that this member may take.
+    fn next_key(
+        &mut self,
+        member: MemberIdx,
+        kind: AttemptKind,
+        class: PriorityClass,
+    ) -> Option<KeyId> {
         loop {
             let firsts = self
                 .queues_of(member, kind)
-                .filter_map(|it| self.table.queues().first_in(it, lane));
+                .filter_map(|it| self.table.queues().first_in(it, class));
             let (_, key) = if self.table.queues().has_routed() {
-                firsts.chain(self.routes_of(member, kind, lane).map(|(_, first)| first)).min()?
+                firsts.chain(self.routes_of(member, kind, class).map(|(_, first)| first)).min()?
             } else {
                 firsts.min()?
             };
@@ -330,7 +335,7 @@ impl Scheduler {
             self.health.start_probe(Handlers { breaker, member }, event, self.step.now_ms);
         }
         if let Some(turn) = self.table.key_mut(key).turn.take() {
-            let turn_kind = (AttemptKind::of(self.get(first)), self.table.key(key).lane());
+            let turn_kind = (AttemptKind::of(self.get(first)), self.table.key(key).class());
             self.rounds.entry(turn_kind).or_default().start(turn);
         }
         let has_permit = self.table.key(key).has_permit;

@@ -9,7 +9,7 @@
 //! | of a blocked key | a quarter |
 //! | behind another event of their key | half; or full, up to an equal share for each worker |
 //! | that can start | full; and always one, if no other event is ready |
-//! | that can start, in a [lane](crate::dispatcher::lanes) with few ready keys | one and a half times full; twice, for its first key |
+//! | that can start, in a [priority class](crate::dispatcher::priority_classes) with few ready keys | one and a half times full; twice, for its first key |
 //!
 //! An event can overtake others only once it is read, and with it all earlier events, because one of them may have its
 //! key. So the scan reads as far as the budget allows if handlers have priorities, and up to each timer or tick.
@@ -23,21 +23,21 @@ use tidings_types::seam::millis;
 use super::Scheduler;
 use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
-use crate::dispatcher::lanes::Lane;
 use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
+use crate::dispatcher::priority_classes::PriorityClass;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
-/// The ready keys that a lane may have although other lanes fill the cache.
-const LANE_RESERVE_KEYS: usize = 256;
+/// The ready keys that a class may have although other classes fill the cache.
+const CLASS_RESERVE_KEYS: usize = 256;
 
 /// A read of a deferred event.
 #[derive(Debug)]
 struct Load {
     kind: AttemptKind,
-    lane: Lane,
+    class: PriorityClass,
     from: TopicOffset,
 }
 
@@ -46,7 +46,7 @@ struct Load {
 pub(super) struct Cache {
     /// The workers of all members.
     n_workers: usize,
-    /// The current read for each kind of attempt and each lane.
+    /// The current read for each kind of attempt and each class.
     loads: Vec<Load>,
     /// The time before which no read starts.
     load_after_ms: u64,
@@ -93,7 +93,7 @@ impl Scheduler {
                 && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
         };
         let hides_events_behind_due = || {
-            let n_due = self.table.n_in_lane(Lane::Due);
+            let n_due = self.table.n_in_class(PriorityClass::Due);
             n_due > 0 && n_unblocked < READ_AHEAD_EVENTS + n_due
         };
         // Fast handlers reach the next events sooner than the scan and a second read would. With tenants, any
@@ -128,7 +128,7 @@ impl Scheduler {
     /// Takes an event that was read. Caches it if it is `needed` or there is room for it.
     pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
         self.learn_from(id, event);
-        self.update_lane(id, event);
+        self.update_class(id, event);
         let key = self.get(id).key;
         let found = self.table.key(key);
         let is_first = found.first() == Some(id);
@@ -183,24 +183,24 @@ impl Scheduler {
             return true;
         }
         let tracked = self.get(id);
-        let lane = self.table.key(tracked.key).lane();
+        let class = self.table.key(tracked.key).class();
         // While the scan reads past the cache, the newest events must leave its room to the older ones.
         let would_overtake = tracked.order.is_some_and(|it| it.get() == self.table.last_order())
             && self.tenants.separator().is_none()
-            && self.table.queues().counts_in(Queue::Load(AttemptKind::First), lane).n_keys > 0;
+            && self.table.queues().counts_in(Queue::Load(AttemptKind::First), class).n_keys > 0;
         !would_overtake
             && (self.has_cache_room()
-                || self.is_lane_short(AttemptKind::First, lane, LANE_RESERVE_KEYS))
+                || self.is_class_short(AttemptKind::First, class, CLASS_RESERVE_KEYS))
     }
 
-    /// Whether fewer than `n_keys_min` keys of a lane have their payload, and its reserve has memory for another one.
-    fn is_lane_short(&self, kind: AttemptKind, lane: Lane, n_keys_min: usize) -> bool {
+    /// Whether fewer than `n_keys_min` keys of a class have their payload, and its reserve has memory for another one.
+    fn is_class_short(&self, kind: AttemptKind, class: PriorityClass, n_keys_min: usize) -> bool {
         let queues = self.table.queues();
-        if lane == Lane::Normal && !queues.are_lanes_used() {
+        if class == PriorityClass::Normal && !queues.are_classes_used() {
             return false;
         }
         let with_payloads = queues.unbound(kind).chain([Queue::Row(None)]);
-        let n_keys: usize = with_payloads.map(|queue| queues.counts_in(queue, lane).n_keys).sum();
+        let n_keys: usize = with_payloads.map(|queue| queues.counts_in(queue, class).n_keys).sum();
         let cache_bytes = self.step.budget.cache_bytes();
         let reserve_bytes = if n_keys == 0 { cache_bytes } else { cache_bytes / 2 };
         n_keys < n_keys_min && self.events().cached().n_bytes < cache_bytes + reserve_bytes
@@ -222,12 +222,12 @@ impl Scheduler {
             && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
     }
 
-    /// Reads the oldest deferred event for each kind of attempt and each lane that could start.
+    /// Reads the oldest deferred event for each kind of attempt and each class that could start.
     pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
         for kind in [AttemptKind::First, AttemptKind::Retry] {
-            for &lane in self.table.queues().lanes() {
-                if let Some(from) = self.next_load(kind, lane) {
-                    self.cache.loads.push(Load { kind, lane, from });
+            for &class in self.table.queues().classes() {
+                if let Some(from) = self.next_load(kind, class) {
+                    self.cache.loads.push(Load { kind, class, from });
                     step.out.reads.push(EventRead {
                         group: step.group,
                         topic: from.topic,
@@ -242,22 +242,22 @@ impl Scheduler {
         }
     }
 
-    /// The deferred event that should be read now for a kind of attempt in a lane.
-    fn next_load(&self, kind: AttemptKind, lane: Lane) -> Option<TopicOffset> {
+    /// The deferred event that should be read now for a kind of attempt in a class.
+    fn next_load(&self, kind: AttemptKind, class: PriorityClass) -> Option<TopicOffset> {
         let queues = self.table.queues();
-        let (rank, key) = queues.first_in(Queue::Load(kind), lane)?;
+        let (rank, key) = queues.first_in(Queue::Load(kind), class)?;
         let from = self.get(self.table.key(key).first()?).address();
-        let is_reading = |it: &Load| (it.kind == kind && it.lane == lane) || it.from == from;
+        let is_reading = |it: &Load| (it.kind == kind && it.class == class) || it.from == from;
         if self.cache.loads.iter().any(is_reading) || self.step.now_ms < self.cache.load_after_ms {
             return None;
         }
         // Under a steady load, newer events would otherwise keep the cache full for ever.
         let is_overtaken = kind == AttemptKind::First
-            && queues.first_ready_in(kind, lane).is_some_and(|ready| rank < ready);
+            && queues.first_ready_in(kind, class).is_some_and(|ready| rank < ready);
         let is_wanted = is_overtaken
             || self.is_cache_half_empty()
             || self.is_starved(kind)
-            || self.is_lane_short(kind, lane, LANE_RESERVE_KEYS / 2);
+            || self.is_class_short(kind, class, CLASS_RESERVE_KEYS / 2);
         is_wanted.then_some(from)
     }
 

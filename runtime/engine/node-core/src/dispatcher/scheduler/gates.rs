@@ -10,7 +10,7 @@ use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::Restriction;
 use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
-use crate::dispatcher::lanes::Lane;
+use crate::dispatcher::priority_classes::PriorityClass;
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
 /// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
@@ -42,8 +42,8 @@ impl Scheduler {
     pub(super) fn place(&mut self, key: KeyId) {
         let before = self.table.key(key).place();
         let mut place = self.find_place(key);
-        if let Some(place) = place.as_mut().filter(|place| place.queue.has_lanes()) {
-            place.rank = self.table.key(key).lane().rank(place.rank);
+        if let Some(place) = place.as_mut().filter(|place| place.queue.has_classes()) {
+            place.rank = self.table.key(key).class().rank(place.rank);
         }
         self.table.move_to(key, place);
         let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
@@ -101,7 +101,7 @@ impl Scheduler {
 
     fn take_turn(&mut self, key: KeyId, kind: AttemptKind) -> u64 {
         let key = self.table.key_mut(key);
-        let turn_kind = (kind, key.lane());
+        let turn_kind = (kind, key.class());
         if key.turn_kind.replace(turn_kind) != Some(turn_kind) {
             key.turn = None;
         }
@@ -110,7 +110,7 @@ impl Scheduler {
         key.turn.get_or_insert_with(next_turn).get()
     }
 
-    /// The gates after the limit of the tenant. The keys of a lane are ranked by their turn if the group has tenants, and
+    /// The gates after the limit of the tenant. The keys of a class are ranked by their turn if the group has tenants, and
     /// otherwise by their age.
     fn unblocked_place(
         &self,
@@ -203,17 +203,17 @@ impl Scheduler {
         }
         let found = self.table.key(key);
         let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
-        let lane = found.lane();
+        let class = found.class();
         let has_permit = self.unread.n_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
-            && self.tenants.try_permit(tenant, key, lane, self.step.mono_ms);
+            && self.tenants.try_permit(tenant, key, class, self.step.mono_ms);
         let found = self.table.key_mut(key);
         found.has_permit = has_permit;
         found.lifted_to = None;
         at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
     }
 
-    /// Whether an event with this rank may be ready for the members that accept its type. Each lane has room for one.
+    /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one.
     ///
     /// The payloads of its own key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
@@ -223,10 +223,10 @@ impl Scheduler {
         let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
         let has_room =
             queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
-        let lane = self.table.key(key).lane();
+        let class = self.table.key(key).class();
         self.types.is_accepted(restriction)
             && (has_room
-                || queues.last_rank_in(ready, lane).is_none_or(|last| lane.rank(rank) <= last))
+                || queues.last_rank_in(ready, class).is_none_or(|last| class.rank(rank) <= last))
     }
 
     /// Whether the limits of the author apply to an event, as far as that is known without its
@@ -241,7 +241,7 @@ impl Scheduler {
         self.next_in(queue).is_none_or(|(_, next)| next == key)
     }
 
-    /// The rank and the id of the key that leaves a queue next. No lane can keep the others at a gate for ever.
+    /// The rank and the id of the key that leaves a queue next. No class can keep the others at a gate for ever.
     fn next_in(&self, queue: Queue) -> Option<(u64, KeyId)> {
         let first = || self.table.queues().first(queue);
         match queue {
@@ -344,15 +344,15 @@ impl Scheduler {
             && (n_keys < n_keys_max || self.first_left_out(restriction).is_some())
     }
 
-    /// The first key that waits for a member with this type while no key of its lane is on its way there.
+    /// The first key that waits for a member with this type while no key of its class is on its way there.
     fn first_left_out(&self, restriction: Restriction) -> Option<(u64, KeyId)> {
         let queues = self.table.queues();
-        let is_left_out = |&lane: &Lane| {
+        let is_left_out = |&class: &PriorityClass| {
             let mut later = queues_after_handler(restriction).into_iter();
-            queues.are_lanes_used() && later.all(|it| queues.counts_in(it, lane).n_keys == 0)
+            queues.are_classes_used() && later.all(|it| queues.counts_in(it, class).n_keys == 0)
         };
-        let mut lanes = Lane::ALL.into_iter().filter(is_left_out);
-        lanes.find_map(|lane| queues.first_in(Queue::Handler(restriction), lane))
+        let mut classes = PriorityClass::ALL.into_iter().filter(is_left_out);
+        classes.find_map(|class| queues.first_in(Queue::Handler(restriction), class))
     }
 
     /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So

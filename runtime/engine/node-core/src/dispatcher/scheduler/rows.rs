@@ -23,8 +23,8 @@ use crate::dispatcher::store_reader::StoreReader;
 use crate::dispatcher::tracked_events::{KeyId, TrackedId};
 use crate::task::{StoreQuery, StoreResult};
 
-/// The keys that a lane without ready keys gets in one read, ahead of the other lanes.
-const LANE_ROWS: usize = 16;
+/// The keys that a class without ready keys gets in one read, ahead of the other classes.
+const CLASS_ROWS: usize = 16;
 
 /// The rows of one group that are in memory, by the hashes of their keys.
 #[derive(Debug, Default)]
@@ -174,7 +174,7 @@ impl Scheduler {
         let restricted = self.table.queues().row_restrictions().map(Some).chain([None]);
         let waiting = restricted.flat_map(|it| self.table.queues().keys(Queue::Row(it)));
         let has_reserve = rows.n_bytes < 4 * GROUP_ROWS_BYTES_MAX;
-        let reserved = if has_reserve { self.keys_of_starved_lanes() } else { Vec::new() };
+        let reserved = if has_reserve { self.keys_of_starved_classes() } else { Vec::new() };
         let waiting = waiting.take_while(|_| has_room).filter(|key| !reserved.contains(key));
         let waiting = reserved.iter().copied().chain(waiting);
         let wanted = locked.into_iter().chain(waiting.filter_map(describe));
@@ -185,16 +185,16 @@ impl Scheduler {
         }
     }
 
-    /// The first keys that wait for their rows in each lane that has no ready key. The rows of other lanes may fill the
+    /// The first keys that wait for their rows in each class that has no ready key. The rows of other classes may fill the
     /// memory, or every read.
-    pub(in crate::dispatcher) fn keys_of_starved_lanes(&self) -> Vec<KeyId> {
+    pub(in crate::dispatcher) fn keys_of_starved_classes(&self) -> Vec<KeyId> {
         let queues = self.table.queues();
-        if !queues.are_lanes_used() {
+        if !queues.are_classes_used() {
             return Vec::new();
         }
-        let lanes = queues.lanes().iter().copied();
-        let starved = lanes.filter(|&it| queues.first_ready_in(AttemptKind::First, it).is_none());
-        starved.flat_map(|lane| queues.keys_in(Queue::Row(None), lane).take(LANE_ROWS)).collect()
+        let classes = queues.classes().iter().copied();
+        let starved = classes.filter(|&it| queues.first_ready_in(AttemptKind::First, it).is_none());
+        starved.flat_map(|class| queues.keys_in(Queue::Row(None), class).take(CLASS_ROWS)).collect()
     }
 
     /// Takes the result of a read, if it is the current read of rows. Then it returns the sizes of the entries.
