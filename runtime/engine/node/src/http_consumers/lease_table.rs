@@ -178,7 +178,12 @@ impl<'a> LeaseTable<'a> {
         match purpose {
             StepPurpose::Open => {
                 for (idx, _) in events.take_while(|(_, later)| later.worker == event.worker) {
-                    released.push(EventOutcome { idx, outcome: Outcome::Release, duration: None });
+                    released.push(EventOutcome {
+                        idx,
+                        outcome: Outcome::Release,
+                        duration: None,
+                        trace: None,
+                    });
                 }
             }
             StepPurpose::Record => {}
