@@ -15,6 +15,7 @@ mod demand;
 mod hosted_instance;
 mod joining;
 mod lease_table;
+mod notice;
 mod plan;
 mod request;
 mod rules;
@@ -41,6 +42,7 @@ use crate::http_consumers::request::{Reply, Request};
 
 pub use crate::http_consumers::demand::WORKERS_MAX;
 pub use crate::http_consumers::hosted_instance::ClientIdentity;
+pub use crate::http_consumers::notice::{Notice, Notifier};
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
@@ -78,6 +80,7 @@ impl Leases {
     /// Waits for events of a group, which is created or subscribed to the topics if necessary.
     ///
     /// The lease ends when the secret of its `holder` is no longer valid for its events. An operator has no secret.
+    /// The notices about the lease go to `notifier`.
     ///
     /// # Errors
     /// No event was leased.
@@ -88,6 +91,7 @@ impl Leases {
         terms: LeaseTerms,
         hosting: Hosting,
         holder: Option<&Secret>,
+        notifier: Option<&Notifier>,
     ) -> Result<Grant, LeaseError> {
         let group = &consumer.group;
         let until = Instant::now() + terms.wait;
@@ -101,6 +105,7 @@ impl Leases {
                 terms,
                 crash: crash.cloned(),
                 holder: holder.cloned(),
+                notifier: notifier.cloned(),
                 reply,
             };
             let asked = ask(self.queue_of(consumer, hosting), group, request);

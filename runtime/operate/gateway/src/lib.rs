@@ -44,8 +44,6 @@ mod ui;
 
 mod forward;
 
-mod notice;
-
 mod api;
 
 mod answered_by;

@@ -33,6 +33,7 @@ use tidings_core::error::PublishError;
 use tidings_http::connections::Connection;
 use tidings_http::limits::{BODY_TIMEOUT, IDLE_TIMEOUT, LINGER_TIMEOUT, REVOKED_GRACE};
 use tidings_http::responder::{Client, Responder, Stop, Upgraded};
+use tidings_node::http_consumers::{Notice, Notifier};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_websockets::{CloseCode, Error, Message};
@@ -49,7 +50,6 @@ use crate::limits::{
     SOCKET_LAZY_WAIT, SOCKET_PING_INTERVAL, SOCKET_REQUEST_BYTES, SOCKET_REQUESTS_MAX,
     SOCKET_UNCOUNTED_REQUESTS,
 };
-use crate::notice::{Notice, Notifier};
 use crate::problem::Problem;
 use crate::routes::{Matched, NONE};
 

@@ -18,6 +18,7 @@ use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
 use crate::http_consumers::hosted_instance::HostedInstance;
+use crate::http_consumers::notice::{Notice, Notifier};
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
@@ -55,6 +56,7 @@ pub(super) struct LeaseTable<'a> {
 pub(super) struct Requester {
     pub(super) reply: Reply<Grant>,
     pub(super) holder: Holder,
+    pub(super) notifier: Option<Notifier>,
 }
 
 struct OpenLease {
@@ -63,6 +65,8 @@ struct OpenLease {
     open: BTreeSet<usize>,
     duration: Duration,
     holder: Holder,
+    /// The socket on which the lease was granted; `None` over plain HTTP.
+    notifier: Option<Notifier>,
     granted_at: Duration,
     expires_at: Duration,
 }
@@ -250,7 +254,7 @@ impl<'a> LeaseTable<'a> {
             let open = (0..events.len()).collect();
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
-            let Requester { reply, holder } = request.reply;
+            let Requester { reply, holder, notifier } = request.reply;
             let duration = request.terms.duration;
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
@@ -260,6 +264,7 @@ impl<'a> LeaseTable<'a> {
                     open,
                     duration,
                     holder,
+                    notifier,
                     granted_at: now,
                     expires_at: now + duration,
                 },
@@ -388,6 +393,13 @@ impl<'a> LeaseTable<'a> {
 }
 
 impl OpenLease {
+    /// Sends a notice to the client, if it has a socket.
+    fn notify(&self, notice: Notice) {
+        if let Some(notifier) = &self.notifier {
+            notifier.send(notice);
+        }
+    }
+
     /// Until when the handlers of the open events may stall their client.
     fn stalls_until(&self, plan: &Plan) -> Option<Duration> {
         if plan.handlers.iter().all(|handler| handler.stall.is_zero()) {

@@ -18,6 +18,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::sync::oneshot;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
+use crate::http_consumers::notice::Notifier;
 use crate::http_consumers::plan::Plan;
 
 /// The most lease requests of one client and group that wait at one node.
@@ -180,9 +181,23 @@ pub(super) type Holder = Option<Secret>;
 /// A request to the task of a consumer.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lease { terms: LeaseTerms, crash: Option<CrashRequest>, holder: Holder, reply: Reply<Grant> },
-    Find { number: u64, reply: Reply<Arc<Lease>> },
-    Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
+    Lease {
+        terms: LeaseTerms,
+        crash: Option<CrashRequest>,
+        holder: Holder,
+        notifier: Option<Notifier>,
+        reply: Reply<Grant>,
+    },
+    Find {
+        number: u64,
+        reply: Reply<Arc<Lease>>,
+    },
+    Report {
+        number: u64,
+        outcomes: Vec<EventOutcome>,
+        holder: Holder,
+        reply: Reply<LeaseState>,
+    },
     Stop(ClientState),
 }
 

@@ -87,12 +87,16 @@ async fn join(
         && !hosted.has_ended()
     {
         let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
-        let Request::Lease { terms, crash, holder, reply } = request? else { return None };
+        let Request::Lease { terms, crash, holder, notifier, reply } = request? else {
+            return None;
+        };
         if reply.is_closed() {
             continue;
         }
         match joining::join(node, instance, consumer).await {
-            Ok(group) => return Some((group, Request::Lease { terms, crash, holder, reply })),
+            Ok(group) => {
+                return Some((group, Request::Lease { terms, crash, holder, notifier, reply }));
+            }
             Err(error) => {
                 instance
                     .registry()
@@ -219,7 +223,7 @@ impl Service<'_> {
         let Membership { instance, hosted, consumer, .. } = self.member;
         hosted.lock_stall().note_request(now);
         match request {
-            Request::Lease { terms, crash, holder, reply } => {
+            Request::Lease { terms, crash, holder, notifier, reply } => {
                 let plan = &consumer.plan;
                 let was_absent = plan.workers.is_some() && now > self.waits_until + ABSENT_AFTER;
                 if plan.is_broadcast && was_absent {
@@ -230,7 +234,7 @@ impl Service<'_> {
                 if crash.is_some_and(|crash| crash.is_down) {
                     let _ = reply.send(Ok(self.table.answer(None)));
                 } else {
-                    self.table.wait(Requester { reply, holder }, terms, now);
+                    self.table.wait(Requester { reply, holder, notifier }, terms, now);
                 }
             }
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),

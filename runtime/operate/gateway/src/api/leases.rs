@@ -10,7 +10,9 @@ use tidings_api::{
     AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest,
     LeasedEventInfo, LeasedStateInfo, revision_text,
 };
-use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
+use tidings_node::http_consumers::{
+    Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent, Notifier,
+};
 use tidings_types::layout::reply::ticket_of;
 use tidings_types::layout::row::Row;
 use tidings_types::offset::TopicOffset;
@@ -36,6 +38,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let user_agent = call.request.http.headers().get(USER_AGENT);
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
     let forwardable = Forwardable::of(&call.request.http);
+    let notifier = call.request.http.extensions().get::<Notifier>().cloned();
     demand_json(call.request.http.headers())?;
     // The request keeps its body while it waits, so that its memory still counts.
     let memory = api.read_body(&caller, call.request.http.into_body(), COMMAND_BYTES_MAX).await?;
@@ -44,7 +47,9 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let checked = check_request(&api, &caller, raw).await?;
     let &CheckedRequest { ref body, ref consumer, terms } = &*checked;
     let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
-    let mut granted = wait(&api, &caller, consumer, body.crash.as_ref(), terms, hosting).await?;
+    let crash = body.crash.as_ref();
+    let notifier = notifier.as_ref();
+    let mut granted = wait(&api, &caller, consumer, crash, terms, hosting, notifier).await?;
     if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
         let wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
         let body = LeaseRequest { wait_ms, ..body.clone() };
@@ -53,8 +58,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
                 return cleared(clearance, response);
             }
         }
-        granted =
-            wait(&api, &caller, consumer, body.crash.as_ref(), terms, Hosting::ThisNode).await?;
+        granted = wait(&api, &caller, consumer, crash, terms, Hosting::ThisNode, notifier).await?;
     }
     let Grant { instance, is_catching_up, lease } = granted?;
     let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
@@ -112,6 +116,7 @@ async fn wait(
     crash: Option<&CrashRequest>,
     terms: LeaseTerms,
     hosting: Hosting,
+    notifier: Option<&Notifier>,
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
     let reserve =
@@ -134,7 +139,7 @@ async fn wait(
     };
     let granted = tokio::select! {
         biased;
-        granted = api.leases().lease(consumer, crash, terms, hosting, caller.secret()) => granted,
+        granted = api.leases().lease(consumer, crash, terms, hosting, caller.secret(), notifier) => granted,
         problem = refusal, if caller.secret().is_some() => return Err(problem),
     };
     // The credential or the topics of the group may have changed since the last check.

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_api::{JSON, error_codes};
 use tidings_http::limits::HEAD_BYTES_MAX;
+use tidings_node::http_consumers::Notice;
 
 use crate::limits::SOCKET_HEADERS_MAX;
-use crate::notice::Notice;
 use crate::problem::Problem;
 
 /// Room for the head of a message to a client.
@@ -135,7 +135,15 @@ pub(super) fn encode_response(id: RequestId, status: StatusCode, body: &[u8]) ->
 }
 
 pub(super) fn encode_notice(notice: &Notice) -> Vec<u8> {
-    encode(notice, &[])
+    #[derive(Serialize)]
+    struct Head {
+        notice: &'static str,
+    }
+    let body = match notice {
+        Notice::Draining => Vec::new(),
+        _ => serde_json::to_vec(notice).expect("a notice has only texts and numbers"),
+    };
+    encode(&Head { notice: notice.name() }, &body)
 }
 
 fn encode(head: &impl Serialize, body: &[u8]) -> Vec<u8> {

@@ -6,30 +6,42 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 /// Most notices that wait for one socket.
 const QUEUED_NOTICES_MAX: usize = 256;
 
-/// A notice, as the head of its message.
+/// A notice. Its fields are the body of its message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "notice", rename_all = "snake_case")]
-pub(crate) enum Notice {
+#[serde(untagged)]
+pub enum Notice {
     /// This node will stop, so the client should send its next requests elsewhere.
     Draining,
+    /// An event of a lease is cancelled, so the client should interrupt its handler.
+    Cancel { lease: String, topic: String, offset: u64 },
+}
+
+impl Notice {
+    /// The name in the head of its message.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Draining => "draining",
+            Self::Cancel { .. } => "cancel",
+        }
+    }
 }
 
 /// Sends notices to the client of one socket. It is cheap to clone, and does not keep the socket open.
 ///
 /// A request for a lease has it among its extensions if the request came on a socket.
 #[derive(Clone, Debug)]
-pub(crate) struct Notifier(Sender<Notice>);
+pub struct Notifier(Sender<Notice>);
 
 impl Notifier {
     /// A notifier, and the queue from which its socket takes the notices.
-    pub(crate) fn channel() -> (Self, Receiver<Notice>) {
+    pub fn channel() -> (Self, Receiver<Notice>) {
         let (sender, receiver) = channel(QUEUED_NOTICES_MAX);
         (Self(sender), receiver)
     }
 
     /// Queues a notice. It is lost if the socket has closed or its client does not read, so it can only hasten what the
     /// client would also learn from a response.
-    pub(crate) fn send(&self, notice: Notice) {
+    pub fn send(&self, notice: Notice) {
         let _ = self.0.try_send(notice);
     }
 }
