@@ -147,6 +147,7 @@ for operation_id in sorted(uncalled):
 call("pauseGroup", {}, group="billing")
 call("changeGroup", {"dead_letter_bytes": "1GiB"}, group="billing")
 call("retry", {"all": True}, group="billing")
+call("cancelEvents", {"key": "nobody"}, group="billing")
 call("addDeadLetter", {"topic": "orders", "offset": 1, "reason": "too late"}, group="billing")
 call("editDeadLetter", {"data": {"cents": 1}}, group="billing", topic="orders", offset=2)
 call("showDeadLetter", group="billing", topic="orders", offset=2)

@@ -141,6 +141,8 @@ open_enum! {
         DeadLetter = "dead_letter",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
+        /// The request was cancelled before the group had settled it.
+        Cancelled = "cancelled",
         /// The cluster cannot tell the answer, for example because the group has left the topic.
         Unavailable = "unavailable",
         /// The ask has ended first. The answer follows as a late one.
@@ -198,6 +200,7 @@ impl From<AnswerItem> for AnswerInfo {
             }
             Some(Answer::Unavailable) => (AnswerOutcome::Unavailable, None, None),
             Some(Answer::Expired) => (AnswerOutcome::Expired, None, None),
+            Some(Answer::Cancelled) => (AnswerOutcome::Cancelled, None, None),
             None => (AnswerOutcome::Timeout, None, None),
         };
         let data: Option<Box<RawValue>> =

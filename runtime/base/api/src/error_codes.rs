@@ -180,6 +180,8 @@ codes! {
         "pass the `ticket` of a leased event on unchanged, and answer it in its own cell; nothing was done";
     BAD_ASK = "T0322" 422 Never "invalid ask"
         "correct the ask as the detail says; nothing was done";
+    NOT_CANCELLABLE = "T0329" 403 Never "handler is not cancellable"
+        "give the handler the option `cancellable`, or ask an operator of its service; nothing was changed";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
         "restart the process; the detail names the cause, and no event is lost";
     NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"

@@ -8,6 +8,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
 use crate::asks::{AnswerPage, AskRequest, ReplyLaterRequest, TicketReplyRequest};
+use crate::cancellations::EventPlace;
 use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
@@ -339,6 +340,10 @@ pub struct LeaseStateInfo {
     /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedAckInfo>,
+    /// The cancelled events without an outcome. Interrupt their handlers, and report `release` when these have ended.
+    /// Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cancelled: Vec<EventPlace>,
 }
 
 /// An ack that the node could not store.

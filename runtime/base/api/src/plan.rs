@@ -70,6 +70,13 @@ pub struct HandlerRequest {
     /// For this time from the grant of its event, no lease of a silent client expires. It needs `workers`.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub stall_ms: Option<u64>,
+    /// Whether a credential that may publish its events may also cancel them. Operators always may.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub cancellable: bool,
 }
 
 /// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.

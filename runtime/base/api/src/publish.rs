@@ -94,6 +94,8 @@ open_enum! {
         DeadLetter = "dead_letter",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
+        /// The event was cancelled before the group had settled it.
+        Cancelled = "cancelled",
         /// The request has no answer yet. Wait again by its offset and its id.
         Pending = "pending",
         /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.

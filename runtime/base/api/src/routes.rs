@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    asks::*, backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*,
-    entries::*, erasures::*, events::*, fields::*, groups::*, instances::*, leases::*, problem::*,
-    publish::*, request::*, schedules::*, schemas::*, services::*, state::*, test_mode::*,
-    topics::*,
+    asks::*, backup::*, bridges::*, cancellations::*, chain::*, cluster::*, credentials::*,
+    dead_letters::*, entries::*, erasures::*, events::*, fields::*, groups::*, instances::*,
+    leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*, services::*, state::*,
+    test_mode::*, topics::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -111,6 +111,10 @@ routes! {
         ForgetType(group) = POST "/v1/groups/{group}/forget" for GroupOwner, body ForgetRequest => 200, json ForgetInfo;
         /// List the events that are retried.
         ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Viewer => 200, json RetryingList;
+        /// Cancel an event, or the unsettled events of a key. Operators of the group can cancel any event. Other
+        /// credentials reach the events of cancellable handlers, in the topics that they publish or consume in the group.
+        CancelEvents(group) = POST "/v1/groups/{group}/cancellations" for Credential,
+            body CancellationRequest => 200, json CancelledInfo;
         /// Retry events now.
         Retry(group) = POST "/v1/groups/{group}/retry" for GroupOwner, body RetryRequest => 200, json RetryInfo;
     }

@@ -18,6 +18,8 @@ pub enum Answer {
     Unavailable,
     /// The handler has taken a ticket, and nobody has answered it before its deadline.
     Expired,
+    /// The event was cancelled before the group had settled it.
+    Cancelled,
 }
 
 /// The hash of the id of a request. A position alone does not identify a request, because a restored cluster, a

@@ -41,7 +41,7 @@ data_kinds! {
     RefusalReports = "refusal_reports",
     /// Nobody can erase them, so they must have no data of any key.
     AuditRecords = "audit_records",
-    /// A group's records of events that it has not settled: the errors of attempts, and redriven dead letters.
+    /// A group's records of events that it has not handled: the errors of attempts, redriven dead letters, and cancellations.
     UnhandledEvents = "unhandled_events",
     /// The cron schedules that operators have set, each with the key and the payload of its ticks.
     Schedules = "schedules",

@@ -17,6 +17,7 @@ use crate::erasure::Erasure;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
+use crate::layout::cancellation::CancelledTimer;
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
@@ -139,6 +140,8 @@ pub enum Effect {
     TicketMissed { group: GroupId, why: MissedTicket },
     /// A transaction of the key with this hash was refused only because its group has no room for a further ask.
     AskDeferred { group: GroupId, key_hash: u64 },
+    /// Events were cancelled, and these timers must leave their rows. [`Effect::Settled`] follows for the same events.
+    Cancelled { group: GroupId, events: Vec<TopicOffset>, timers: Vec<CancelledTimer> },
 }
 
 /// Why the answer to a ticket has done nothing.
@@ -226,6 +229,8 @@ pub struct GroupSnapshot {
     pub timer_topic: Option<TopicId>,
     /// The topics of which the group gets only some events, because the cluster is a cell.
     pub cell_filters: BTreeMap<TopicId, CellFilter>,
+    /// The timers that must still leave their rows.
+    pub cancelled_timers: Vec<CancelledTimer>,
 }
 
 /// The events of a topic that a group gets in a [cell](crate::cell). The leader acks the others without a handler.
@@ -317,4 +322,6 @@ pub enum CommandReply {
     Appended { n_duplicates: u64 },
     /// This entry has recorded the erasure.
     Erased(LogIndex),
+    /// This number of the events is cancelled, by this command or by an earlier one.
+    Cancelled { n_events: u32, was_running: bool },
 }

@@ -49,6 +49,8 @@ pub mod scheduled;
 
 pub(crate) mod erasure_scope;
 
+pub mod cancellation;
+
 pub mod command;
 
 pub mod entry;

@@ -167,7 +167,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 668 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 680 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -249,6 +249,12 @@ pub const GROUP_REDRIVEN_EVENTS_MAX: usize = 1_000;
 pub const GROUP_REDRIVEN_BYTES_MAX: usize = 4 * MIB;
 /// The same over all groups. Redriven events are part of the checkpoint.
 pub const REDRIVEN_BYTES_MAX: usize = 48 * MIB;
+/// The latest cancellations that a group remembers.
+pub const GROUP_CANCELLATIONS_MAX: usize = 1_000;
+/// The remembered cancellations of all groups, with their steps. They are part of the checkpoint.
+pub const KEPT_CANCELLATION_BYTES_MAX: usize = 8 * MIB;
+/// The cancelled timers of all groups that a new leader still takes out of their rows. They are part of the checkpoint.
+pub const ALL_CANCELLED_TIMERS_MAX: usize = 1_024;
 /// The number of processes that crash while they handle an event before it becomes a dead letter.
 pub const EVENT_CRASHES_MAX: u32 = 3;
 /// The longest time for which an event that is delivered alone holds back other possible poison events.

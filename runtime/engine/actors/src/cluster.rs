@@ -3,6 +3,7 @@
 //! A node answers them from its own replica, and an instance asks the leader. [`Cluster`] is the one place where the
 //! two differ for the code that runs services.
 
+mod cancel;
 mod reads;
 
 use std::any::Any;
@@ -19,6 +20,9 @@ use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::error::{CallError, CommandError};
 
+pub use crate::cluster::cancel::{
+    CancelError, CancelOutcome, CancelRequest, CancelTarget, Cancelled, SparedEvent,
+};
 pub use crate::cluster::reads::{
     EntryQuery, EntryReading, EntrySelection, KeyQuery, KeyReading, KeyState, KeysQuery,
     KeysReading, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading,
@@ -64,6 +68,10 @@ pub trait Cluster: Any + Send + Sync {
     /// Reads keyed state. Unless the query is [self-checking](StoreQuery::is_self_checking), the result has everything
     /// that the cluster had committed when this was called.
     fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>>;
+
+    /// Cancels events, and waits until that is committed. An instance acts with its own credential, and never as an
+    /// operator, whatever the request says.
+    fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
 
     /// The position of a group as the leader has it. It is `None` without a leader, if the group does not exist, and
     /// while the cell is still reading the backlog of one of its topics from the broker.

@@ -1,5 +1,6 @@
 //! The handle through which services, publishers and probes use their process, whether it is a node or an instance.
 
+mod cancel;
 mod read_models;
 mod reads;
 mod schemas;

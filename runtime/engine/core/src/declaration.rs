@@ -30,6 +30,8 @@ pub struct Declaration {
     pub tenant_limit: Option<TenantLimit>,
     /// Its cron schedules. `handled` has the types of their ticks.
     pub schedules: DeclaredSchedules,
+    /// The events that their publishers may cancel. Each filter is one of `handled`.
+    pub cancellable: EventFilters,
 }
 
 /// How batches are formed for handlers that take several events in one call.

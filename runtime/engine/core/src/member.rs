@@ -441,6 +441,12 @@ impl Member {
             ToMember::Recall { group, batch } => {
                 self.recall(now, group, batch, Recall::Always, out)
             }
+            ToMember::Cancel { group, batch, events } => {
+                match self.held(group, batch).filter(|held| held.is_running())?.worker {
+                    Some(worker) => out.push(Output::Cancel { group, worker, batch, events }),
+                    None => self.return_rest(now, group, batch, out),
+                }
+            }
             ToMember::Removed { group, n_removals } => {
                 self.removed(now, group, n_removals, out);
                 return Some((group, n_removals));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tidings_types::credential::Forbidden;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::name::TopicName;
+use tidings_types::offset::TopicOffset;
 use tidings_types::sync::{BatchCell, Permit};
 
 use crate::compression::CompressionJob;
@@ -44,6 +45,10 @@ pub enum Output<R> {
     ///
     /// [`WorkerBatches::recall`]: crate::worker_batches::WorkerBatches::recall
     Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
+    /// Call [`WorkerBatches::cancel`] for a worker, as for [`Output::Recall`], and let it interrupt its handler.
+    ///
+    /// [`WorkerBatches::cancel`]: crate::worker_batches::WorkerBatches::cancel
+    Cancel { group: GroupId, worker: WorkerId, batch: BatchId, events: Vec<TopicOffset> },
     /// Send a message to another process. Drop it if there is no link.
     Send { to: NodeId, message: Message },
     /// Close the link to a process, because it has sent an invalid message.

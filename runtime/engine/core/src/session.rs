@@ -32,7 +32,7 @@ use tidings_types::limits::{
     RESUME_EVENTS_MAX,
 };
 use tidings_types::name::TopicName;
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::declaration::Declaration;
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, StateChange};
@@ -109,6 +109,8 @@ pub enum ToMember {
     },
     /// Says whether a resumed batch that was [in doubt](ResumeBatch::is_in_doubt) counts.
     Decided { group: GroupId, batch: BatchId, is_kept: bool },
+    /// These events of a batch are settled, so their handlers are to be interrupted. The batch is also recalled.
+    Cancel { group: GroupId, batch: BatchId, events: Vec<TopicOffset> },
 }
 
 /// The state of a member, in one or more parts.

@@ -29,6 +29,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entries::EntryWrites;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
+use tidings_types::offset::TopicOffset;
 
 pub use crate::worker_batches::delivery::{
     Delivery, DeliveryResult, FinalError, Outcome, StateChange,
@@ -96,6 +97,8 @@ pub struct WorkerBatches {
     outcomes: Vec<Outcome>,
     failed_keys: FailedKeys,
     run: KeyRun,
+    /// The events of the batch that are cancelled.
+    cancelled: Vec<TopicOffset>,
     /// When the batch started, if it has.
     started_at: Option<Duration>,
     /// Whether [`WorkerBatches::take_started`] has returned the batch.
@@ -223,6 +226,28 @@ impl WorkerBatches {
         (is_due && self.batch == Some(batch)).then(|| self.report(now)).flatten()
     }
 
+    /// Notes that events of a batch are cancelled, and [recalls](Self::recall) the batch. The leader drops any result
+    /// that these events still get.
+    pub fn cancel(
+        &mut self,
+        batch: BatchId,
+        events: &[TopicOffset],
+        now: Duration,
+    ) -> Option<BatchReport> {
+        if self.batch == Some(batch) {
+            self.cancelled.extend_from_slice(events);
+        }
+        self.recall(batch, Recall::Always, now)
+    }
+
+    /// Whether a handler runs only for cancelled events. A handler of several events goes on for the sake of the others.
+    pub fn must_interrupt(&self) -> bool {
+        let is_cancelled = |RunningEvent { delivery, .. }: &RunningEvent| {
+            self.cancelled.contains(&TopicOffset::new(delivery.topic, delivery.offset))
+        };
+        !self.running.is_empty() && self.running.iter().all(is_cancelled)
+    }
+
     /// Starts no more events. The unstarted events return with the next report.
     pub fn close(&mut self) {
         self.is_closed = true;
@@ -272,6 +297,7 @@ impl WorkerBatches {
         if report.is_last {
             self.failed_keys = FailedKeys::default();
             self.run = KeyRun::default();
+            self.cancelled.clear();
             self.batch = None;
             self.started_at = None;
             self.is_taken = false;

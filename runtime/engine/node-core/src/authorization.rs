@@ -218,6 +218,11 @@ impl<'a> Principal<'a> {
                 check_own(ProcessId { node, incarnation })
                     .and_then(|()| self.check_membership(group))
             }
+            Command::DeclareCancellable { group, handled, cancellable }
+                if handled.is_within_limits() && cancellable.is_within_limits() =>
+            {
+                self.check_membership(*group)
+            }
             // An instance names the events that have made it hang. It could as well crash with them.
             Command::ReportCrash { events } if (1..=HUNG_EVENTS_MAX).contains(&events.len()) => {
                 events.iter().try_for_each(|event| {
@@ -385,6 +390,7 @@ impl<'a> Principal<'a> {
 
 fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
     let fits = declaration.filter_sets().all(EventFilters::is_within_limits)
+        && declaration.cancellable.is_within_limits()
         && are_within_limits(&declaration.schedules);
     if fits && declaration.batching.wait <= DURATION_MAX {
         Ok(())

@@ -36,6 +36,9 @@ mod bounds_test;
 mod breaker;
 mod breaker_names;
 mod budget;
+mod cancellation;
+#[cfg(test)]
+mod cancellation_test;
 #[cfg(test)]
 mod driver_test;
 
@@ -567,6 +570,7 @@ impl Dispatcher {
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot),
             Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
+            | Effect::Cancelled { group, .. }
             | Effect::Failed { group, .. }
             | Effect::CrashCounted { group, .. }
             | Effect::AskDeferred { group, .. }

@@ -11,6 +11,7 @@
 
 mod answers;
 mod audit;
+pub(crate) mod cancel;
 mod cell;
 pub mod control;
 mod credentials;

@@ -24,6 +24,7 @@ pub(crate) struct NodeMetrics {
     pub(crate) scrubbed_at: Gauge,
     pub(crate) scheduled_events: Gauge,
     pub(crate) dead_letters: Family<GroupLabel, Counter>,
+    pub(crate) cancelled_events: Family<GroupLabel, Counter>,
     pub(crate) lost_events: Family<GroupLabel, Counter>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
@@ -43,6 +44,7 @@ impl NodeMetrics {
             scrubbed_at: Gauge::default(),
             scheduled_events: Gauge::default(),
             dead_letters: Family::default(),
+            cancelled_events: Family::default(),
             lost_events: Family::default(),
             elections_won: Counter::default(),
             is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
@@ -69,6 +71,7 @@ impl NodeMetrics {
         let text = "Events that are appended to their topic later";
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
+        r.register("cancelled_events", "Events that were cancelled", self.cancelled_events.clone());
         let help = "Events that retention deleted before the group handled them";
         r.register("lost_events", help, self.lost_events.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
@@ -80,7 +83,7 @@ impl NodeMetrics {
     /// counter that did not exist before it.
     pub(crate) fn add_group(&self, group: String) {
         let label = GroupLabel { group };
-        for counters in [&self.dead_letters, &self.lost_events] {
+        for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             drop(counters.get_or_create(&label));
         }
     }
@@ -88,7 +91,7 @@ impl NodeMetrics {
     /// Removes the counters of a group that was removed.
     pub(crate) fn remove_group(&self, group: String) {
         let label = GroupLabel { group };
-        for counters in [&self.dead_letters, &self.lost_events] {
+        for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             counters.remove(&label);
         }
     }

@@ -31,6 +31,7 @@ use crate::problem::Problem;
 pub(crate) mod answers;
 pub(crate) mod backup;
 pub(crate) mod bridges;
+pub(crate) mod cancellations;
 pub(crate) mod chain;
 pub(crate) mod cluster;
 pub(crate) mod credentials;

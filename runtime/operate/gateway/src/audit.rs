@@ -90,7 +90,10 @@ pub(crate) fn needs_record(
         Route::Publish | Route::Lease | Route::Report | Route::StopClient | Route::AdvanceTime => {
             false
         }
-        Route::CreateTopic | Route::RegisterSchema | Route::CancelScheduled => {
+        Route::CreateTopic
+        | Route::RegisterSchema
+        | Route::CancelScheduled
+        | Route::CancelEvents => {
             matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
         }
         _ => !route.is_read(),

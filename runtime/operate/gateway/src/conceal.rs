@@ -31,6 +31,7 @@ no_data! {
     AdvanceInfo,
     CallerInfo,
     CancelInfo,
+    CancelledInfo,
     CredentialInfo,
     DiscardInfo,
     Empty,

@@ -218,6 +218,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         policy,
         is_batched: false,
         stall: Duration::ZERO,
+        is_cancellable: false,
     };
     let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
     Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
@@ -249,7 +250,14 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     };
     let stall_ms = within("stall_ms", body.stall_ms.unwrap_or_default(), STALL_MS)?;
     let stall = Duration::from_millis(stall_ms);
-    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch, stall })
+    Ok(PlannedHandler {
+        topics,
+        types,
+        policy,
+        is_batched: body.batch,
+        stall,
+        is_cancellable: body.cancellable,
+    })
 }
 
 fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<RetryPolicy, Problem> {

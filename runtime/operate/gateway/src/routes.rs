@@ -16,9 +16,9 @@ use tidings_types::id::NodeId;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
-    Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
-    erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
-    schedules, schemas, services, socket, state, test_mode, topics,
+    Api, Call, Reply, answers, backup, bridges, cancellations, chain, cluster, credentials,
+    dead_letters, entries, erasures, events, files, groups, leases, probes, publish, replies,
+    reports, scheduled, schedules, schemas, services, socket, state, test_mode, topics,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -82,6 +82,7 @@ handlers! {
     Unsubscribe: Leader, groups::unsubscribe;
     ForgetType: Leader, groups::forget;
     ListRetrying: UpToDateNode, groups::retrying;
+    CancelEvents: AnyNode, cancellations::cancel;
     Retry: UpToDateNode, groups::retry;
     ShowState: UpToDateNode, state::show;
     SetState: Leader, state::set;

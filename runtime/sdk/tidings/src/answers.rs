@@ -116,6 +116,9 @@ pub enum NoAnswer {
     /// The handler has taken a ticket, and nobody has answered it before its deadline.
     #[error("the ticket of the request has expired")]
     Expired,
+    /// The request was cancelled before its service had settled it.
+    #[error("the request was cancelled")]
+    Cancelled,
     /// No answer will come, for example because the group has left the topic.
     #[error("the answer to the request is unavailable")]
     Unavailable,
@@ -337,6 +340,7 @@ fn decode<R: Request>(item: AnswerItem) -> Handled<Option<Answer<R>>> {
         Some(answer::Answer::NoReply) => Err(NoAnswer::NoReply),
         Some(answer::Answer::DeadLetter(error)) => Err(NoAnswer::DeadLetter(error.to_string())),
         Some(answer::Answer::Expired) => Err(NoAnswer::Expired),
+        Some(answer::Answer::Cancelled) => Err(NoAnswer::Cancelled),
         Some(answer::Answer::Unavailable) => Err(NoAnswer::Unavailable),
         None => Err(NoAnswer::Timeout),
     };

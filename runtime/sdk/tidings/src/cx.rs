@@ -4,6 +4,7 @@
 //! dereferences to `Cx`, so a helper function that takes `&mut Cx` serves all of them.
 
 mod asks;
+mod cancel;
 mod missing;
 mod replies;
 

@@ -126,6 +126,15 @@ pub trait HandlerExt<A>: Sized {
         WithOption { handler: self, option: HandlerOption::OnMaxAttempts(on_max_attempts) }
     }
 
+    /// Lets the publishers of its events [cancel](crate::publish::Publisher::cancel_event) them, and the handlers of its own
+    /// service too. Default: only operators can cancel an event.
+    ///
+    /// A cancelled call is dropped at an await point, and its worker gets a new service value. That is no failed attempt.
+    /// The option holds from the start of the service, also while no instance runs, until a version without it starts.
+    fn cancellable(self) -> WithOption<Self> {
+        WithOption { handler: self, option: HandlerOption::Cancellable }
+    }
+
     /// Lets a handler that returns a plain `Handled` take a [request](crate::publish::Request), for a service that only
     /// watches the requests to another service. A caller that asks this service gets no reply.
     fn without_reply(self) -> WithoutReply<Self> {
@@ -155,6 +164,7 @@ pub(crate) enum HandlerOption {
     Retry(Retry),
     WaitLimit(Duration),
     OnMaxAttempts(OnMaxAttempts),
+    Cancellable,
 }
 
 /// A [`Method`] that takes an event or a batch `I`, the context `C`, and no state.

@@ -530,6 +530,7 @@ impl<S> Plan<S> {
             |(topic, kind): (&str, &str)| Some(EventFilter::new(topic.parse().ok()?, kind));
         let ignored = self.ignored.iter().map(|kind| EventFilter::of_type(kind));
         let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
+        let cancellable = self.handlers.iter().filter(|it| it.is_cancellable);
         let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
             separator,
             limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
@@ -543,6 +544,7 @@ impl<S> Plan<S> {
             tenant_limit,
             // They are added once they are checked.
             schedules: DeclaredSchedules::new(),
+            cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
         }
     }
 

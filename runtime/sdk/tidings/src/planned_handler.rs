@@ -30,6 +30,8 @@ pub struct PlannedHandler<S> {
     pub(crate) runner: Runner<S>,
     /// Whether it takes the state of its event's key.
     pub(crate) is_stateful: bool,
+    /// Whether publishers may cancel its events.
+    pub(crate) is_cancellable: bool,
     /// Present if the handler takes a transaction.
     #[cfg(feature = "postgres")]
     pub(crate) database: Option<FindDatabase<S>>,
@@ -53,6 +55,7 @@ impl<S> PlannedHandler<S> {
             policy: default_policy(),
             runner,
             is_stateful: false,
+            is_cancellable: false,
             #[cfg(feature = "postgres")]
             database: None,
             schedule: None,
@@ -170,6 +173,7 @@ impl<S, H: Plannable<S, A, M>, A, M> Plannable<S, WithOption<A>, M> for WithOpti
             HandlerOption::Retry(retry) => planned.policy.retry = retry.policy,
             HandlerOption::WaitLimit(limit) => planned.policy.wait_limit = limit,
             HandlerOption::OnMaxAttempts(fate) => planned.policy.on_max_attempts = fate,
+            HandlerOption::Cancellable => planned.is_cancellable = true,
         }
         planned
     }

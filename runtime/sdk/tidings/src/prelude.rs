@@ -26,7 +26,10 @@ pub use crate::plan::{Plan, Restart, Strategy};
 pub use crate::postgres::{Postgres, Transactional};
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
-pub use crate::publish::{AskError, PublishError, Published, Publisher, RawEvent, Request};
+pub use crate::publish::{
+    AskError, CancelError, CancelOutcome, Cancelled, PublishError, Published, Publisher, RawEvent,
+    Request,
+};
 pub use crate::query::StateError;
 pub use crate::reply::{Reply, ReplyStatus, Ticket};
 pub use crate::retry::Retry;

@@ -30,12 +30,14 @@ use crate::codec::{EncodeError, check_unchanged};
 use crate::event::{Event, EventId, EventType};
 
 mod ask;
+pub(crate) mod cancel;
 mod error;
 mod outbox;
 mod wait;
 
 pub use ask::{AskError, Request};
 pub use error::PublishError;
+pub use tidings_actors::cluster::{CancelError, CancelOutcome, Cancelled};
 pub use wait::{Position, WaitError};
 
 /// Id and position of a stored event.

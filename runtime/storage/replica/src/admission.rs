@@ -106,6 +106,7 @@ fn need_of(command: &Command) -> Need {
         | Command::Unsubscribe { .. }
         | Command::Seek { .. }
         | Command::ResetState { .. }
+        | Command::Cancel(_)
         | Command::SkipEvents { .. }
         | Command::Erase { .. }
         | Command::DiscardAsks { .. }

@@ -9,6 +9,8 @@ mod asks;
 
 mod audit;
 
+mod cancel;
+
 mod command;
 
 mod cron;

@@ -22,6 +22,7 @@ use tidings_types::retry::RetryClass;
 use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::cancellations::ALL_CANCELLATIONS_BYTES_MAX;
 use crate::erased_keys::ERASED_KEYS_BYTES_MAX;
 use crate::id_table::KNOWN_ID_BYTES;
 use crate::lineage::EARLIER_BRANCHES_MAX;
@@ -60,6 +61,7 @@ const _: () = assert!(
         + ALL_ASKS_BYTES_MAX
         + ALL_ERASURES_BYTES_MAX
         + ERASED_KEYS_BYTES_MAX
+        + ALL_CANCELLATIONS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + (DUPLICATE_WINDOW_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
         + GROUPS_MAX * (5 * FIELDS_BYTES + (1 + GROUP_CREDENTIALS_BUDGETED) * NAME_BYTES_MAX)

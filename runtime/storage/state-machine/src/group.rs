@@ -21,6 +21,7 @@ use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::balances::Balances;
+use crate::cancellations::Cancellations;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
 use crate::large_states::LargeStates;
@@ -80,6 +81,7 @@ pub(crate) struct Group {
     /// Whether a stateful group has emitted an event that it handles itself. A reset would apply that event twice: as
     /// it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
+    pub(crate) cancellations: Cancellations,
 }
 
 impl Group {
@@ -105,6 +107,7 @@ impl Group {
             balances: Balances::default(),
             left_topics: BTreeMap::new(),
             handles_own_events: false,
+            cancellations: Cancellations::default(),
         }
     }
 
@@ -432,6 +435,7 @@ impl Group {
             // The group reaches each gap again.
             subscription.missing.n_gaps = 0;
         }
+        self.cancellations.forget(|it| it.event.topic == topic && it.event.offset >= to);
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
@@ -473,6 +477,7 @@ impl Group {
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
+            cancelled_timers: self.cancellations.timers.clone(),
         }
     }
 

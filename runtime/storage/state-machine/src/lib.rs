@@ -77,6 +77,8 @@ mod losses;
 
 mod balances;
 
+mod cancellations;
+
 mod group;
 
 mod readers;
@@ -146,6 +148,9 @@ mod duplicates_test;
 mod sources_test;
 
 #[cfg(test)]
+mod cancellations_test;
+
+#[cfg(test)]
 mod cells_test;
 
 #[cfg(test)]
@@ -185,6 +190,7 @@ pub use ancestry::KnownUntil;
 pub use apply::ApplyError;
 pub use apply::retract::Revocations;
 pub use asks::{AskView, OpenAsk, OpenAsks, QueuedView, RequestTotals};
+pub use cancellations::{CancellableHandlers, Cancellation};
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;

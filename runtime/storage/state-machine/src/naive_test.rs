@@ -574,6 +574,9 @@ impl Model {
             }
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
+            Command::Cancel(_) | Command::DeclareCancellable { .. } => {
+                unreachable!("`cancellations_test` covers cancellations")
+            }
             Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
             Command::CreateAuditTopic | Command::AppendAudit { .. } => {
                 unreachable!("the tests of the gateway cover the audit topic")
@@ -1247,6 +1250,7 @@ impl Model {
                 .keys()
                 .map(|&it| (it, self.topics[it.get() as usize - 1].0.clone()))
                 .collect(),
+            cancelled_timers: Vec::new(),
             filters: group.filters.clone(),
             epoch: GroupEpoch::new(group.epoch),
             members: group.processes(),

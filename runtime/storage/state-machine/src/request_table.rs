@@ -152,7 +152,8 @@ impl Request {
 fn request_bytes(caller: Option<&str>, answer: Option<&Answer>) -> usize {
     let answer_bytes = match answer {
         Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
-        Some(Answer::NoReply | Answer::Unavailable | Answer::Expired) | None => 0,
+        Some(Answer::NoReply | Answer::Unavailable | Answer::Expired | Answer::Cancelled)
+        | None => 0,
     };
     REQUEST_BYTES + caller.map_or(0, str::len) + answer_bytes
 }

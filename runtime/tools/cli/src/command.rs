@@ -44,6 +44,8 @@ mod credential;
 
 mod reply;
 
+mod cancel;
+
 mod scheduled;
 
 mod event;
@@ -181,7 +183,7 @@ pub(crate) enum Command {
     /// Print events of one or more topics, by default only new ones
     Tail(tail::Args),
     Consume(consume::Args),
-    /// Single events: show how they were handled, wait for a reply, list and cancel scheduled ones
+    /// Single events: show how they were handled, cancel them, wait for a reply, list scheduled ones
     #[command(subcommand)]
     Event(event::Command),
     /// Topics: list, show, create, set retention

@@ -278,6 +278,7 @@ impl<'a> Node<'a> {
             Output::Send { .. }
             | Output::Published(_)
             | Output::CrashReported
+            | Output::Cancel { .. }
             | Output::WorkerReady { .. }
             | Output::Note(_) => {}
         }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
+use tidings_core::worker_batches::Recall;
 use tidings_core::{Input, Message, Output};
 use tidings_log::{DiskSpace, WriteError};
 use tidings_node_core::task::EventRead;
@@ -161,6 +162,10 @@ impl Simulation {
             }
             Output::Recall { group, worker, batch, when } => {
                 self.recall(at, WorkerKey { group, worker }, batch, when)
+            }
+            // A simulated handler cannot be interrupted.
+            Output::Cancel { group, worker, batch, .. } => {
+                self.recall(at, WorkerKey { group, worker }, batch, Recall::Always)
             }
             Output::Send { to, message: Message::Raft(bytes) } => self.send_raft(at, to, &bytes),
             Output::Send { to, message } => self.send(at, to, message),

@@ -15,6 +15,7 @@ use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::cancellation::CancelEvents;
 use super::complete_ask::AskDiscard;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
@@ -337,6 +338,13 @@ pub enum Command {
     },
     /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
     RaiseVersion(ClusterVersion),
+
+    // Cancellations
+    /// Settles events of one group without a handler and without a dead letter. Settled events stay as they are.
+    Cancel(CancelEvents),
+    /// Says of each filter in `handled` whether publishers may cancel its events. The other filters of the group stay as
+    /// they are, because they belong to other versions of its service.
+    DeclareCancellable { group: GroupId, handled: EventFilters, cancellable: EventFilters },
 }
 
 /// A party that has a [share](crate::share) of the topics. The order is persisted.
@@ -512,6 +520,8 @@ impl Command {
             | Self::CloseInstance { .. }
             | Self::CreateAuditTopic
             | Self::AppendAudit { .. }
+            | Self::Cancel(_)
+            | Self::DeclareCancellable { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }
@@ -614,6 +624,8 @@ impl Command {
             | Self::OpenInstance { .. }
             | Self::CloseInstance { .. }
             | Self::CreateAuditTopic
+            | Self::Cancel(_)
+            | Self::DeclareCancellable { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }

@@ -18,6 +18,7 @@
 //! which entries it replaces, so the leader writes these totals, and [`row_hash`] leaves them out.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::byte_reader::{ByteReader, Malformed};
@@ -64,7 +65,7 @@ pub struct MapTotals {
 }
 
 /// A timer of a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowTimer {
     /// Wall time in milliseconds since 1970.
     pub due_ms: u64,

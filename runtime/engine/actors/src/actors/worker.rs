@@ -1,6 +1,6 @@
 //! A worker: runs a service's handler on delivered events, one after the other.
 //!
-//! - Owns: the handler, which is new in each incarnation.
+//! - Owns: the handler, which is new in each incarnation, and after a cancellation has interrupted it.
 //! - Receives from: the PubSub actor, through its inbox, one batch at a time.
 //! - Supervised by: [`supervisor`](super::supervisor).
 //! - Loses when it dies: the handler. The events are in the inbox, outside the actor, and the
@@ -16,7 +16,7 @@ use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIME
 use tidings_types::seam::Clock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
 use crate::messages::to_pubsub::ToPubSub;
@@ -40,6 +40,18 @@ pub(crate) struct State {
     events: WorkerEvents,
 }
 
+impl WorkerActor {
+    /// Constructs a handler; `None` if the worker has to stop first.
+    async fn construct(&self) -> Result<Option<Box<dyn Handler>>, ActorProcessingErr> {
+        let constructed = tokio::select! {
+            biased;
+            constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&self.context)) => constructed,
+            () = self.cancel_start.notified() => return Ok(None),
+        };
+        Ok(Some(constructed.map_err(|_| StartTimeout)??))
+    }
+}
+
 impl Actor for WorkerActor {
     type Msg = InboxReady;
     type State = State;
@@ -59,12 +71,8 @@ impl Actor for WorkerActor {
         myself: ActorRef<InboxReady>,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let constructed = tokio::select! {
-            biased;
-            constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&self.context)) => constructed,
-            () = self.cancel_start.notified() => return Ok(()),
-        };
-        state.handler = Some(constructed.map_err(|_| StartTimeout)??);
+        let Some(handler) = self.construct().await? else { return Ok(()) };
+        state.handler = Some(handler);
         let WorkerParts { slot, worker, inbox, .. } = &self.parts;
         (self.on_up)(myself.get_id());
         inbox.worker_started(myself);
@@ -101,16 +109,24 @@ impl Actor for WorkerActor {
     ) -> Result<(), ActorProcessingErr> {
         let State { handler: Some(handler), events } = state else { return Ok(()) };
         events.begin_batch();
-        let _cleared = self.parts.slot.clear_on_drop();
+        let cleared = self.parts.slot.clear_on_drop();
         tokio::select! {
             // The handler is polled first, so that an event finished right at its deadline counts.
             biased;
-            () = PollTracker::new(handler.run(events), &self.parts.inbox, &self.parts.clock) => Ok(()),
+            () = PollTracker::new(handler.run(events), &self.parts.inbox, &self.parts.clock) => return Ok(()),
+            () = self.parts.inbox.interruption() => {}
             timeout = deadline(&self.parts) => {
                 self.parts.inbox.time_out();
-                Err(timeout.into())
+                return Err(timeout.into());
             }
         }
+        drop(cleared);
+        info!(group = %self.context.group, "handler interrupted, because its event is cancelled");
+        events.finish_interrupted();
+        // The handler may be half-changed, as after a timeout. It goes first, because it may hold what its successor needs.
+        state.handler = None;
+        state.handler = self.construct().await?;
+        Ok(())
     }
 }
 

@@ -15,7 +15,9 @@ use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
 };
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::offset::TopicOffset;
 use tidings_types::sync;
+use tokio::sync::Notify;
 
 /// Tells a worker that its inbox has work.
 #[derive(Debug)]
@@ -27,6 +29,9 @@ impl ractor::Message for InboxReady {}
 pub trait InboxOwner: Debug + Send + Sync + 'static {
     /// Says that the inbox has work.
     fn notify(&self);
+
+    /// Says that these events are cancelled. Only an owner that takes its batch out of the inbox needs to know.
+    fn cancel(&self, _events: &[TopicOffset]) {}
 }
 
 impl InboxOwner for ActorRef<InboxReady> {
@@ -40,6 +45,8 @@ impl InboxOwner for ActorRef<InboxReady> {
 #[derive(Debug)]
 pub struct WorkerInbox {
     shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
+    /// Wakes the worker when events of its batch are cancelled.
+    cancellations: Notify,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
 }
@@ -53,7 +60,7 @@ impl Default for WorkerInbox {
 impl WorkerInbox {
     pub fn new() -> Self {
         let shared = sync::Inbox::new(WorkerBatches::default());
-        Self { shared, polled_since_us: AtomicU64::new(0) }
+        Self { shared, cancellations: Notify::new(), polled_since_us: AtomicU64::new(0) }
     }
 
     /// Adds a batch and notifies the worker.
@@ -77,6 +84,33 @@ impl WorkerInbox {
         send: impl FnOnce(BatchReport),
     ) {
         self.with_batches(|batches| batches.recall(batch, when, now).map(send));
+    }
+
+    /// Cancels events of a batch, and takes its unstarted events away.
+    pub(crate) fn cancel(
+        &self,
+        batch: BatchId,
+        events: &[TopicOffset],
+        now: Duration,
+        send: impl FnOnce(BatchReport),
+    ) {
+        let owner = self.shared.post(|batches| {
+            if let Some(report) = batches.cancel(batch, events, now) {
+                send(report);
+            }
+        });
+        self.cancellations.notify_one();
+        owner.iter().for_each(|owner| owner.cancel(events));
+    }
+
+    /// Returns once the handler runs only for cancelled events.
+    pub(crate) async fn interruption(&self) {
+        loop {
+            self.cancellations.notified().await;
+            if self.with_batches(|batches| batches.must_interrupt()) {
+                return;
+            }
+        }
     }
 
     /// Makes the worker start no further event.

@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::cluster::{
-    BoxFuture, Cluster, Goal, GroupPosition, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery,
-    StoreReading, Wait, WaitEnd,
+    BoxFuture, CancelError, CancelRequest, Cancelled, Cluster, Goal, GroupPosition, ReadStateError,
+    STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
 use crate::instance::question::{ClusterView, Question, ask, request};
@@ -140,6 +140,13 @@ impl Cluster for LeaderView {
             let reply = request(&self.pubsub, PeerRequest::ReadStore(query.into())).await;
             let reply = reply.map_err(|_| ReadStateError::no_leader())?;
             decode(&reply).unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
+        })
+    }
+
+    fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
+        Box::pin(async {
+            let question = Question::Cancel(Box::new(request));
+            ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?
         })
     }
 

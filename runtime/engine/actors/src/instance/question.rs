@@ -17,7 +17,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
-use crate::cluster::Wait;
+use crate::cluster::{CancelRequest, Wait};
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
@@ -41,6 +41,8 @@ pub enum Question {
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),
+    /// The answer is the result of [`Cluster::cancel`](crate::cluster::Cluster::cancel).
+    Cancel(Box<CancelRequest>),
 }
 
 /// The part of the replicated state that an instance needs.

@@ -6,6 +6,7 @@ use tidings_core::Input;
 use tidings_core::declaration::Declaration;
 use tidings_types::cron::ScheduleRequest;
 use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
 use tidings_types::leader_request::LeaderRequest;
 
 use crate::messages::address::Address;
@@ -35,6 +36,11 @@ impl PubSubClient {
         if !declaration.schedules.is_empty() {
             let schedules = declaration.schedules.clone();
             self.run(ScheduleRequest::Declare { group, schedules }).await?;
+        }
+        // The log keeps this, so that it also holds while no instance runs.
+        if let Some(handled) = declaration.handled.clone() {
+            let cancellable = declaration.cancellable.clone();
+            self.run(Command::DeclareCancellable { group, handled, cancellable }).await?;
         }
         self.submit(|reply| Input::JoinGroup { group, declaration, reply }).await
     }

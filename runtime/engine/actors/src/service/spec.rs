@@ -26,7 +26,8 @@ pub trait Handler: Send + 'static {
     /// Takes events and finishes each one, until there is none left.
     ///
     /// If this returns, panics or is dropped while an event is unfinished, that event has failed an
-    /// attempt. The future is dropped at an await point when an event exceeds its timeout.
+    /// attempt. The future is dropped at an await point when an event exceeds its timeout or is cancelled. In both
+    /// cases the worker then gets a new handler.
     fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()>;
 
     /// Runs when the worker is asked to stop, after its last event. It does not run after a crash.

@@ -279,6 +279,13 @@ impl WorkerEvents {
         self.parts.inbox.with_batches(|batches| batches.change_row(row, entries));
     }
 
+    /// Ends the batch of a handler that was interrupted, because its events are cancelled. They use no attempt.
+    pub(crate) fn finish_interrupted(&mut self) {
+        // The cancellation has taken all unstarted events away.
+        let n_running = self.parts.inbox.with_batches(|batches| batches.n_held());
+        self.finish_all(vec![DeliveryResult::NotStarted; n_running]);
+    }
+
     /// Returns the next event without starting it.
     pub fn peek(&self) -> Option<Delivery> {
         self.parts.inbox.with_batches(|batches| batches.peek().cloned())

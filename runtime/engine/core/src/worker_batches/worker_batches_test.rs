@@ -43,6 +43,28 @@ fn batch(keys: &[&str]) -> Vec<Delivery> {
     (0..).zip(keys).map(|(offset, key)| delivery(offset, key)).collect()
 }
 
+#[test]
+fn a_handler_is_interrupted_once_all_of_its_events_are_cancelled() {
+    let now = Duration::ZERO;
+    let id = BatchId::new(1);
+    let at = |offset| [TopicOffset::new(TopicId::new(1), Offset::new(offset))];
+    let mut batches = WorkerBatches::new();
+    batches.deliver(id, batch(&["a", "b", "c"]));
+    batches.next(now, true).unwrap();
+    batches.next(now, true).unwrap();
+    assert_eq!(batches.cancel(BatchId::new(2), &at(0), now), None);
+    assert_eq!(batches.cancel(id, &at(1), now).unwrap().n_returned, 1);
+    assert!(!batches.must_interrupt());
+    batches.cancel(id, &at(0), now);
+    assert!(batches.must_interrupt());
+
+    // After a seek, the same event is an ordinary event again.
+    assert!(batches.crash(|_| DeliveryResult::NotStarted, now).unwrap().is_last);
+    batches.deliver(BatchId::new(2), batch(&["a"]));
+    batches.next(now, true).unwrap();
+    assert!(!batches.must_interrupt());
+}
+
 fn failed() -> DeliveryResult {
     let after = Duration::ZERO;
     let class = FailureClass::Error;

@@ -490,6 +490,10 @@ impl World {
                     let found = self.workers.get_mut(&(node, group, worker)).unwrap();
                     found.reports.extend(found.batches.recall(batch, when, now));
                 }
+                Output::Cancel { group, worker, batch, events } => {
+                    let found = self.workers.get_mut(&(node, group, worker)).unwrap();
+                    found.reports.extend(found.batches.cancel(batch, &events, now));
+                }
                 Output::WorkerReady { .. } | Output::Note(Note::TopicNamed(..)) => {}
                 other => panic!("{other:?} is no output of a member"),
             }

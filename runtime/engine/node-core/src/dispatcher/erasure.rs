@@ -44,7 +44,13 @@ impl Dispatcher {
             group.scheduler.types.topics().keys().any(|&topic| scope.has_topic(topic))
         });
         for group in readers.map(|(&id, _)| id).collect::<Vec<_>>() {
-            self.with_group(group, |group, _| {
+            self.with_group(group, |group, step| {
+                let is_erased = |id| {
+                    let scheduler = &group.scheduler;
+                    scheduler.get(id).is_settled && scope.has_key_hash(scheduler.key_hash(id))
+                };
+                group.interrupt(is_erased, step);
+                group.commits.forget_cancelled_timers(scope);
                 group.scan.drop_fetched();
                 group.scheduler.forget_erased(scope);
                 group.timers.iter_mut().for_each(|timers| timers.abandon_read());

@@ -125,6 +125,22 @@ impl InFlightBatches {
             .collect()
     }
 
+    /// The selected events that have no outcome yet, by their batch.
+    pub(super) fn select(
+        &self,
+        is_selected: impl Fn(TrackedId) -> bool,
+    ) -> BTreeMap<MemberBatch, Vec<TrackedId>> {
+        let mut selected: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (_, InFlightBatch { sent, .. }) in &self.batches {
+            let batch = MemberBatch { member: sent.member, batch: sent.id };
+            let unreported = sent.events.iter().skip(sent.n_reported).flatten().copied();
+            for id in unreported.filter(|&id| is_selected(id)) {
+                selected.entry(batch).or_default().push(id);
+            }
+        }
+        selected
+    }
+
     /// Batches of all members that occupy a worker, or wait for a worker.
     pub(super) fn n_running(&self) -> usize {
         self.reporting.len()

@@ -13,7 +13,8 @@
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
 //! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen.
 //!
-//! A key is [locked](Scheduler::lock_key) while it has an outcome or an edit that is not committed.
+//! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
+//! not committed.
 //!
 //! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
 //! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
@@ -28,8 +29,10 @@ use bytes::Bytes;
 use tidings_core::message::CommandFailure;
 use tidings_core::worker_batches::{DeliveryResult, Outcome, StateChange};
 use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::Token;
 use tidings_types::key::key_hash;
+use tidings_types::layout::cancellation::CancelledTimer;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::store_key;
 use tidings_types::layout::entry_change::replaced_entries;
@@ -89,6 +92,8 @@ struct HeldKey {
     results: VecDeque<HeldResult>,
     /// The edits of operators, which follow the results.
     edits: VecDeque<(Token, StateEdit)>,
+    /// The timers that leave the row after the edits, once no handler of the key runs.
+    cancelled_timers: VecDeque<CancelledTimer>,
     /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
     had_row: bool,
     /// Whether the log has refused its proposed run only for lack of room for an ask.
@@ -101,6 +106,8 @@ struct HeldResult {
     id: TrackedId,
     delivery_id: u32,
     batch: MemberBatch,
+    /// Its position in that batch.
+    position: usize,
     result: DeliveryResult,
     change: Option<Arc<StateChange>>,
     /// The sizes of the first [entries that the change replaces](replaced_entries).
@@ -145,6 +152,8 @@ enum Verdict {
     },
     /// The first edit is impossible.
     RefuseEdit,
+    /// The first cancelled timer cannot be removed.
+    KeepTimer,
     /// The key has no result and no edit left.
     Unlock,
 }
@@ -192,6 +201,35 @@ impl KeyCommits {
     pub(super) fn add_edit(&mut self, token: Token, edit: StateEdit, scheduler: &mut Scheduler) {
         self.n_bytes += edit.n_bytes();
         self.hold(key_hash(&edit.key, ""), scheduler).edits.push_back((token, edit));
+    }
+
+    /// Queues the removal of a timer whose event is cancelled.
+    pub(super) fn add_cancelled_timer(
+        &mut self,
+        timer: &CancelledTimer,
+        scheduler: &mut Scheduler,
+    ) {
+        let timers = &mut self.hold(key_hash(&timer.key, ""), scheduler).cancelled_timers;
+        if !timers.contains(timer) {
+            timers.push_back(timer.clone());
+        }
+    }
+
+    /// Drops the cancelled timers of erased keys, whose removal would write these keys into the log again.
+    pub(super) fn forget_cancelled_timers(&mut self, scope: &ErasureScope) {
+        for digest in &scope.keys {
+            if let Some(held) = self.keys.get_mut(&digest.hash) {
+                held.cancelled_timers.retain(|it| !scope.has_topic(it.topic));
+            }
+        }
+    }
+
+    /// Lets the failed events of a key come again at no cost, because they have seen the row of a cancelled event.
+    pub(super) fn void_failures(&mut self, hash: u64) {
+        let results = self.keys.get_mut(&hash).into_iter().flat_map(|it| &mut it.results);
+        for held in results.filter(|it| !it.result.is_success()) {
+            held.result = DeliveryResult::NotStarted;
+        }
     }
 
     fn hold(&mut self, hash: u64, scheduler: &mut Scheduler) -> &mut HeldKey {
@@ -250,11 +288,17 @@ impl HeldKey {
 
     fn verdict(&self, hash: u64, scheduler: &Scheduler) -> Verdict {
         let Some(first) = self.results.front() else {
-            let edit = self.edits.front();
-            return edit.map_or(Verdict::Unlock, |(_, edit)| edit_verdict(hash, edit, scheduler));
+            return match (self.edits.front(), self.cancelled_timers.front()) {
+                (Some((_, edit)), _) => edit_verdict(hash, edit, scheduler),
+                (None, Some(timer)) => timer_verdict(hash, timer, scheduler),
+                (None, None) => Verdict::Unlock,
+            };
         };
-        let is_of_run = |held: &&HeldResult| held.batch == first.batch && held.result.is_success();
-        let n_successes = self.results.iter().take_while(is_of_run).count();
+        // A cancelled event leaves a hole among the positions, and the row after it has its change.
+        let is_of_run = |&(position, held): &(usize, &HeldResult)| {
+            held.batch == first.batch && held.position == position && held.result.is_success()
+        };
+        let n_successes = (first.position..).zip(&self.results).take_while(is_of_run).count();
         let last = self.results.range(..n_successes).position(|held| held.change.is_some());
         let n_events = last.map_or(n_successes.max(1), |idx| idx + 1);
         let run = self.results.range(..n_events);
@@ -357,6 +401,24 @@ fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
     Verdict::Propose(transaction, Proposed::Edit { had_row: !old.is_empty() })
 }
 
+fn timer_verdict(hash: u64, cancelled: &CancelledTimer, scheduler: &Scheduler) -> Verdict {
+    // A handler that has seen the row before this change would have to run again.
+    if scheduler.is_key_in_flight(hash) {
+        return Verdict::Wait;
+    }
+    let key = cancelled.key.clone();
+    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    // The row is written even if it no longer has the timer, because that ends the removal in the replicated state.
+    let write = Row::parse(old.clone()).and_then(|mut row| {
+        row.timers.retain(|timer| *timer != cancelled.timer);
+        RowWrite::new(old, row.encode())
+    });
+    let Ok(write) = write else { return Verdict::KeepTimer };
+    let transaction =
+        KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
+    Verdict::Propose(transaction, Proposed::TimerRemoval)
+}
+
 /// A section that is being filled.
 #[derive(Default)]
 struct OpenSection {
@@ -404,8 +466,18 @@ impl KeyCommits {
         let delivery_id = scheduler.get(id).delivery_id;
         let change = outcome.change.take();
         let n_bytes = result.n_bytes() + change.as_deref().map_or(0, StateChange::n_bytes);
-        let held =
-            HeldResult { id, delivery_id, batch, result, change, old_sizes: Vec::new(), n_bytes };
+        let position = scheduler.get(id).position.expect("an event in flight is in a batch");
+        let position = position.position();
+        let held = HeldResult {
+            id,
+            delivery_id,
+            batch,
+            position,
+            result,
+            change,
+            old_sizes: Vec::new(),
+            n_bytes,
+        };
         self.n_bytes += n_bytes;
         self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
         scheduler.await_commit(id, Stage::Reported);
@@ -467,6 +539,7 @@ impl KeyCommits {
                 Verdict::Reject { n_events } => {
                     self.reject(hash, n_events, scheduler, outcome_queue, step);
                 }
+                Verdict::KeepTimer => drop(self.held(hash).cancelled_timers.pop_front()),
                 Verdict::RefuseEdit => {
                     let failure = CommandFailure::Refused(Refused::Malformed);
                     step.out.replies.push((self.take_edit(hash), Err(failure)));
@@ -605,10 +678,13 @@ impl KeyCommits {
                     step.out.replies.push((self.take_edit(hash), Ok(reply)));
                 }
                 Proposed::Edit { had_row } => self.held(hash).had_row |= had_row,
-                Proposed::Run { .. } => {}
+                Proposed::TimerRemoval if is_current => {
+                    self.held(hash).cancelled_timers.pop_front();
+                }
+                Proposed::Run { .. } | Proposed::TimerRemoval => {}
             }
-            let HeldKey { results, edits, .. } = self.held(hash);
-            if results.is_empty() && edits.is_empty() {
+            let HeldKey { results, edits, cancelled_timers, .. } = self.held(hash);
+            if results.is_empty() && edits.is_empty() && cancelled_timers.is_empty() {
                 self.unlock(hash, scheduler);
             } else {
                 scheduler.forget_row(hash);

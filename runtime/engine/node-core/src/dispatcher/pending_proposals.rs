@@ -73,6 +73,8 @@ pub(super) enum Proposed {
     Run { n_events: usize, growth_bytes: u64 },
     /// The first edit of the key.
     Edit { had_row: bool },
+    /// The removal of the first cancelled timer of the key.
+    TimerRemoval,
 }
 
 /// A failed attempt, and the
@@ -110,7 +112,7 @@ impl Proposed {
     pub(super) const fn growth_bytes(self) -> u64 {
         match self {
             Self::Run { growth_bytes, .. } => growth_bytes,
-            Self::Edit { .. } => 0,
+            Self::Edit { .. } | Self::TimerRemoval => 0,
         }
     }
 }

@@ -8,7 +8,8 @@
 //! - It has an outcome that is new to the leader: the outcome is applied like a report.
 //! - It has an outcome that the leader knows: it is confirmed once it is committed.
 //! - Otherwise it is settled, or was delivered elsewhere: an outcome is confirmed at once, and an
-//!   event that the member still holds is recalled.
+//!   event that the member still holds is recalled. The handler of a settled event is interrupted, because the member
+//!   may have missed its cancellation.
 //!
 //! An event that this leader has not read yet is tracked without its content, which is added when
 //! it is read.
@@ -152,6 +153,7 @@ impl GroupDispatcher {
         let mut results = Vec::new();
         let mut stale = Positions::default();
         let mut is_recalled = false;
+        let mut cancelled = Vec::new();
         let is_taken = |event: &&ResumeEvent| self.scheduler.is_key_in_flight(event.key_hash);
         let taken_keys: BTreeSet<_> =
             resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
@@ -161,10 +163,24 @@ impl GroupDispatcher {
             if let Some(result) = &mut event.result {
                 failed_keys.keep_order(event.key_hash, result);
             }
-            let action = match event.result {
+            let mut action = match event.result {
                 None if taken_keys.contains(&event.key_hash) => ResumeAction::Stale,
                 _ => self.match_event(&event, member, &events),
             };
+            let at = TopicOffset::new(event.topic, event.offset);
+            if matches!(action, ResumeAction::Stale)
+                && event.result.is_none()
+                && self.is_settled_before_resume(at)
+            {
+                cancelled.push(at);
+                // An event in flight whose tenant is not known would stop all tenants, and this event is never read.
+                let has_tenants =
+                    self.members.declarations().any(|(_, it)| it.tenant_limit.is_some());
+                if !taken_keys.contains(&event.key_hash) && !has_tenants {
+                    let id = self.scheduler.resume_settled(at, event.key_hash, member);
+                    action = ResumeAction::New(id);
+                }
+            }
             if let ResumeAction::New(id) | ResumeAction::Known(id) = action {
                 *events.get_mut(event.position as usize).expect("positions were checked") =
                     Some(id);
@@ -202,6 +218,9 @@ impl GroupDispatcher {
         }
         if is_recalled {
             self.members.send(member, ToMember::Recall { group, batch }, step);
+        }
+        if !cancelled.is_empty() {
+            self.members.send(member, ToMember::Cancel { group, batch, events: cancelled }, step);
         }
         if !stale.is_empty() {
             let batches = vec![(batch, stale)];
@@ -251,6 +270,13 @@ impl GroupDispatcher {
             }
             _ => ResumeAction::Stale,
         }
+    }
+
+    /// Whether an event of a resume is certainly settled. It has the same limit as [`Self::track_unread`].
+    fn is_settled_before_resume(&mut self, at: TopicOffset) -> bool {
+        self.scheduler.n_unread() < RESUME_EVENTS_MAX
+            && self.scheduler.find(at).is_none()
+            && self.scan.history_ahead(at).is_none()
     }
 
     /// Tracks an event before it is read. `None` if it is settled, or if this delivery no longer counts.

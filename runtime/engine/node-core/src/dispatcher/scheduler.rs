@@ -300,6 +300,20 @@ impl Scheduler {
         self.place(key);
     }
 
+    /// Tracks a settled event that a resuming member still runs, so that its key waits for the end of the handler.
+    pub(super) fn resume_settled(
+        &mut self,
+        at: TopicOffset,
+        key_hash: u64,
+        member: MemberIdx,
+    ) -> TrackedId {
+        let id = self.table.track(at, key_hash, None);
+        self.table.events.get_mut(id).is_settled = true;
+        self.unread.n_events += 1;
+        self.resume_event(id, member);
+        id
+    }
+
     /// Adds a batch that is at a member.
     pub(super) fn add_batch(&mut self, sent: SentBatch) {
         self.batches.add(sent, &mut self.table.events);

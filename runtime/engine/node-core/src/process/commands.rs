@@ -4,6 +4,7 @@ use tidings_core::{CommandFailure, CommandResult, Leader, Message, Output};
 use tidings_replica::{Input as ReplicaInput, MembershipChange};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Token};
+use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::seam::StepTime;
@@ -45,7 +46,19 @@ impl<R> NodeProcess<R> {
                 };
                 self.reply(now, token, result, out);
             }
-            LeaderRequest::Propose(command) => {
+            // Each start of a service declares this, and few starts change it.
+            LeaderRequest::Propose(Command::DeclareCancellable { group, handled, cancellable })
+                if self.replica.state().has_declared_cancellable(group, &handled, &cancellable) =>
+            {
+                self.reply(now, token, Ok(CommandReply::Done), out);
+            }
+            LeaderRequest::Propose(mut command) => {
+                if let Command::Cancel(cancel) = &mut command {
+                    let dispatcher = &self.delivery.dispatcher;
+                    for it in &mut cancel.events {
+                        it.is_running = dispatcher.is_event_in_flight(cancel.group, it.event);
+                    }
+                }
                 self.propose(token, SectionKind::Command, command.encode().into())
             }
         }

@@ -7,6 +7,7 @@ use tidings_actors::catalog::Catalog;
 use tidings_actors::messages::pubsub_client::PubSubClient;
 use tidings_actors::publish::TopicStore;
 use tidings_types::retention::Retention;
+use tokio::sync::Semaphore;
 
 use crate::bridges::Bridges;
 use crate::credentials::group_topics::GroupTopics;
@@ -39,6 +40,8 @@ pub(crate) struct ServerParts {
     pub(crate) group_topics: Arc<GroupTopics>,
     pub(crate) shares: Shares,
     pub(crate) turns: Turns,
+    /// The turns of the cancellations that read a large backlog.
+    pub(crate) large_searches: Semaphore,
     pub(crate) schemas: SchemaTable,
     pub(crate) metrics: Arc<NodeMetrics>,
     pub(crate) observer: Arc<dyn Observer>,

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::{
-    BoxFuture, Cluster, GroupPosition, ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
+    BoxFuture, CancelError, CancelRequest, Cancelled, Cluster, GroupPosition, ReadStateError,
+    StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
@@ -91,6 +92,10 @@ impl Cluster for ServerParts {
             let lookup = self.replica.read_state(|state| Lookup::resolve(query, state)).await;
             lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?.result
         })
+    }
+
+    fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
+        Box::pin(self.cancel_events(request))
     }
 
     fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {

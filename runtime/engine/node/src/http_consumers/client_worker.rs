@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tidings_actors::delivery::running_file::RunningFile;
@@ -21,6 +21,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::limits::BATCH_WORK;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::SplitMix;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -38,7 +39,11 @@ pub(super) struct ClientWorker {
     lent_at: Duration,
     /// The spans of the leased events by position, if the node traces.
     spans: BTreeMap<usize, ProcessSpans>,
+    cancelled: CancelledEvents,
 }
+
+/// The cancelled events of a worker that its task has yet to see.
+type CancelledEvents = Arc<Mutex<Vec<TopicOffset>>>;
 
 /// A batch that a worker could lend.
 #[derive(Clone, Copy, Debug)]
@@ -47,17 +52,23 @@ pub(super) struct Offer {
     pub(super) is_retry: bool,
 }
 
-/// Tells the task which worker has work: once for each batch, and for each renewed member lease.
+/// Tells the task which worker has work: once for each batch, for each renewed member lease, and for each cancellation.
 #[derive(Debug)]
 struct Doorbell {
     worker: WorkerId,
     task: UnboundedSender<WorkerId>,
+    cancelled: CancelledEvents,
 }
 
 impl InboxOwner for Doorbell {
     fn notify(&self) {
         // This fails only if the task has ended, and then the worker has stopped.
         let _ = self.task.send(self.worker);
+    }
+
+    fn cancel(&self, events: &[TopicOffset]) {
+        self.cancelled.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(events);
+        self.notify();
     }
 }
 
@@ -73,7 +84,12 @@ impl ClientWorker {
     ) -> Self {
         let pubsub = instance.pubsub();
         let inbox = Arc::new(WorkerInbox::new());
-        inbox.worker_started(Doorbell { worker, task: doorbell });
+        let cancelled = CancelledEvents::default();
+        inbox.worker_started(Doorbell {
+            worker,
+            task: doorbell,
+            cancelled: Arc::clone(&cancelled),
+        });
         let parts = WorkerParts {
             worker,
             inbox: Arc::clone(&inbox),
@@ -99,11 +115,24 @@ impl ClientWorker {
             inbox: Some(Arc::clone(&inbox)),
         };
         pubsub.address.tell(ToPubSub::WorkerUp { group, worker, inbox });
-        Self { parts, consumer, status, run: None, lent_at: Duration::ZERO, spans: BTreeMap::new() }
+        Self {
+            parts,
+            consumer,
+            status,
+            run: None,
+            lent_at: Duration::ZERO,
+            spans: BTreeMap::new(),
+            cancelled,
+        }
     }
 
     pub(super) fn status(&self) -> ChildStatus {
         self.status.clone()
+    }
+
+    /// Takes the events that were cancelled since the last call.
+    pub(super) fn take_cancelled(&self) -> Vec<TopicOffset> {
+        mem::take(&mut *self.cancelled.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The batch that the worker could lend; `None` if its batch was recalled, or if the leader has not confirmed the

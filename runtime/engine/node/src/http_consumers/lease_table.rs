@@ -10,6 +10,7 @@ use tidings_core::worker_batches::Delivery;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::TopicName;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
@@ -63,6 +64,8 @@ struct OpenLease {
     lease: Arc<Lease>,
     /// The indices of the events without an outcome.
     open: BTreeSet<usize>,
+    /// The indices of the open events that are cancelled.
+    cancelled: BTreeSet<usize>,
     duration: Duration,
     holder: Holder,
     /// The socket on which the lease was granted; `None` over plain HTTP.
@@ -101,8 +104,12 @@ impl<'a> LeaseTable<'a> {
         }
     }
 
-    /// Offers the batch of a worker whose doorbell has rung.
+    /// Passes on the cancellations of a worker whose doorbell has rung, and offers its batch.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
+        let cancelled = self.workers.get(&worker).map(ClientWorker::take_cancelled);
+        if let Some(events) = cancelled.filter(|events| !events.is_empty()) {
+            self.leases.values_mut().for_each(|lease| lease.cancel(worker, &events));
+        }
         if self.workers.get(&worker).is_some_and(|it| it.offer(now).is_some()) {
             self.demand.offer(worker, now);
         }
@@ -142,7 +149,8 @@ impl<'a> LeaseTable<'a> {
     ) -> Result<LeaseState, LeaseError> {
         let mut lease = self.leases.remove(&number).ok_or(LeaseError::Ended)?;
         self.finish(&mut lease, outcomes, now);
-        let state = LeaseState { n_open: lease.open.len(), expires_in: lease.duration };
+        let cancelled = lease.cancelled.iter().copied().collect();
+        let state = LeaseState { cancelled, n_open: lease.open.len(), expires_in: lease.duration };
         if state.n_open > 0 {
             self.leases
                 .insert(number, OpenLease { holder, expires_at: now + lease.duration, ..lease });
@@ -262,6 +270,7 @@ impl<'a> LeaseTable<'a> {
                 OpenLease {
                     lease,
                     open,
+                    cancelled: BTreeSet::new(),
                     duration,
                     holder,
                     notifier,
@@ -340,6 +349,8 @@ impl<'a> LeaseTable<'a> {
                 continue;
             }
             lease.open.remove(&idx);
+            // The log has settled a cancelled event, so its outcome comes too late.
+            let outcome = if lease.cancelled.remove(&idx) { Outcome::Release } else { outcome };
             self.worker(event.worker).set_outcome(event, outcome, duration, now);
             changed.insert(event.worker);
         }
@@ -397,6 +408,22 @@ impl OpenLease {
     fn notify(&self, notice: Notice) {
         if let Some(notifier) = &self.notifier {
             notifier.send(notice);
+        }
+    }
+
+    /// Tells the client of its open events among these events of a worker.
+    fn cancel(&mut self, worker: WorkerId, events: &[TopicOffset]) {
+        for &idx in &self.open {
+            let Some(event) = self.lease.events.get(idx) else { continue };
+            let Delivery { topic, offset, .. } = event.delivery;
+            if event.worker == worker
+                && events.contains(&TopicOffset::new(topic, offset))
+                && self.cancelled.insert(idx)
+            {
+                let lease = self.lease.id.to_string();
+                let topic = event.topic.clone();
+                self.notify(Notice::Cancel { lease, topic, offset: offset.get() });
+            }
         }
     }
 

@@ -48,6 +48,8 @@ pub struct PlannedHandler {
     pub is_batched: bool,
     /// How long it may keep its client from sending heartbeats.
     pub stall: Duration,
+    /// Whether publishers may cancel its events.
+    pub is_cancellable: bool,
 }
 
 impl Plan {
@@ -88,6 +90,7 @@ impl Plan {
 
     pub(super) fn declaration(&self) -> Declaration {
         let batched = self.handlers.iter().filter(|handler| handler.is_batched);
+        let cancellable = self.handlers.iter().filter(|handler| handler.is_cancellable);
         Declaration {
             handled: Some(self.filters()),
             ignored: self.ignored.iter().map(|kind| EventFilter::of_type(kind)).collect(),
@@ -96,6 +99,7 @@ impl Plan {
             limit: self.limit,
             tenant_limit: self.tenant_limit,
             schedules: self.schedules.clone(),
+            cancellable: cancellable.flat_map(PlannedHandler::filters).collect(),
         }
     }
 

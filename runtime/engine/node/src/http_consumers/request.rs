@@ -142,8 +142,10 @@ pub struct Ack {
 }
 
 /// The state of a lease after a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseState {
+    /// The indices of the cancelled events without an outcome.
+    pub cancelled: Vec<usize>,
     /// The number of events without an outcome. With 0, the lease has ended.
     pub n_open: usize,
     pub expires_in: Duration,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tidings_actors::catalog::topics::VisibleTopic;
-use tidings_actors::cluster::{Goal, ReadStateError, StoreQuery, Wait, WaitEnd};
+use tidings_actors::cluster::{CancelRequest, Goal, ReadStateError, StoreQuery, Wait, WaitEnd};
 use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
 use tidings_api::ServiceState;
 use tidings_replica::Replica;
@@ -27,6 +27,8 @@ pub(crate) enum Answer {
     Ready(Value),
     /// It is known when this wait ends.
     Later(Wait),
+    /// It is the result of this cancellation.
+    Cancel(Box<CancelRequest>),
 }
 
 /// The facts beside the replicated state from which the leader answers.
@@ -61,6 +63,11 @@ pub(crate) fn answer(
                 *caller = Some(state.instance(instance)?.credential.clone()?);
             }
             return Some(Answer::Later(wait));
+        }
+        Question::Cancel(mut request) => {
+            request.by = Some(state.instance(instance)?.credential.clone()?);
+            request.is_operator = false;
+            return Some(Answer::Cancel(request));
         }
         Question::Positions(group) => {
             let position = group_position(state, &group, &sources.bridges.topics_behind_broker());

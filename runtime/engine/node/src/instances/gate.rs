@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::actors::pubsub::clocks::Clocks;
-use tidings_actors::cluster::{StoreQuery, StoreReading, Wait};
+use tidings_actors::cluster::{CancelRequest, StoreQuery, StoreReading, Wait};
 use tidings_actors::instance::question::QUESTION_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use tidings_actors::messages::to_pubsub::CommandPort;
@@ -230,8 +230,32 @@ impl Gate {
             Some(Answer::Later(wait)) => {
                 self.answer_later(from, id, wait, leader.state(), cx.waiters)
             }
+            Some(Answer::Cancel(request)) => self.cancel(from, id, *request),
             None => self.transport.decline(from, id),
         }
+    }
+
+    /// Answers a question with the result of its cancellation. The instance asks again if too many calls of its
+    /// credential wait.
+    fn cancel(&self, to: NodeId, id: u64, request: CancelRequest) {
+        let Some((credential, link)) = request.by.as_ref().zip(self.instances.links.get(to)) else {
+            return;
+        };
+        let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        if held.grow(1).is_err() {
+            return self.transport.decline(to, id);
+        }
+        let cluster = Arc::clone(self.process.cluster());
+        let instances = Arc::clone(&self.instances);
+        let transport = Arc::clone(&self.transport);
+        self.process.core().spawn(async move {
+            let result = cluster.cancel(request).await;
+            // Another instance may have its id by now.
+            if instances.links.is_up(&link) {
+                transport.reply(to, id, serde_json::json!(result).to_string().into());
+            }
+            drop(held);
+        });
     }
 
     /// Answers a question when its wait has ended. The instance asks again if the wait has not ended in time, or if too

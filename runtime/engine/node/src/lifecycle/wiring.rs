@@ -22,6 +22,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{PEERS_DRAIN_TIMEOUT, TRACKED_POOL_EVENTS};
 use tidings_types::retention::Retention;
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -30,6 +31,7 @@ use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
 use crate::handle::NodeHandle;
+use crate::handle::cancel::LARGE_SEARCHES_MAX;
 use crate::handle::parts::ServerParts;
 use crate::instances::Instances;
 use crate::instances::relay::Relay;
@@ -152,6 +154,7 @@ fn server_parts(
         group_topics: Arc::default(),
         shares: Shares::default(),
         turns: Turns::new(),
+        large_searches: Semaphore::new(LARGE_SEARCHES_MAX),
         schemas: SchemaTable::default(),
         metrics: Arc::new(NodeMetrics::new()),
         observer,

@@ -127,6 +127,11 @@ impl NodeRole {
                         .get_or_create(&label)
                         .inc_by(range.len.into());
                 }
+                Effect::Cancelled { group, events, .. } => {
+                    let label = GroupLabel { group: self.node.catalog().groups.name_of(*group) };
+                    let counters = &self.node.parts.metrics.cancelled_events;
+                    counters.get_or_create(&label).inc_by(events.len() as u64);
+                }
                 &Effect::Lost { group, topic, n_events } => {
                     let group = self.node.catalog().groups.name_of(group);
                     let topic = self.node.catalog().topic_text(topic);

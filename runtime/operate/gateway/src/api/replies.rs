@@ -181,6 +181,7 @@ impl ReplyWait {
                 (RequestOutcome::DeadLetter, None, Some(why.to_string()))
             }
             Some(Answer::Expired) => (RequestOutcome::Expired, None, None),
+            Some(Answer::Cancelled) => (RequestOutcome::Cancelled, None, None),
             Some(Answer::Unavailable) => unavailable(UNAVAILABLE),
             None => (RequestOutcome::Pending, None, None),
         };

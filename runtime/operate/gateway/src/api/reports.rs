@@ -11,7 +11,9 @@ use serde_json::value::RawValue;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
-use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
+use tidings_api::{
+    EventPlace, LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome,
+};
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome,
 };
@@ -67,9 +69,20 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
         };
         outcomes.push(EventOutcome { idx, outcome, duration });
     }
-    let LeaseState { n_open, expires_in } =
+    let LeaseState { cancelled, n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;
-    ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
+    let cancelled = cancelled
+        .into_iter()
+        .filter_map(|idx| lease.events.get(idx))
+        .map(|it| EventPlace { topic: it.topic.clone(), offset: it.delivery.offset.get() })
+        .collect();
+    ok(&LeaseStateInfo {
+        open: n_open,
+        expires_in_ms: millis(expires_in),
+        warnings,
+        refused,
+        cancelled,
+    })
 }
 
 /// Checks the whole report without changing anything.

@@ -3,6 +3,7 @@
 
 mod asks;
 mod audit;
+mod cancellations;
 mod clients;
 mod cloudevents;
 mod cluster;

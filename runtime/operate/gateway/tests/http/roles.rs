@@ -108,7 +108,7 @@ fn allowed(route: Route) -> &'static str {
         Livez | Startupz | Readyz | ToDashboard | Dashboard | DashboardFile => {
             "anonymous program stranger metrics viewer reader owner neighbour"
         }
-        ShowCaller | DescribeApi | ExplainCode | StopClient | OpenSocket => {
+        ShowCaller | DescribeApi | ExplainCode | StopClient | OpenSocket | CancelEvents => {
             "program stranger metrics viewer reader owner neighbour"
         }
         Publish | WaitForReply | Lease | Report | CreateTopic | RegisterSchema

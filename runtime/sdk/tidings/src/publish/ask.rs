@@ -142,6 +142,14 @@ pub enum AskError {
         /// Id of the stored event.
         id: EventId,
     },
+    /// The event was cancelled before the service had settled it.
+    #[error("the event {id} was cancelled in {group}")]
+    Cancelled {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+    },
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
         "the event {id} is stored, but its answer is no longer kept, {group} has left the topic, or the first \
@@ -302,6 +310,7 @@ impl Publisher {
                 Err(AskError::DeadLetter { group, id, message: message.to_string() })
             }
             Some(Answer::Expired) => Err(AskError::Expired { group, id }),
+            Some(Answer::Cancelled) => Err(AskError::Cancelled { group, id }),
             Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
             None => Err(AskError::Timeout { group, id, offset, timeout }),
         }

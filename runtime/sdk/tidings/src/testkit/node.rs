@@ -4,6 +4,8 @@
 //! milliseconds. Two things differ from a real node: the core has no threads of its own, and the
 //! log is written inline.
 
+mod cancel;
+
 mod cluster;
 
 mod instance;

@@ -2,6 +2,7 @@
 
 mod asks;
 mod authoring;
+mod cancellations;
 mod cluster;
 mod examples;
 mod faults;

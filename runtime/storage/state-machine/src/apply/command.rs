@@ -22,8 +22,8 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, ask_commands, audit, cron, dead_letters, emit_reaction, erase, keyed_state,
-    losses, patterns, purge, scheduled, sources,
+    apply_dead_letter, ask_commands, audit, cancel, cron, dead_letters, emit_reaction, erase,
+    keyed_state, losses, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::places::Creator;
@@ -220,6 +220,10 @@ fn execute(
         }
         Command::CreateAuditTopic => audit::create_topic(state, effects),
         Command::AppendAudit { records } => audit::append(state, records, effects),
+        Command::Cancel(events) => cancel::cancel(state, events, effects),
+        Command::DeclareCancellable { group, handled, cancellable } => {
+            cancel::declare(state, group, &handled, &cancellable)
+        }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
         Command::Erase { scope, through, cut, is_urgent } => {
             let index = state.applied;

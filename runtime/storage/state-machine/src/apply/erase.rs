@@ -7,7 +7,7 @@ use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::GroupId;
 use tidings_types::offset::{LogIndex, TopicOffset};
 
-use super::settled;
+use super::{cancel, settled};
 use crate::group::group_mut;
 use crate::state::StateMachine;
 
@@ -62,6 +62,7 @@ pub(super) fn erase(
     state.erasures.check_room(&erasure.scope)?;
     drop_redriven(state, &erasure.scope, effects);
     drop_requests(state, &erasure.scope, erasure.through);
+    cancel::erase(state, &erasure.scope);
     state.erase_asks(&erasure.scope, erasure.through, effects);
     let erasure = Arc::new(erasure);
     state.erasures.add(Arc::clone(&erasure));

@@ -44,6 +44,7 @@ pub(super) fn apply_key_transactions(
     let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
     let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
     let mut large_states = found.map(|found| found.large_states.clone()).unwrap_or_default();
+    let mut cancelled_timers = found.map(|it| it.cancellations.timers.clone()).unwrap_or_default();
     let mut handles_own_events = state.handles_own_events(group);
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
     let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
@@ -70,6 +71,7 @@ pub(super) fn apply_key_transactions(
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
             large_states.note(&key, &write.row);
+            cancelled_timers.retain(|it| it.key != key || timers.contains(&it.timer));
             write_row(group, key, write, &timers, effects);
         }
         for TopicOffset { topic, offset } in events {
@@ -79,6 +81,7 @@ pub(super) fn apply_key_transactions(
     let found = group_mut(&mut state.groups, group).expect("just found");
     found.state = Some(totals);
     found.large_states = large_states;
+    found.cancellations.timers = cancelled_timers;
     found.handles_own_events = handles_own_events;
     // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
     for (topic, mut offsets) in settled {

@@ -71,6 +71,7 @@ pub(super) fn show(
         Some(RequestOutcome::Expired) => {
             (1, format!("{group} has taken a ticket, which has expired without a reply"), inspect)
         }
+        Some(RequestOutcome::Cancelled) => (1, format!("it was cancelled in {group}"), inspect),
         Some(RequestOutcome::DeadLetter) => {
             (1, format!("{group} has given it up: {error}"), inspect)
         }

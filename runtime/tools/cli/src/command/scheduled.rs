@@ -1,11 +1,12 @@
-//! `tidings event scheduled` and `cancel`: list and cancel events that are published later.
+//! `tidings event scheduled`: list the events that are published later.
 
 use clap::Subcommand;
-use tidings::api::routes::{CancelScheduled, ListScheduled};
-use tidings::api::{CancelQuery, ScheduledEventInfo, ScheduledList, ScheduledQuery};
+use tidings::api::routes::ListScheduled;
+use tidings::api::{ScheduledEventInfo, ScheduledList, ScheduledQuery};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::count_noun;
+
+use crate::command::cancel;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -18,17 +19,8 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 100)]
         limit: usize,
     },
-    /// Cancel a scheduled event, so that it is never published
-    Cancel {
-        /// Id of the event
-        id: String,
-        /// Its topic, which is needed if several topics have this id
-        #[arg(long)]
-        topic: Option<String>,
-        /// Its header `source`, which is needed if its topic has this id from several sources; '' for none
-        #[arg(long)]
-        source: Option<String>,
-    },
+    /// Cancel an event or a key in one service, or a scheduled event
+    Cancel(cancel::Args),
 }
 
 const HEADER: [&str; 5] = ["DELIVER AT", "TOPIC", "TYPE", "KEY", "ID"];
@@ -53,14 +45,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 Some(_) => output.next(&["tidings event cancel --help"]),
             }
         }
-        Command::Cancel { id, topic, source } => {
-            let done =
-                server.call(CancelScheduled::request(&id, &CancelQuery { topic, source })).await?;
-            output.one(&done, |done| {
-                format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
-            })?;
-            output.next(&["tidings event scheduled"]);
-        }
+        Command::Cancel(args) => cancel::run(context, args).await?,
     }
     Ok(())
 }

@@ -125,6 +125,14 @@ impl Driver {
                     });
                 }
             }
+            Output::Cancel { group, worker, batch, events } => {
+                if let Some(inbox) = self.inboxes.get(&(group, worker)) {
+                    let reports = ReportSender::new(group, self.process.pubsub().clone());
+                    inbox.cancel(batch, &events, self.process.now(), |report| {
+                        reports.send(worker, report)
+                    });
+                }
+            }
             Output::Send { to, message } => {
                 self.links.transport().send_message(to, PeerMessage::Process(message))
             }

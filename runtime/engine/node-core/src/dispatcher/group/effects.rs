@@ -26,6 +26,7 @@ impl GroupDispatcher {
             self.timers.get_or_insert_with(|| Timers::new(topic));
             self.scheduler.require_rows();
             self.members.require_state();
+            self.remove_timers(&snapshot.cancelled_timers);
         }
         let known = self.scheduler.types.topics().keys().copied();
         for topic in known.filter(|it| !snapshot.topic_names.contains_key(it)).collect::<Vec<_>>() {
@@ -57,7 +58,15 @@ impl GroupDispatcher {
             Effect::MembersChanged { epoch, members, removals, .. } => {
                 self.change_members(*epoch, members, removals, step);
             }
+            Effect::Cancelled { events, timers, .. } => {
+                self.cancel(events, step);
+                self.remove_timers(timers);
+            }
             &Effect::Settled { topic, range, dead, .. } => {
+                if dead {
+                    // An operator may have given the event up while its handler runs.
+                    self.cancel(&[TopicOffset::new(topic, range.start)], step);
+                }
                 self.settle(topic, range.start..range.start.plus(range.len.into()));
                 if dead {
                     self.outcome_queue.dead_letter_added();

@@ -49,6 +49,10 @@ impl GroupDispatcher {
         }
         for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
             if let Some(id) = id {
+                // The later events of its key have seen a row that will never be committed.
+                if self.is_stateful() && self.scheduler.get(id).is_settled {
+                    outcome.result = DeliveryResult::NotStarted;
+                }
                 self.scheduler.keep_order(id, &mut outcome.result);
                 if matches!(outcome.result, DeliveryResult::Retry { .. }) {
                     self.note_survived(id, step);

@@ -1,0 +1,57 @@
+//! Cancellations of the events that a group has not settled.
+
+use serde::{Deserialize, Serialize};
+
+use crate::open_enum::open_enum;
+
+/// The events to cancel: one event by `topic` with `offset` or `id`, or the events of a `key`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CancellationRequest {
+    /// With `key`, it is optional, and limits the request to this topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
+    /// If several events of the topic have this id, it means the newest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// It means all events with this key that are stored and not settled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// An event that is not cancelled, such as the event of the calling handler.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub except: Option<EventPlace>,
+}
+
+/// The place of an event in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EventPlace {
+    pub topic: String,
+    pub offset: u64,
+}
+
+/// The result of a cancellation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CancelledInfo {
+    pub outcome: CancellationOutcome,
+    /// The number of cancelled events.
+    pub cancelled: u64,
+    /// Whether an instance had one of these events. Its handler may have done a part of its work.
+    pub was_running: bool,
+    /// The number of events of the key that stay, because their handlers are not cancellable.
+    pub refused: u64,
+}
+
+open_enum! {
+    /// Whether a cancellation has come in time.
+    pub enum CancellationOutcome {
+        /// No result of a handler is committed for these events, now or later.
+        Cancelled = "cancelled",
+        /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
+        TooLate = "too_late",
+    }
+}

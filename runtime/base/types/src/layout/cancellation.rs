@@ -1,0 +1,41 @@
+//! The parts of a cancellation that commands and checkpoints store.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::row::RowTimer;
+use crate::id::{GroupId, TopicId};
+use crate::name::CredentialName;
+use crate::offset::TopicOffset;
+
+/// Events of one key that one group is not to handle. The proposer has checked the permission of the caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelEvents {
+    pub group: GroupId,
+    /// The credential of the caller, if it has one.
+    pub by: Option<CredentialName>,
+    pub key_hash: u64,
+    /// The key if one of the events is a timer, and otherwise empty.
+    pub timer_key: Bytes,
+    /// If the group cannot remember all of them, it remembers the last ones.
+    pub events: Vec<CancelledEvent>,
+}
+
+/// One event of a [`CancelEvents`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelledEvent {
+    pub event: TopicOffset,
+    /// Whether an instance has the event and has not reported on it. The leader sets this when it proposes.
+    pub is_running: bool,
+    /// The timer that has become this event.
+    pub timer: Option<Box<RowTimer>>,
+}
+
+/// A timer whose event is cancelled, and which its row may still have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelledTimer {
+    /// The timer topic of its group.
+    pub topic: TopicId,
+    pub key: Bytes,
+    pub timer: RowTimer,
+}

@@ -1,0 +1,164 @@
+//! Cancellations of the events of one group, as any process asks for them.
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use tidings_types::cell::ForeignKey;
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::offset::Offset;
+use tidings_types::retry::RetryClass;
+
+/// A request to cancel events in one group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CancelRequest {
+    pub group: GroupName,
+    pub target: CancelTarget,
+    /// An event that stays as it is, such as the event of the calling handler.
+    pub except: Option<SparedEvent>,
+    /// The credential of the caller. Without one, the caller may use every topic.
+    pub by: Option<CredentialName>,
+    /// Whether the caller operates the group. Other callers reach only the events of cancellable handlers, in the topics
+    /// to which they may publish, or which they consume in this group.
+    pub is_operator: bool,
+}
+
+/// The events that a request cancels.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum CancelTarget {
+    Offset {
+        topic: TopicName,
+        offset: Offset,
+    },
+    /// The newest event of the topic with this id.
+    Id {
+        topic: TopicName,
+        id: String,
+    },
+    /// All unsettled events with this key, in one topic or in all topics of the group.
+    Key {
+        topic: Option<TopicName>,
+        key: String,
+    },
+}
+
+/// The position of an event that a request leaves out.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SparedEvent {
+    pub topic: String,
+    pub offset: Offset,
+}
+
+/// The result of a cancellation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Cancelled {
+    /// Whether any event is cancelled.
+    pub outcome: CancelOutcome,
+    /// The number of cancelled events.
+    pub count: u64,
+    /// Whether an instance had one of these events. Its handler may have done a part of its work.
+    pub was_running: bool,
+    /// The number of events of the key that stay, because their handlers are not cancellable.
+    pub refused: u64,
+}
+
+/// Whether a cancellation has come in time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CancelOutcome {
+    /// No result of a handler is committed for these events, now or later.
+    Cancelled,
+    /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
+    #[default]
+    TooLate,
+}
+
+/// Why a cancellation has no result.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CancelError {
+    /// The service or the event does not exist, or the service does not read the topic.
+    #[error("{what} was not found")]
+    NotFound {
+        /// The thing that is missing.
+        what: String,
+    },
+    /// The credential may neither publish to the topic, nor consume it in that service.
+    #[error(
+        "the credential {credential} may not cancel these events of {service}, because it may not publish them"
+    )]
+    Forbidden {
+        /// The name of the credential.
+        credential: String,
+        /// The name of the service.
+        service: String,
+    },
+    /// The handler of the event does not have the option `cancellable`.
+    #[error(
+        "{service} has no cancellable handler for this event, so only its operators can cancel it"
+    )]
+    NotCancellable {
+        /// The name of the service.
+        service: String,
+    },
+    /// The key is empty.
+    #[error("the key is empty; cancel an event without a key by its offset or its id")]
+    EmptyKey,
+    /// Another broker stores the topic, so the log has only some of its events.
+    #[error("a broker stores the topic {topic}, so its events cannot be cancelled")]
+    AtBroker {
+        /// The name of the topic.
+        topic: String,
+    },
+    /// Another cell handles the key.
+    #[error(transparent)]
+    ForeignKey(ForeignKey),
+    /// The request has not come to its end. Repeating it is safe.
+    #[error("the cancellation may or may not have taken effect: {reason}")]
+    Unfinished {
+        /// The cause.
+        reason: String,
+    },
+}
+
+impl CancelTarget {
+    /// The only topic that it reaches, if it names one.
+    pub const fn topic(&self) -> Option<&TopicName> {
+        match self {
+            Self::Offset { topic, .. } | Self::Id { topic, .. } => Some(topic),
+            Self::Key { topic, .. } => topic.as_ref(),
+        }
+    }
+}
+
+impl Cancelled {
+    /// Counts further cancelled events.
+    #[doc(hidden)]
+    pub const fn add_events(&mut self, n_events: u64, was_running: bool) {
+        self.count += n_events;
+        self.was_running |= was_running;
+        if self.count > 0 {
+            self.outcome = CancelOutcome::Cancelled;
+        }
+    }
+}
+
+impl CancelError {
+    /// The error of a request that this cause has ended.
+    #[doc(hidden)]
+    pub fn unfinished(cause: impl ToString) -> Self {
+        Self::Unfinished { reason: cause.to_string() }
+    }
+
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::Unfinished { .. } => RetryClass::SameRequest,
+            Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::Forbidden { .. }
+            | Self::NotCancellable { .. }
+            | Self::EmptyKey
+            | Self::AtBroker { .. }
+            | Self::ForeignKey(_) => RetryClass::Never,
+        }
+    }
+}

@@ -1,0 +1,454 @@
+//! Cancels events: finds them in the log, checks the permission of the caller, and proposes the commands.
+//!
+//! Any node can do that, because the log decides between an ack and a cancellation. The events of a key are found by
+//! reading the unsettled events of the group, so it does not matter how many of them the leader has in memory.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
+use tidings_actors::error::CommandError;
+use tidings_state_machine::{CancellableHandlers, EventState, StateMachine, SubscriptionView};
+use tidings_types::cell::partition_key;
+use tidings_types::effect::{CellFilter, CommandReply};
+use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::key::key_hash;
+use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::{Event, only_event};
+use tidings_types::layout::row::RowTimer;
+use tidings_types::name::TopicName;
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::timer::{EXPIRY_TYPE, FiredTimer, TIMER_TYPE};
+
+use crate::error::ReadError;
+use crate::handle::parts::ServerParts;
+use crate::storage::reader::StoredEvent;
+use crate::storage::reader::search::{LOOKUP_MAX, Span};
+
+/// The searches through a large backlog that a node runs at a time. Further ones wait.
+pub(crate) const LARGE_SEARCHES_MAX: usize = 4;
+/// The unsettled events from which a backlog is large.
+const LARGE_BACKLOG_EVENTS: u64 = 10_000;
+/// The events of one command. They fit into a section even if each has a timer.
+const COMMAND_EVENTS_MAX: usize = 2_048;
+/// The events that a search collects before it cancels them.
+const FOUND_EVENTS_MAX: usize = 1 << 18;
+/// The settled events that a search reads, rather than to begin a new read after them.
+const SKIPPED_EVENTS_MAX: u64 = 1_024;
+/// How often a command is proposed if the leader changes before its reply.
+const PROPOSALS_MAX: usize = 3;
+
+/// The part of a group that a request may reach.
+struct Scope {
+    group: GroupId,
+    /// `None` for an operator.
+    handlers: Option<CancellableHandlers>,
+    /// At least one topic.
+    topics: Vec<ReadTopic>,
+    has_redriven: bool,
+}
+
+/// A topic of the group, as it was when the request came.
+struct ReadTopic {
+    name: TopicName,
+    span: Span,
+    n_unsettled: u64,
+    cell_filter: Option<CellFilter>,
+    /// The offset of the event that the request leaves out.
+    spared: Option<Offset>,
+}
+
+/// The unsettled events of a topic that a search has yet to read.
+struct Unread {
+    topic: TopicId,
+    ranges: VecDeque<Range<Offset>>,
+}
+
+impl ServerParts {
+    /// See [`Cluster::cancel`](tidings_actors::cluster::Cluster::cancel).
+    pub(super) async fn cancel_events(
+        &self,
+        request: CancelRequest,
+    ) -> Result<Cancelled, CancelError> {
+        if let Some(topic) = request.target.topic()
+            && self.reader().check_in_log(topic).is_err()
+        {
+            return Err(CancelError::AtBroker { topic: topic.shown().to_owned() });
+        }
+        self.replica.catch_up().await.map_err(CancelError::unfinished)?;
+        let asked = request.clone();
+        let scope = self.query(move |state| Scope::of(state, &asked)).await??;
+        let first = scope.topics.first().expect("a scope has a topic");
+        match &request.target {
+            CancelTarget::Key { key, .. } => self.cancel_key(&request, &scope, key).await,
+            // This comes before the search, whose result would tell which events exist.
+            _ if scope.handlers.as_ref().is_some_and(|it| !it.read(first.name.shown())) => {
+                Err(not_cancellable(&request))
+            }
+            CancelTarget::Offset { offset, .. } => {
+                self.cancel_at(&request, &scope, first, *offset).await
+            }
+            CancelTarget::Id { id, .. } => {
+                let offset = self.offset_of_id(scope.group, first, id).await?;
+                self.cancel_at(&request, &scope, first, offset).await
+            }
+        }
+    }
+
+    async fn cancel_at(
+        &self,
+        request: &CancelRequest,
+        scope: &Scope,
+        topic: &ReadTopic,
+        offset: Offset,
+    ) -> Result<Cancelled, CancelError> {
+        let group = scope.group;
+        let at = TopicOffset::new(topic.span.topic, offset);
+        let missing = || CancelError::NotFound { what: format!("event {}@{offset}", topic.name) };
+        let event = self.event_of_group(group, at).await?.ok_or_else(missing)?;
+        if scope.allows(topic, &event) != Some(true) {
+            return Err(not_cancellable(request));
+        }
+        if topic.cell_filter.is_some_and(|filter| !filter.accepts(&event)) {
+            topic.check_cell(partition_key(event.key(), event.id()))?;
+        }
+        let mut result = Cancelled::default();
+        if topic.spared == Some(offset) {
+            return Ok(result);
+        }
+        // A settled event needs no entry, so no caller can fill the log with requests that change nothing.
+        let is_cancelled_already = move |state: &StateMachine| {
+            let is_settled = state.event_state(group, at.topic, offset) == EventState::Settled;
+            is_settled.then(|| state.cancellation_of(group, at).is_some())
+        };
+        if let Some(is_cancelled) = self.query(is_cancelled_already).await? {
+            result.add_events(is_cancelled.into(), false);
+            return Ok(result);
+        }
+        let command = CancelEvents {
+            group,
+            by: request.by.clone(),
+            key_hash: event.key_hash,
+            timer_key: Bytes::copy_from_slice(event.key()),
+            events: Vec::new(),
+        };
+        self.commit_cancellations(
+            &command,
+            &mut vec![topic.cancelled(offset, &event)],
+            &mut result,
+        )
+        .await?;
+        Ok(result)
+    }
+
+    async fn cancel_key(
+        &self,
+        request: &CancelRequest,
+        scope: &Scope,
+        key: &str,
+    ) -> Result<Cancelled, CancelError> {
+        if key.is_empty() {
+            return Err(CancelError::EmptyKey);
+        }
+        scope.topics.iter().try_for_each(|topic| topic.check_cell(key.as_bytes()))?;
+        let n_unsettled: u64 = scope.topics.iter().map(|topic| topic.n_unsettled).sum();
+        let _turn = if n_unsettled < LARGE_BACKLOG_EVENTS {
+            None
+        } else {
+            self.large_searches.acquire().await.ok()
+        };
+        let command = CancelEvents {
+            group: scope.group,
+            by: request.by.clone(),
+            key_hash: key_hash(key.as_bytes(), ""),
+            timer_key: Bytes::copy_from_slice(key.as_bytes()),
+            events: Vec::new(),
+        };
+        let mut result = Cancelled::default();
+        let mut n_refused = 0;
+        let mut select = |topic: &ReadTopic, offset: Offset, event: &Event| {
+            // The expiry of a state is no work that anybody waits for.
+            let is_target = event.key() == key.as_bytes()
+                && topic.spared != Some(offset)
+                && !(topic.name.is_timer_topic() && event.is_kind(EXPIRY_TYPE));
+            let is_allowed = if is_target { scope.allows(topic, event)? } else { return None };
+            n_refused += u64::from(!is_allowed);
+            is_allowed.then(|| topic.cancelled(offset, event))
+        };
+        let mut found = Vec::new();
+        for (at, event) in self.redriven_of_key(scope, key).await? {
+            let topic = scope.topics.iter().find(|topic| topic.span.topic == at.topic);
+            found.extend(topic.and_then(|topic| select(topic, at.offset, &event)));
+        }
+        for topic in &scope.topics {
+            let mut unread = self.unread_of(scope.group, topic).await?;
+            while !unread.ranges.is_empty() {
+                let visit = |offset: Offset, event: &Event| {
+                    found.extend(select(topic, offset, event));
+                    found.len() < FOUND_EVENTS_MAX
+                };
+                self.read_unsettled(&mut unread, visit).await?;
+                if found.len() >= FOUND_EVENTS_MAX {
+                    self.commit_cancellations(&command, &mut found, &mut result).await?;
+                }
+            }
+        }
+        self.commit_cancellations(&command, &mut found, &mut result).await?;
+        result.refused = n_refused;
+        Ok(result)
+    }
+
+    /// Cancels the `found` events with commands like `template`, and adds them to `result`. The newest events go first,
+    /// so that the end of a running handler does not start an event that is about to be cancelled.
+    async fn commit_cancellations(
+        &self,
+        template: &CancelEvents,
+        found: &mut Vec<CancelledEvent>,
+        result: &mut Cancelled,
+    ) -> Result<(), CancelError> {
+        while !found.is_empty() {
+            let first = found.len().saturating_sub(COMMAND_EVENTS_MAX);
+            let events = found.drain(first..).rev().collect();
+            let mut command = CancelEvents { events, ..template.clone() };
+            if command.events.iter().all(|it| it.timer.is_none()) {
+                command.timer_key = Bytes::new();
+            }
+            let mut reply = Err(CommandError::Unknown);
+            for _ in 0..PROPOSALS_MAX {
+                reply = self.pubsub.run(Command::Cancel(command.clone())).await;
+                if reply != Err(CommandError::Unknown) {
+                    break;
+                }
+            }
+            match reply.map_err(CancelError::unfinished)? {
+                CommandReply::Cancelled { n_events, was_running } => {
+                    result.add_events(n_events.into(), was_running);
+                }
+                _ => return Err(CancelError::unfinished(CommandError::Unknown)),
+            }
+        }
+        Ok(())
+    }
+
+    /// The event that a group gets at a position. The log may no longer have a redriven event.
+    async fn event_of_group(
+        &self,
+        group: GroupId,
+        at: TopicOffset,
+    ) -> Result<Option<Event>, CancelError> {
+        let TopicOffset { topic, offset } = at;
+        if let Some(records) =
+            self.query(move |it| it.redriven(group, topic, offset).cloned()).await?
+        {
+            return Ok(only_event(records));
+        }
+        match self.reader().event_at(topic, offset).await {
+            Err(ReadError::BelowStart { .. }) => Ok(None),
+            read => read.map_err(CancelError::unfinished),
+        }
+    }
+
+    /// The offset of the event with this id. Any unsettled event is found, and a settled event if it is recent.
+    async fn offset_of_id(
+        &self,
+        group: GroupId,
+        topic: &ReadTopic,
+        id: &str,
+    ) -> Result<Offset, CancelError> {
+        let deadline = self.replica.clock.now() + LOOKUP_MAX;
+        let has_id = |event: &Event| event.id() == id;
+        let page = self.reader().search_back(topic.span, has_id, 1, deadline).await;
+        let page = page.map_err(CancelError::unfinished)?;
+        let mut found = page.events.first().map(|(offset, _)| *offset);
+        if found.is_none() && page.searched_to > topic.span.start {
+            let _turn = self.large_searches.acquire().await.ok();
+            let mut unread = self.unread_of(group, topic).await?;
+            let visit = |offset: Offset, event: &Event| {
+                found = has_id(event).then_some(offset);
+                found.is_none()
+            };
+            self.read_unsettled(&mut unread, visit).await?;
+        }
+        let what = format!("an unsettled or recent event {id} in the topic {}", topic.name);
+        found.ok_or(CancelError::NotFound { what })
+    }
+
+    /// The redriven events of a key that the group has not settled.
+    async fn redriven_of_key(
+        &self,
+        scope: &Scope,
+        key: &str,
+    ) -> Result<Vec<(TopicOffset, Event)>, CancelError> {
+        if !scope.has_redriven {
+            return Ok(Vec::new());
+        }
+        let group = scope.group;
+        let keys = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        self.query(move |state| {
+            let own = state.redriven_in(&keys).into_iter().filter(|&(of, _)| of == group);
+            let with_event = |(_, at): (GroupId, TopicOffset)| {
+                Some((at, only_event(state.redriven(group, at.topic, at.offset)?.clone())?))
+            };
+            own.filter_map(with_event).collect()
+        })
+        .await
+    }
+
+    /// The events of a topic that were stored before the request, and that the group has not settled.
+    async fn unread_of(&self, group: GroupId, topic: &ReadTopic) -> Result<Unread, CancelError> {
+        let Span { topic: id, end, .. } = topic.span;
+        let mut unsettled = Vec::new();
+        if topic.n_unsettled > 0 {
+            unsettled = self.query(move |it| it.unsettled(group, id)).await?.unwrap_or_default();
+        }
+        let ranges =
+            unsettled.into_iter().map(|it| it.start..it.start.plus(it.len.into()).min(end));
+        Ok(Unread { topic: id, ranges: ranges.filter(|it| !it.is_empty()).collect() })
+    }
+
+    /// Reads unsettled events in their order, until `visit` returns `false` or none is left.
+    async fn read_unsettled(
+        &self,
+        unread: &mut Unread,
+        mut visit: impl FnMut(Offset, &Event) -> bool,
+    ) -> Result<(), CancelError> {
+        let reader = self.reader();
+        let topic = unread.topic;
+        while let Some(from) = unread.next_offset() {
+            // It ends the read, and says whether the search goes on.
+            let look = |StoredEvent { offset, event, .. }| {
+                unread.skip_to(offset);
+                let goes_on = unread.next_offset() != Some(offset) || visit(offset, &event);
+                unread.skip_to(offset.next());
+                let is_near = |next: Offset| next < offset.plus(SKIPPED_EVENTS_MAX);
+                (!goes_on || !unread.next_offset().is_some_and(is_near)).then_some(goes_on)
+            };
+            let read = reader.scan(topic, from, look).await;
+            match read {
+                Ok(Some(true)) => {}
+                Ok(Some(false)) => break,
+                Ok(None) => unread.ranges.clear(),
+                // Retention has just deleted these events, and has settled them.
+                Err(ReadError::BelowStart { start, .. }) => unread.skip_to(Offset::new(start)),
+                Err(error) => return Err(CancelError::unfinished(error)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&StateMachine) -> T + Send + 'static,
+    ) -> Result<T, CancelError> {
+        self.replica.read_state(query).await.map_err(CancelError::unfinished)
+    }
+}
+
+impl Scope {
+    fn of(state: &StateMachine, request: &CancelRequest) -> Result<Self, CancelError> {
+        let CancelRequest { group: name, target, except, by, is_operator } = request;
+        let credential = by.as_ref().filter(|_| !is_operator);
+        let may_use = |topic: &TopicName| {
+            credential.is_none_or(|credential| {
+                state.credential(credential).is_some_and(|it| {
+                    it.permissions.may_publish(topic) || it.permissions.may_consume(name, topic)
+                })
+            })
+        };
+        let forbidden = || CancelError::Forbidden {
+            credential: credential.map(ToString::to_string).unwrap_or_default(),
+            service: name.to_string(),
+        };
+        if target.topic().is_some_and(|topic| !may_use(topic)) {
+            return Err(forbidden());
+        }
+        let missing = |what| CancelError::NotFound { what };
+        let group = state.group(name).ok_or_else(|| missing(format!("the service {name}")))?;
+        let describe = |&SubscriptionView { topic, lag, .. }: &SubscriptionView| {
+            let name = state.topic_name(topic)?.clone();
+            let is_here = |it: &&SparedEvent| it.topic == name.as_str();
+            Some(ReadTopic {
+                span: Span::of(state, topic)?,
+                n_unsettled: lag,
+                cell_filter: state.cell_filter_of(group.id, topic),
+                spared: except.as_ref().filter(is_here).map(|it| it.offset),
+                name,
+            })
+        };
+        let is_reached = |topic: &ReadTopic| match target.topic() {
+            Some(named) => topic.name == *named,
+            None => TopicName::new(topic.name.shown()).is_ok_and(|shown| may_use(&shown)),
+        };
+        let topics: Vec<_> =
+            group.subscriptions.iter().filter_map(describe).filter(is_reached).collect();
+        if let Some(copy) = topics.iter().find(|topic| topic.name.is_copy()) {
+            return Err(CancelError::AtBroker { topic: copy.name.shown().to_owned() });
+        }
+        if topics.is_empty() {
+            return Err(match target.topic() {
+                Some(topic) => missing(format!("a subscription of {name} to the topic {topic}")),
+                None if credential.is_some() => forbidden(),
+                None => missing(format!("a subscription of {name}")),
+            });
+        }
+        Ok(Self {
+            group: group.id,
+            handlers: state.cancellable_handlers(group.id).filter(|_| !is_operator),
+            topics,
+            has_redriven: group.n_redriven > 0,
+        })
+    }
+
+    /// Whether the caller may cancel an event. `None` if it is no operator, and no handler takes the event.
+    fn allows(&self, topic: &ReadTopic, event: &Event) -> Option<bool> {
+        self.handlers.as_ref().map_or(Some(true), |it| it.allow(topic.name.shown(), event.kind()))
+    }
+}
+
+impl ReadTopic {
+    /// Checks that no other cell handles the events of this key.
+    fn check_cell(&self, key: &[u8]) -> Result<(), CancelError> {
+        match self.cell_filter {
+            Some(CellFilter::OwnedBy(cell)) => cell.check_key(key).map_err(CancelError::ForeignKey),
+            Some(CellFilter::PublishedHere) | None => Ok(()),
+        }
+    }
+
+    /// An event of this topic as a part of a command.
+    fn cancelled(&self, offset: Offset, event: &Event) -> CancelledEvent {
+        let is_timer =
+            self.name.is_timer_topic() && (event.is_kind(TIMER_TYPE) || event.is_kind(EXPIRY_TYPE));
+        let fired = is_timer.then(|| serde_json::from_slice::<FiredTimer>(event.payload()).ok());
+        let timer = fired.flatten().map(|FiredTimer { due_ms, token, name, .. }| {
+            Box::new(RowTimer { due_ms, token, name })
+        });
+        CancelledEvent {
+            event: TopicOffset::new(self.span.topic, offset),
+            is_running: false,
+            timer,
+        }
+    }
+}
+
+impl Unread {
+    fn next_offset(&self) -> Option<Offset> {
+        self.ranges.front().map(|range| range.start)
+    }
+
+    /// Drops the events before this offset.
+    fn skip_to(&mut self, offset: Offset) {
+        while self.ranges.front().is_some_and(|range| range.end <= offset) {
+            self.ranges.pop_front();
+        }
+        if let Some(range) = self.ranges.front_mut() {
+            range.start = range.start.max(offset);
+        }
+    }
+}
+
+fn not_cancellable(request: &CancelRequest) -> CancelError {
+    CancelError::NotCancellable { service: request.group.to_string() }
+}

@@ -1,0 +1,89 @@
+//! `POST /v1/groups/{group}/cancellations`: cancel an event, or the unsettled events of a key.
+
+use tidings_actors::cluster::{
+    CancelError, CancelOutcome, CancelRequest, CancelTarget, SparedEvent,
+};
+use tidings_actors::error::CommandError;
+use tidings_api::routes::CancelEvents;
+use tidings_api::{CancellationOutcome, CancellationRequest, CancelledInfo, error_codes};
+use tidings_types::credential::Role;
+use tidings_types::limits::INSTANCE_WAITS_MAX;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+use tidings_types::share::Share;
+
+use crate::api::{Api, ApiResult, Call, ok};
+use crate::caller::Action;
+use crate::consumer::wrong;
+use crate::params::{field, group};
+use crate::problem::Problem;
+
+pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<CancelledInfo> {
+    let name = group(call.path.group)?;
+    let caller = call.request.caller();
+    let identity = call.request.identity();
+    let mut body: CancellationRequest = api.read_json(call.request).await?;
+    let except = body
+        .except
+        .take()
+        .map(|it| SparedEvent { topic: it.topic, offset: Offset::new(it.offset) });
+    let target = target(body)?;
+    let is_operator = match identity.role() {
+        Role::Admin => true,
+        Role::Team => {
+            caller.check(api.handle(), Action::Consume(name.clone(), Vec::new())).await.is_ok()
+        }
+        _ => false,
+    };
+    let reserve =
+        |name| api.handle().shares().reservation(name, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+    let mut held = caller.credential().map(reserve);
+    if let Some(held) = &mut held {
+        held.grow(1)?;
+    }
+    let request = CancelRequest { group: name, target, except, by: identity.name, is_operator };
+    let node = api.handle().clone();
+    // The work goes on if the client disconnects, and so must its part of the caller's share.
+    let cancelling = api.handle().core().spawn(async move {
+        let result = node.cluster().cancel(request).await;
+        drop(held);
+        result
+    });
+    let done = cancelling.await.map_err(|_| CommandError::Unknown)?.map_err(problem)?;
+    ok(&CancelledInfo {
+        outcome: match done.outcome {
+            CancelOutcome::Cancelled => CancellationOutcome::Cancelled,
+            CancelOutcome::TooLate => CancellationOutcome::TooLate,
+        },
+        cancelled: done.count,
+        was_running: done.was_running,
+        refused: done.refused,
+    })
+}
+
+fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
+    let CancellationRequest { topic, offset, id, key, .. } = body;
+    let topic: Option<TopicName> =
+        topic.map(|name| field(error_codes::WRONG_SHAPE, "topic", name)).transpose()?;
+    match (topic, offset, id, key) {
+        (Some(topic), Some(offset), None, None) => {
+            Ok(CancelTarget::Offset { topic, offset: Offset::new(offset) })
+        }
+        (Some(topic), None, Some(id), None) => Ok(CancelTarget::Id { topic, id }),
+        (topic, None, None, Some(key)) => Ok(CancelTarget::Key { topic, key }),
+        _ => Err(wrong("give topic and offset, or topic and id, or key with or without topic")),
+    }
+}
+
+fn problem(error: CancelError) -> Problem {
+    let code = match error {
+        CancelError::NotFound { .. } => error_codes::NOT_FOUND,
+        CancelError::Forbidden { .. } => error_codes::FORBIDDEN,
+        CancelError::NotCancellable { .. } => error_codes::NOT_CANCELLABLE,
+        CancelError::EmptyKey => error_codes::WRONG_SHAPE,
+        CancelError::AtBroker { .. } => error_codes::COMMAND_REFUSED,
+        CancelError::ForeignKey(_) => error_codes::FOREIGN_KEY,
+        _ => error_codes::COMMAND_UNKNOWN,
+    };
+    Problem::new(code, error.to_string())
+}

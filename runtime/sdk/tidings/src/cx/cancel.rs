@@ -1,0 +1,63 @@
+//! The cancellations that a handler asks for.
+
+use std::fmt::Display;
+
+use tidings_actors::cluster::{CancelError, CancelTarget, Cancelled, SparedEvent};
+
+use super::Cx;
+use crate::publish::Position;
+use crate::publish::cancel::{Canceller, id_target, key_target, offset_target};
+
+impl Cx {
+    /// As [`Publisher::cancel_key`](crate::publish::Publisher::cancel_key), but the event of this handler stays. So a
+    /// handler can cancel the other events of its own key.
+    ///
+    /// Unlike [`emit`](Self::emit), it acts at once, and stays in effect if the handler fails afterwards.
+    ///
+    /// # Errors
+    /// See [`CancelError`].
+    pub fn cancel_key<'a, K: Display>(
+        &self,
+        service: &'a str,
+        key: K,
+    ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a, K> {
+        self.cancel_target(service, Ok(key_target(key)))
+    }
+
+    /// As [`Publisher::cancel_event`](crate::publish::Publisher::cancel_event), and at once. For the event of this handler
+    /// it does nothing.
+    ///
+    /// # Errors
+    /// See [`CancelError`].
+    pub fn cancel_event<'a, 'p, P: Into<Position<'p>>>(
+        &self,
+        service: &'a str,
+        event: P,
+    ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a, P> {
+        self.cancel_target(service, offset_target(event.into()))
+    }
+
+    /// As [`cancel_event`](Self::cancel_event), for the newest event of `topic` with this id.
+    ///
+    /// # Errors
+    /// See [`CancelError`].
+    pub fn cancel_event_by_id<'a>(
+        &self,
+        service: &'a str,
+        topic: &str,
+        id: &str,
+    ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a> {
+        self.cancel_target(service, id_target(topic, id))
+    }
+
+    /// The future does not borrow the context, which need not be `Sync`.
+    fn cancel_target<'a>(
+        &self,
+        service: &'a str,
+        target: Result<CancelTarget, CancelError>,
+    ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a> {
+        let publisher = self.publisher().clone();
+        let own = SparedEvent { topic: self.topic().to_owned(), offset: self.offset() };
+        async move { publisher.cancel_as(Canceller::Handler(own), service, target?).await }
+    }
+}

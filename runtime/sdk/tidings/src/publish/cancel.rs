@@ -1,0 +1,110 @@
+//! Cancels events that a service has not settled.
+
+use std::fmt::Display;
+
+use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
+use tidings_types::name::{GroupName, TopicName};
+
+use super::{Position, Publisher};
+
+impl Publisher {
+    /// Cancels an event in the service with this [`GROUP`](crate::service::Service::GROUP), whose handler must be
+    /// [`cancellable`](crate::handler::HandlerExt::cancellable). Other services still get the event.
+    ///
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "exports", type = "export.requested.v1", key = user)]
+    /// # struct ExportRequested { user: u64 }
+    /// # async fn example(publisher: Publisher) -> anyhow::Result<()> {
+    /// let published = publisher.publish(&ExportRequested { user: 7 }).await?;
+    /// if publisher.cancel_event("exporter", &published).await?.count == 0 {
+    ///     println!("the export has ended already");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A waiting event never starts, and a running handler is dropped at an await point. The state, the emitted events and
+    /// the reply of a cancelled event are never committed, but the effects of its handler on other systems stay. A repeat
+    /// has the same outcome while the event is among the latest 1,000 cancellations of the service.
+    ///
+    /// # Errors
+    /// See [`CancelError`]. The credential of an instance must allow it to publish the event, or to run that service.
+    pub async fn cancel_event(
+        &self,
+        service: &str,
+        event: impl Into<Position<'_>>,
+    ) -> Result<Cancelled, CancelError> {
+        self.cancel_as(Canceller::Publisher, service, offset_target(event.into())?).await
+    }
+
+    /// As [`cancel_event`](Self::cancel_event), for the newest event of `topic` with this id.
+    ///
+    /// # Errors
+    /// See [`CancelError`].
+    pub async fn cancel_event_by_id(
+        &self,
+        service: &str,
+        topic: &str,
+        id: &str,
+    ) -> Result<Cancelled, CancelError> {
+        self.cancel_as(Canceller::Publisher, service, id_target(topic, id)?).await
+    }
+
+    /// As [`cancel_event`](Self::cancel_event), for all stored events with this key that the service has not settled. The
+    /// events of other handlers than cancellable ones stay, and count as [`refused`](Cancelled::refused).
+    ///
+    /// It reads the whole backlog of the service. In a handler, call [`Cx::cancel_key`](crate::cx::Cx::cancel_key), which
+    /// spares the event of that handler.
+    ///
+    /// # Errors
+    /// See [`CancelError`].
+    pub async fn cancel_key(
+        &self,
+        service: &str,
+        key: impl Display,
+    ) -> Result<Cancelled, CancelError> {
+        let target = key_target(key);
+        self.cancel_as(Canceller::Publisher, service, target).await
+    }
+
+    pub(crate) async fn cancel_as(
+        &self,
+        canceller: Canceller,
+        service: &str,
+        target: CancelTarget,
+    ) -> Result<Cancelled, CancelError> {
+        let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
+        let group = GroupName::new(service).map_err(missing)?;
+        let except = match canceller {
+            Canceller::Publisher => None,
+            Canceller::Handler(own) => Some(own),
+        };
+        let request = CancelRequest { group, target, except, by: None, is_operator: false };
+        self.handle.cancel(request).await
+    }
+}
+
+/// The caller of a cancellation.
+pub(crate) enum Canceller {
+    Publisher,
+    /// The handler of this event.
+    Handler(SparedEvent),
+}
+
+pub(crate) fn offset_target(event: Position<'_>) -> Result<CancelTarget, CancelError> {
+    Ok(CancelTarget::Offset { topic: topic_name(event.topic)?, offset: event.offset })
+}
+
+pub(crate) fn id_target(topic: &str, id: &str) -> Result<CancelTarget, CancelError> {
+    Ok(CancelTarget::Id { topic: topic_name(topic)?, id: id.to_owned() })
+}
+
+pub(crate) fn key_target(key: impl Display) -> CancelTarget {
+    CancelTarget::Key { topic: None, key: key.to_string() }
+}
+
+fn topic_name(topic: &str) -> Result<TopicName, CancelError> {
+    TopicName::new(topic).map_err(|_| CancelError::NotFound { what: format!("the topic {topic}") })
+}

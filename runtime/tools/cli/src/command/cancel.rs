@@ -1,0 +1,106 @@
+//! `tidings event cancel`: cancel an event or a key in one service, or a scheduled event.
+
+use tidings::api::routes::{CancelEvents, CancelScheduled, ShowEvent};
+use tidings::api::{CancelQuery, CancellationRequest, CancelledInfo, EventRef, IdQuery};
+use tidings_client::{ClientError, NodeClient};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count_noun, shell_quote};
+use tidings_types::name::TopicName;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Id of the event; with --service also TOPIC@OFFSET
+    #[arg(required_unless_present = "key")]
+    id: Option<String>,
+    /// The service that is not to handle it; leave it out for a scheduled event
+    #[arg(long)]
+    service: Option<String>,
+    /// Cancel all events with this key that the service has not settled
+    #[arg(long, conflicts_with = "id", requires = "service")]
+    key: Option<String>,
+    /// Only in this topic; other topics can have the same id
+    #[arg(long)]
+    topic: Option<String>,
+    /// The header `source` of a scheduled event, if its topic has this id from several sources; '' for none
+    #[arg(long, conflicts_with = "service")]
+    source: Option<String>,
+}
+
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let server = context.client()?;
+    let output = &context.output;
+    let Args { id, service, key, topic, source } = args;
+    let id = id.unwrap_or_default();
+    let Some(service) = service else {
+        return cancel_scheduled(context, &server, &id, &CancelQuery { topic, source }).await;
+    };
+    let (request, shown) = match key {
+        Some(key) => {
+            let shown = format!("--key {}", shell_quote(&key));
+            (CancellationRequest { topic, key: Some(key), ..CancellationRequest::default() }, shown)
+        }
+        None => (request_for(&server, &id, topic).await?, shell_quote(&id)),
+    };
+    let done = server.call(CancelEvents::request(&service, &request)).await?;
+    output.one(&done, |done| describe(&service, done, request.key.is_some()))?;
+    output.next(&[&format!("tidings event show {shown}")]);
+    Ok(())
+}
+
+async fn cancel_scheduled(
+    context: &Context,
+    server: &NodeClient,
+    id: &str,
+    query: &CancelQuery,
+) -> Result<(), CliError> {
+    let output = &context.output;
+    let result = server.call(CancelScheduled::request(id, query)).await;
+    if matches!(&result, Err(ClientError::Refused(problem)) if problem.status == 404) {
+        output
+            .hint("to cancel an event that is published already, name its service with --service");
+    }
+    output.one(&result?, |done| {
+        format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
+    })?;
+    output.next(&["tidings event scheduled"]);
+    Ok(())
+}
+
+/// The request for one event. With a topic, the text is always an id, because an id can look like a position.
+async fn request_for(
+    server: &NodeClient,
+    id: &str,
+    topic: Option<String>,
+) -> Result<CancellationRequest, CliError> {
+    let empty = CancellationRequest::default();
+    if topic.is_some() {
+        return Ok(CancellationRequest { topic, id: Some(id.to_owned()), ..empty });
+    }
+    if let Ok(EventRef { topic, partition: 0, offset }) = id.parse()
+        && TopicName::new(&topic).is_ok()
+    {
+        return Ok(CancellationRequest { topic: Some(topic), offset: Some(offset), ..empty });
+    }
+    let found =
+        server.call(ShowEvent::request(id, &IdQuery { topic: None, related: None })).await?;
+    Ok(CancellationRequest { topic: Some(found.topic), id: Some(id.to_owned()), ..empty })
+}
+
+fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
+    let mut text = match done.cancelled {
+        0 if is_key => {
+            format!("nothing was cancelled: {service} has no such event of this key left")
+        }
+        0 => format!("too late: {service} has settled the event already"),
+        n_events => format!("{} cancelled in {service}", count_noun(n_events, "event")),
+    };
+    if done.was_running {
+        text.push_str("\na handler was running, and may have done a part of its work");
+    }
+    if done.refused > 0 {
+        let refused = count_noun(done.refused, "event");
+        text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable"));
+    }
+    text
+}
