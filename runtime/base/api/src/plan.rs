@@ -72,6 +72,13 @@ pub struct HandlerRequest {
     pub stall_ms: Option<u64>,
     /// How urgent the events of the handler are, `normal` by default.
     pub priority: Option<HandlerPriority>,
+    /// Whether a credential that may publish its events may also cancel them. Operators always may.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub cancellable: bool,
 }
 
 /// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.

@@ -34,6 +34,8 @@ pub struct Declaration {
     pub high: EventFilters,
     /// The events whose handler has the priority [`Priority::Low`].
     pub low: EventFilters,
+    /// The events that their publishers may cancel. Each filter is one of `handled`.
+    pub cancellable: EventFilters,
 }
 
 /// How urgent the events of a handler are, compared with the other events of its service.

@@ -94,7 +94,10 @@ pub(crate) fn needs_record(
         | Route::RecordStep
         | Route::StopClient
         | Route::AdvanceTime => false,
-        Route::CreateTopic | Route::RegisterSchema | Route::CancelScheduled => {
+        Route::CreateTopic
+        | Route::RegisterSchema
+        | Route::CancelScheduled
+        | Route::CancelEvents => {
             matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
         }
         _ => !route.is_read(),

@@ -32,6 +32,7 @@ no_data! {
     AdvanceInfo,
     CallerInfo,
     CancelInfo,
+    CancelledInfo,
     CredentialInfo,
     DiscardInfo,
     Empty,

@@ -238,6 +238,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         is_batched: false,
         stall: Duration::ZERO,
         priority: Priority::Normal,
+        is_cancellable: false,
     };
     let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
     Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
@@ -274,7 +275,15 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         Some(HandlerPriority::Normal) | None => Priority::Normal,
         Some(HandlerPriority::High) => Priority::High,
     };
-    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch, stall, priority })
+    Ok(PlannedHandler {
+        topics,
+        types,
+        policy,
+        is_batched: body.batch,
+        stall,
+        priority,
+        is_cancellable: body.cancellable,
+    })
 }
 
 fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<RetryPolicy, Problem> {

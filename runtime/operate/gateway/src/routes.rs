@@ -16,9 +16,10 @@ use tidings_types::id::NodeId;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
-    Api, Call, Reply, answers, backup, bridges, chain, cluster, credentials, dead_letters, entries,
-    erasures, events, files, groups, leases, probes, publish, replies, reports, scheduled,
-    schedules, schemas, services, socket, state, steps, test_mode, topics, work,
+    Api, Call, Reply, answers, backup, bridges, cancellations, chain, cluster, credentials,
+    dead_letters, entries, erasures, events, files, groups, leases, probes, publish, replies,
+    reports, scheduled, schedules, schemas, services, socket, state, steps, test_mode, topics,
+    work,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -86,6 +87,7 @@ handlers! {
     ForgetType: Leader, groups::forget;
     ListWork: Leader, work::list;
     ListRetrying: UpToDateNode, groups::retrying;
+    CancelEvents: AnyNode, cancellations::cancel;
     Retry: UpToDateNode, groups::retry;
     ShowState: UpToDateNode, state::show;
     SetState: Leader, state::set;

@@ -535,6 +535,7 @@ impl<S> Plan<S> {
             let handlers = self.handlers.iter().filter(|it| it.priority == priority);
             handlers.flat_map(PlannedHandler::types).filter_map(filter).collect()
         };
+        let cancellable = self.handlers.iter().filter(|it| it.is_cancellable);
         let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
             separator,
             limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
@@ -550,6 +551,7 @@ impl<S> Plan<S> {
             schedules: DeclaredSchedules::new(),
             high: with_priority(Priority::High),
             low: with_priority(Priority::Low),
+            cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
         }
     }
 

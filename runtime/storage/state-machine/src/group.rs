@@ -22,6 +22,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::step::Step;
 
 use crate::balances::Balances;
+use crate::cancellations::Cancellations;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
 use crate::large_states::LargeStates;
@@ -84,6 +85,7 @@ pub(crate) struct Group {
     pub(crate) handles_own_events: bool,
     /// The steps of its unsettled and redriven events.
     pub(crate) steps: StepTable,
+    pub(crate) cancellations: Cancellations,
 }
 
 impl Group {
@@ -110,6 +112,7 @@ impl Group {
             left_topics: BTreeMap::new(),
             handles_own_events: false,
             steps: StepTable::default(),
+            cancellations: Cancellations::default(),
         }
     }
 
@@ -482,6 +485,7 @@ impl Group {
         }
         // An event that stays unsettled keeps its steps. Those of a redriven event may belong to an edited payload.
         self.drop_steps(topic, quota, |offset, is_redriven| (offset >= to) == is_redriven);
+        self.cancellations.forget(|it| it.event.topic == topic && it.event.offset >= to);
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
@@ -523,6 +527,7 @@ impl Group {
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
+            cancelled_timers: self.cancellations.timers.clone(),
         }
     }
 

@@ -445,6 +445,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::Purge { .. } => 45,
         Command::RaiseVersion(_) => 46,
         Command::RecordStep(_) => 47,
+        Command::Cancel(_) => 48,
+        Command::DeclareCancellable { .. } => 49,
     }
 }
 

@@ -15,7 +15,9 @@ use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
 };
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::offset::TopicOffset;
 use tidings_types::sync;
+use tokio::sync::Notify;
 
 use crate::delivery::activity::{RunningCall, WorkerActivity};
 use crate::delivery::handler_panic::HandlerPanic;
@@ -30,6 +32,9 @@ impl ractor::Message for InboxReady {}
 pub trait InboxOwner: Debug + Send + Sync + 'static {
     /// Says that the inbox has work.
     fn notify(&self);
+
+    /// Says that these events are cancelled. Only an owner that takes its batch out of the inbox needs to know.
+    fn cancel(&self, _events: &[TopicOffset]) {}
 }
 
 impl InboxOwner for ActorRef<InboxReady> {
@@ -43,6 +48,8 @@ impl InboxOwner for ActorRef<InboxReady> {
 #[derive(Debug)]
 pub struct WorkerInbox {
     shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
+    /// Wakes the worker when events of its batch are cancelled.
+    cancellations: Notify,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
     /// The panic that ends the worker, until its supervisor takes it.
@@ -61,6 +68,7 @@ impl WorkerInbox {
         let shared = sync::Inbox::new(WorkerBatches::default());
         Self {
             shared,
+            cancellations: Notify::new(),
             polled_since_us: AtomicU64::new(0),
             panic: Mutex::new(None),
             activity: WorkerActivity::default(),
@@ -100,6 +108,33 @@ impl WorkerInbox {
         send: impl FnOnce(BatchReport),
     ) {
         self.with_batches(|batches| batches.recall(batch, when, now).map(send));
+    }
+
+    /// Cancels events of a batch, and takes its unstarted events away.
+    pub(crate) fn cancel(
+        &self,
+        batch: BatchId,
+        events: &[TopicOffset],
+        now: Duration,
+        send: impl FnOnce(BatchReport),
+    ) {
+        let owner = self.shared.post(|batches| {
+            if let Some(report) = batches.cancel(batch, events, now) {
+                send(report);
+            }
+        });
+        self.cancellations.notify_one();
+        owner.iter().for_each(|owner| owner.cancel(events));
+    }
+
+    /// Returns once the handler runs only for cancelled events.
+    pub(crate) async fn interruption(&self) {
+        loop {
+            self.cancellations.notified().await;
+            if self.with_batches(|batches| batches.must_interrupt()) {
+                return;
+            }
+        }
     }
 
     /// Makes the worker start no further event.

@@ -11,6 +11,7 @@ use tidings_core::worker_batches::Delivery;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::TopicName;
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
@@ -19,6 +20,7 @@ use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
 use crate::http_consumers::hosted_instance::HostedInstance;
+use crate::http_consumers::notice::{Notice, Notifier};
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
@@ -57,14 +59,19 @@ pub(super) struct LeaseTable<'a> {
 pub(super) struct Requester {
     pub(super) reply: Reply<Grant>,
     pub(super) holder: Holder,
+    pub(super) notifier: Option<Notifier>,
 }
 
 struct OpenLease {
     lease: Arc<Lease>,
     /// The indices of the events without an outcome.
     open: BTreeSet<usize>,
+    /// The indices of the open events that are cancelled.
+    cancelled: BTreeSet<usize>,
     duration: Duration,
     holder: Holder,
+    /// The socket on which the lease was granted; `None` over plain HTTP.
+    notifier: Option<Notifier>,
     granted_at: Duration,
     expires_at: Duration,
 }
@@ -99,8 +106,12 @@ impl<'a> LeaseTable<'a> {
         }
     }
 
-    /// Offers the batch of a worker whose doorbell has rung.
+    /// Passes on the cancellations of a worker whose doorbell has rung, and offers its batch.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
+        let cancelled = self.workers.get(&worker).map(ClientWorker::take_cancelled);
+        if let Some(events) = cancelled.filter(|events| !events.is_empty()) {
+            self.leases.values_mut().for_each(|lease| lease.cancel(worker, &events));
+        }
         if self.workers.get(&worker).is_some_and(|it| it.offer(now).is_some()) {
             self.demand.offer(worker, now);
         }
@@ -152,7 +163,8 @@ impl<'a> LeaseTable<'a> {
     ) -> Result<LeaseState, LeaseError> {
         let mut lease = self.leases.remove(&number).ok_or(LeaseError::Ended)?;
         self.finish(&mut lease, outcomes, now);
-        let state = LeaseState { n_open: lease.open.len(), expires_in: lease.duration };
+        let cancelled = lease.cancelled.iter().copied().collect();
+        let state = LeaseState { cancelled, n_open: lease.open.len(), expires_in: lease.duration };
         if state.n_open > 0 {
             self.leases
                 .insert(number, OpenLease { holder, expires_at: now + lease.duration, ..lease });
@@ -297,7 +309,7 @@ impl<'a> LeaseTable<'a> {
             let open = (0..events.len()).collect();
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
-            let Requester { reply, holder } = request.reply;
+            let Requester { reply, holder, notifier } = request.reply;
             let duration = request.terms.duration;
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
@@ -305,8 +317,10 @@ impl<'a> LeaseTable<'a> {
                 OpenLease {
                     lease,
                     open,
+                    cancelled: BTreeSet::new(),
                     duration,
                     holder,
+                    notifier,
                     granted_at: now,
                     expires_at: now + duration,
                 },
@@ -386,6 +400,8 @@ impl<'a> LeaseTable<'a> {
             if let Some(trace) = trace {
                 self.worker(event.worker).set_trace(event, trace);
             }
+            // The log has settled a cancelled event, so its outcome comes too late.
+            let outcome = if lease.cancelled.remove(&idx) { Outcome::Release } else { outcome };
             self.worker(event.worker).set_outcome(event, outcome, duration, now);
             changed.insert(event.worker);
         }
@@ -439,6 +455,29 @@ impl<'a> LeaseTable<'a> {
 }
 
 impl OpenLease {
+    /// Sends a notice to the client, if it has a socket.
+    fn notify(&self, notice: Notice) {
+        if let Some(notifier) = &self.notifier {
+            notifier.send(notice);
+        }
+    }
+
+    /// Tells the client of its open events among these events of a worker.
+    fn cancel(&mut self, worker: WorkerId, events: &[TopicOffset]) {
+        for &idx in &self.open {
+            let Some(event) = self.lease.events.get(idx) else { continue };
+            let Delivery { topic, offset, .. } = event.delivery;
+            if event.worker == worker
+                && events.contains(&TopicOffset::new(topic, offset))
+                && self.cancelled.insert(idx)
+            {
+                let lease = self.lease.id.to_string();
+                let topic = event.topic.clone();
+                self.notify(Notice::Cancel { lease, topic, offset: offset.get() });
+            }
+        }
+    }
+
     /// Until when the handlers of the open events may stall their client.
     fn stalls_until(&self, plan: &Plan) -> Option<Duration> {
         if plan.handlers.iter().all(|handler| handler.stall.is_zero()) {

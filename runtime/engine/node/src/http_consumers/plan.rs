@@ -49,6 +49,8 @@ pub struct PlannedHandler {
     /// How long it may keep its client from sending heartbeats.
     pub stall: Duration,
     pub priority: Priority,
+    /// Whether publishers may cancel its events.
+    pub is_cancellable: bool,
 }
 
 impl Plan {
@@ -89,6 +91,7 @@ impl Plan {
 
     pub(super) fn declaration(&self) -> Declaration {
         let batched = self.handlers.iter().filter(|handler| handler.is_batched);
+        let cancellable = self.handlers.iter().filter(|handler| handler.is_cancellable);
         Declaration {
             handled: Some(self.filters()),
             ignored: self.ignored.iter().map(|kind| EventFilter::of_type(kind)).collect(),
@@ -99,6 +102,7 @@ impl Plan {
             schedules: self.schedules.clone(),
             high: self.filters_with(Priority::High),
             low: self.filters_with(Priority::Low),
+            cancellable: cancellable.flat_map(PlannedHandler::filters).collect(),
         }
     }
 

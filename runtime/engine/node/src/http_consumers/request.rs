@@ -21,6 +21,7 @@ use tidings_types::stack_trace::StackTrace;
 use tokio::sync::oneshot;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
+use crate::http_consumers::notice::Notifier;
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::steps::StepAccess;
 
@@ -159,8 +160,10 @@ pub struct Ack {
 }
 
 /// The state of a lease after a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseState {
+    /// The indices of the cancelled events without an outcome.
+    pub cancelled: Vec<usize>,
     /// The number of events without an outcome. With 0, the lease has ended.
     pub n_open: usize,
     pub expires_in: Duration,
@@ -200,12 +203,32 @@ pub(super) type Holder = Option<Secret>;
 /// A request to the task of a consumer.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lease { terms: LeaseTerms, crash: Option<CrashRequest>, holder: Holder, reply: Reply<Grant> },
-    Running { number: u64, handlers: Vec<RunningHandler> },
-    Find { number: u64, reply: Reply<Arc<Lease>> },
-    Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
+    Lease {
+        terms: LeaseTerms,
+        crash: Option<CrashRequest>,
+        holder: Holder,
+        notifier: Option<Notifier>,
+        reply: Reply<Grant>,
+    },
+    Running {
+        number: u64,
+        handlers: Vec<RunningHandler>,
+    },
+    Find {
+        number: u64,
+        reply: Reply<Arc<Lease>>,
+    },
+    Report {
+        number: u64,
+        outcomes: Vec<EventOutcome>,
+        holder: Holder,
+        reply: Reply<LeaseState>,
+    },
     Stop(ClientState),
-    Steps { access: StepAccess, reply: Reply<StepClient> },
+    Steps {
+        access: StepAccess,
+        reply: Reply<StepClient>,
+    },
 }
 
 impl fmt::Display for LeaseId {

@@ -15,7 +15,8 @@ use tidings_actors::service::steps::note_unreached;
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
 use tidings_api::{
-    LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome, ReportedRunning,
+    EventPlace, LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome,
+    ReportedRunning,
 };
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome, RunningHandler,
@@ -82,13 +83,24 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
         };
         outcomes.push(EventOutcome { idx, outcome, duration, trace });
     }
-    let LeaseState { n_open, expires_in } =
+    let LeaseState { cancelled, n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;
     for (event, names) in unreached {
         let event = format!("{}@{}", event.topic, event.delivery.position());
         note_unreached(api.handle(), id.group.as_str(), &event, &names);
     }
-    ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
+    let cancelled = cancelled
+        .into_iter()
+        .filter_map(|idx| lease.events.get(idx))
+        .map(|it| EventPlace { topic: it.topic.clone(), offset: it.delivery.offset.get() })
+        .collect();
+    ok(&LeaseStateInfo {
+        open: n_open,
+        expires_in_ms: millis(expires_in),
+        warnings,
+        refused,
+        cancelled,
+    })
 }
 
 /// Finds the running events in their lease. A heartbeat must not fail because of a note for operators, so other events
