@@ -265,6 +265,7 @@ fn delivery(n: u64, event: &tidings_types::layout::records::Event) -> Delivery {
         epoch,
         attempt: 1,
         n_uncounted: 0,
+        resumption: None,
         failing_for: Duration::ZERO,
         n_crashes: 0,
         given_up: None,

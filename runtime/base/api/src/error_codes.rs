@@ -161,6 +161,9 @@ codes! {
          one topic with GET /v1/topics/TOPIC/events?text=ID";
     LEASE_ENDED = "T0312" 410 Never "lease has ended"
         "ask for a new lease; the events without an outcome are delivered again";
+    LEASE_HANDED_OVER = "T0319" 409 Never "lease was handed over"
+        "keep its handlers running, and ask for a new lease, which has their events with is_resumed; \
+         nothing was changed";
     BAD_STATE = "T0313" 422 Never "invalid state"
         "correct the state as the detail says; nothing was changed";
     BAD_SCHEMA = "T0314" 422 Never "invalid schema"

@@ -28,6 +28,9 @@ pub struct InstanceInfo {
     /// The name of its machine or pod.
     pub host: String,
     pub pid: u32,
+    /// How long it waits for its handlers when it stops, if it has said so.
+    #[serde(default)]
+    pub drain_timeout_ms: Option<u64>,
     /// Where its connection comes from: `host:port`, or `HTTP via n1` for a client that this node hosts.
     pub address: String,
     pub state: InstanceState,

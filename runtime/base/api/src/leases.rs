@@ -39,6 +39,9 @@ pub struct LeaseRequest {
     /// How long the lease lasts without a report. The default is 30000.
     #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 3600000))]
     pub lease_ms: Option<u64>,
+    /// Whether the lease may have only events that were handed over to this client. It needs `plan.workers`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub only_resumed: bool,
 }
 
 /// The process that asks. Operators see it as an instance.
@@ -60,6 +63,8 @@ pub struct ClientRequest {
     /// The groups of all services of the process. The instance is ready once it has asked for events of all of them.
     #[serde(default, deserialize_with = "null_as_default")]
     pub groups: BTreeSet<String>,
+    /// How long the process waits for its handlers when it stops. `tidings restart` gives it that time.
+    pub drain_timeout_ms: Option<u64>,
 }
 
 /// A part of a service that keeps crashing, such as its connection to a database or a background task.
@@ -128,6 +133,10 @@ pub struct LeasedEventInfo<'a> {
     /// handled one after the other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
+    /// Whether the event was handed over from an earlier lease of this client, whose handler may go on. Absent if it is
+    /// false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resumed: bool,
     /// The state of the key. In a stateful group, the first event of each key has it. Later events see the state of the
     /// last ack.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,6 +193,9 @@ pub struct GivenUpInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Report))]
 #[serde(deny_unknown_fields)]
 pub struct ReportRequest {
+    /// Whether the grant has not reached its handlers. The lease then ends, and its events return as they were.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub give_back: bool,
     /// The outcomes, one for each reported event. An empty list is a heartbeat.
     #[serde(default, deserialize_with = "null_as_default")]
     pub outcomes: Vec<ReportedOutcome>,
@@ -327,12 +339,15 @@ pub struct EmittedEvent {
 }
 
 /// A lease after a report.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseStateInfo {
     /// The number of events without an outcome. With 0, the lease has ended.
     pub open: usize,
     pub expires_in_ms: u64,
+    /// Whether the node drains. With `plan.workers`, it will hand the lease over. Absent if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_draining: bool,
     /// The emitted types that no group handles, and the dropped replies to tickets. Absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,

@@ -15,6 +15,7 @@ use crate::cell::{Cell, FROM_BROKER, partition_key};
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
+use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::layout::command::PoisonEvent;
@@ -139,6 +140,10 @@ pub enum Effect {
     TicketMissed { group: GroupId, why: MissedTicket },
     /// A transaction of the key with this hash was refused only because its group has no room for a further ask.
     AskDeferred { group: GroupId, key_hash: u64 },
+    /// These events and their keys are kept for the clients that run them.
+    HandedOver { group: GroupId, events: Vec<HandedOverEvent> },
+    /// The hand-overs of these events have ended.
+    HandOverEnded { group: GroupId, events: Vec<TopicOffset> },
 }
 
 /// Why the answer to a ticket has done nothing.
@@ -220,6 +225,8 @@ pub struct GroupSnapshot {
     /// Possible poison events: events that were running when a process crashed, each with its
     /// number of crashes.
     pub poison_events: Vec<PoisonEvent>,
+    /// The events that are kept for the clients that run them.
+    pub handed_over: Vec<HandedOverEvent>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// The topic to which its timers fire. Only a stateful group has one.

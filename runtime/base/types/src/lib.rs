@@ -56,6 +56,8 @@ pub mod answer;
 
 pub mod ask;
 
+pub mod hand_over;
+
 pub mod layout;
 
 pub mod leader_request;

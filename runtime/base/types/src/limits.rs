@@ -534,6 +534,16 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a stopping node waits for running handlers.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest time that a stopping process may wait for running handlers.
+pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// How long a leader keeps [handed-over](crate::hand_over) events and their keys for their client.
+pub const HAND_OVER_KEPT_FOR: Duration = Duration::from_secs(60);
+/// How long a client may keep the handlers of such events running without a lease.
+pub const HAND_OVER_HOLD: Duration = HAND_OVER_KEPT_FOR.saturating_sub(Duration::from_secs(5));
+/// The handed-over events of one group.
+pub const GROUP_HANDED_OVER_MAX: usize = 8_192;
+/// The handed-over events of all groups.
+pub const ALL_HANDED_OVER_MAX: usize = 32_768;
 /// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too, at least.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -501,7 +501,7 @@ impl Member {
         if held.is_finished() {
             service.batches.remove(&batch);
         } else {
-            service.void_workers.extend(held.worker);
+            service.void_workers.extend(held.worker.filter(|worker| !worker.is_spare()));
             self.recall(now, group, batch, Recall::Always, out);
             self.send_workers(group);
         }

@@ -189,6 +189,11 @@ impl WorkerBatches {
         self.rest.iter()
     }
 
+    /// The row that the next event sees if it has the key of the last event. `None` in a group without state.
+    pub fn current_row(&self) -> Option<&Bytes> {
+        self.run.row()
+    }
+
     /// Sets the row that the running event of a stateful group leaves if it succeeds, and its writes to entries.
     pub fn change_row(&mut self, row: Bytes, entries: EntryWrites) {
         self.run.change_row(row, entries);

@@ -27,6 +27,7 @@
 //!   outcome. After a dead letter, that outcome must be committed. A failing key blocks no other
 //!   key.
 //! - A key is in one batch at a time, unless a committed command has removed its member.
+//! - An event that was [handed over](tidings_types::hand_over) goes only to its client, and its key waits for it.
 //! - An event that a version of the service has declared, by its topic and type, goes only to a member that handles it
 //!   or ignores it on purpose.
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
@@ -49,6 +50,8 @@ mod gaps;
 mod gaps_test;
 mod group;
 mod group_members;
+#[cfg(test)]
+mod hand_overs_test;
 mod handler_speed;
 mod in_flight;
 mod isolation;
@@ -570,6 +573,8 @@ impl Dispatcher {
             | Effect::Failed { group, .. }
             | Effect::CrashCounted { group, .. }
             | Effect::AskDeferred { group, .. }
+            | Effect::HandedOver { group, .. }
+            | Effect::HandOverEnded { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }

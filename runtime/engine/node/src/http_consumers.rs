@@ -12,6 +12,7 @@
 mod client_stall;
 mod client_worker;
 mod demand;
+mod hand_over;
 mod hosted_instance;
 mod joining;
 mod lease_table;
@@ -21,6 +22,7 @@ mod request;
 mod rules;
 mod run;
 mod service_task;
+mod spare_workers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +31,8 @@ use tidings_actors::error::CommandError;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_link::instances::Secret;
 use tidings_state_machine::StateMachine;
-use tidings_types::id::NodeId;
+use tidings_types::hand_over::{ClientKey, HandedOverEvent};
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -45,8 +48,8 @@ pub use crate::http_consumers::hosted_instance::ClientIdentity;
 pub use crate::http_consumers::notice::{Notice, Notifier};
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
-    Ack, Consumer, EventOutcome, Grant, Hosting, Lease, LeaseError, LeaseId, LeaseState,
-    LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
+    Ack, Consumer, EventOutcome, Grant, GrantGuard, Hosting, Lease, LeaseError, LeaseId,
+    LeaseState, LeaseTerms, LeasedEvent, Outcome, WAITING_REQUESTS_MAX,
 };
 
 /// The requests that may be queued for one task: at least one for each connection.
@@ -123,24 +126,18 @@ impl Leases {
         Err(LeaseError::Draining)
     }
 
-    /// Ends a lease that its client does not get. Its events lose no attempt.
-    pub fn give_back(&self, lease: &Lease) {
-        let release = |idx| EventOutcome { idx, outcome: Outcome::Release, duration: None };
-        let number = lease.id.number;
-        let outcomes = (0..lease.events.len()).map(release).collect();
-        let report =
-            Request::Report { number, outcomes, holder: None, reply: oneshot::channel().0 };
-        // If this fails, the lease expires.
-        let _ = self.queue_of_lease(&lease.id).map(|queue| queue.try_send(report).is_ok());
+    /// Ends a lease that its client has not got. Its events lose no attempt.
+    pub fn give_back(&self, lease: &LeaseId) {
+        drop(self.queue_of_lease(lease).map(|queue| GrantGuard::new(queue, lease.number)));
     }
 
     /// An open lease of this node.
     ///
     /// # Errors
-    /// [`LeaseError::Ended`] if this node has no such lease.
+    /// [`LeaseError::Ended`] or [`LeaseError::HandedOver`] if this node has no such lease.
     pub async fn find(&self, lease: &LeaseId) -> Result<Arc<Lease>, LeaseError> {
         let request = |reply| Request::Find { number: lease.number, reply };
-        ask(self.queue_of_lease(lease)?, &lease.group, request).await
+        self.ask_about(lease, request).await
     }
 
     /// Takes outcomes, and extends a lease of this node. It returns before the outcomes are committed: the node
@@ -157,7 +154,7 @@ impl Leases {
         let number = lease.number;
         let holder = holder.cloned();
         let request = |reply| Request::Report { number, outcomes, holder, reply };
-        ask(self.queue_of_lease(lease)?, &lease.group, request).await
+        self.ask_about(lease, request).await
     }
 
     /// Tells the consumers of a client at this node that it stops. Returns the other nodes that host it.
@@ -171,10 +168,20 @@ impl Leases {
         state: ClientState,
     ) -> Result<Vec<NodeId>, CommandError> {
         for Task { consumer, queue, .. } in self.tasks.borrow().values().flatten() {
-            if consumer.client.id == Some(id) && consumer.client.credential == credential {
+            // A client that drains still needs the events that were handed over.
+            let is_spared = consumer.only_resumes && state == ClientState::Draining;
+            if consumer.client.id == Some(id)
+                && consumer.client.credential == credential
+                && !is_spared
+            {
                 // If this fails, the task ends when it has no more requests.
                 let _ = queue.try_send(Request::Stop(state));
             }
+        }
+        if state == ClientState::Stopped {
+            let client = ClientKey::new(credential.as_ref(), id);
+            let is_its = move |_: GroupId, it: &HandedOverEvent| it.client == client;
+            self.node.core().spawn(hand_over::end(self.node.clone(), is_its));
         }
         let hosts = joining::hosts(&self.node, credential, id).await?;
         Ok(hosts.into_iter().filter(|&host| host != self.node.id()).collect())
@@ -193,12 +200,43 @@ impl Leases {
         self.node.catch_up().await.is_ok() && self.node.read_state(has_left).await == Ok(true)
     }
 
+    /// The error for a request to a lease that is no longer open. The lease may be of any node.
+    pub async fn why_ended(&self, lease: &LeaseId) -> LeaseError {
+        if hand_over::is_handed_over(&self.node, lease.number).await {
+            return LeaseError::HandedOver;
+        }
+        // A task that still runs has waited until this node knew of its hand-over.
+        if self.queue_of_lease(lease).is_ok() {
+            return LeaseError::Ended;
+        }
+        if let Err(error) = self.node.catch_up().await {
+            return error.into();
+        }
+        let is_handed_over = hand_over::is_handed_over(&self.node, lease.number).await;
+        if is_handed_over { LeaseError::HandedOver } else { LeaseError::Ended }
+    }
+
     /// Waits until a draining node has no open lease. Returns at once if the node does not drain.
     pub async fn drained(&self) {
         if self.node.condition().is_draining() {
             // This fails only without a sender, and `self` has one.
             let _ = self.tasks.subscribe().wait_for(BTreeMap::is_empty).await;
         }
+    }
+
+    /// Sends a request to the task of a lease, and waits for the reply.
+    async fn ask_about<T>(
+        &self,
+        lease: &LeaseId,
+        request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, LeaseError> {
+        if let Ok(queue) = self.queue_of_lease(lease) {
+            let result = ask(queue, &lease.group, request).await;
+            if !matches!(result, Err(LeaseError::Ended)) {
+                return result;
+            }
+        }
+        Err(self.why_ended(lease).await)
     }
 
     fn queue_of_lease(&self, lease: &LeaseId) -> Result<Sender<Request>, LeaseError> {
@@ -256,11 +294,11 @@ impl Leases {
 
     async fn run_task(self, task: Task, hosting: Hosting, mut requests: Receiver<Request>) {
         let node = &self.node;
-        let Task { id, consumer, instance, .. } = &task;
+        let Task { id, consumer, instance, queue } = &task;
         let opened =
             instance.get_or_try_init(|| joining::open(node, &consumer.client, hosting)).await;
         if let Ok(hosted) = opened {
-            service_task::run(node, hosted, *id, consumer, &mut requests).await;
+            service_task::run(node, hosted, *id, queue, consumer, &mut requests).await;
         }
         self.tasks.send_modify(|tasks| {
             let of_group = tasks.entry(consumer.group.clone()).or_default();

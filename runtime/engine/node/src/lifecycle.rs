@@ -303,6 +303,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         payload_bytes: options.payload_bytes,
         retention: options.retention,
         wipe_within: options.wipe_within,
+        drain_timeout,
         carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
         instances_address: port.as_ref().map(|&(address, _)| address),
         test_clock,

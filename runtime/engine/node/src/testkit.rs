@@ -24,7 +24,7 @@ use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
+use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, StepTime};
@@ -157,6 +157,7 @@ impl TestCore {
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             retention: Retention::FOREVER,
             wipe_within: WIPE_WITHIN,
+            drain_timeout: DRAIN_TIMEOUT,
             carrier: network.as_ref().map(|network| network.carrier(node)),
             instances_address: None,
             test_clock: None,

@@ -6,7 +6,7 @@ use axum::response::Response;
 use axum::routing::MethodRouter;
 use tidings_actors::error::CommandError;
 use tidings_api::error_codes;
-use tidings_node::http_consumers::{LeaseError, LeaseId};
+use tidings_node::http_consumers::LeaseId;
 
 use crate::api::Api;
 use crate::caller::Caller;
@@ -90,7 +90,7 @@ async fn ask_node_of_lease(
     match api.handle().forward_http_to(node, write_request(&parts, &body.bytes)).await {
         Err(CommandError::NotProposed) => {
             if api.leases().has_lost_node(&lease).await {
-                return Err(LeaseError::Ended.into());
+                return Err(api.leases().why_ended(&lease).await.into());
             }
             let detail = format!("{node}, which has granted the lease, cannot be reached");
             Err(Problem::new(error_codes::NOT_PROPOSED, detail))

@@ -63,13 +63,16 @@ pub(crate) fn consumer(
             "plan.workers needs client.id, by which the node tells which process has crashed",
         ));
     }
+    if body.only_resumed && plan.workers.is_none() {
+        return Err(wrong("only_resumed needs plan.workers, without which nothing is handed over"));
+    }
     let group = match client.id {
         _ if !plan.is_broadcast => name,
         // The group follows its client from node to node, as it would follow a data directory.
         Some(id) => name.owned_by(GroupOwner::Directory(id)).map_err(|it| wrong(it.to_string()))?,
         None => return Err(wrong("plan.broadcast needs client.id, which names the service")),
     };
-    Ok(Consumer { client, group, plan })
+    Ok(Consumer { client, group, plan, only_resumes: body.only_resumed })
 }
 
 pub(crate) fn terms(body: &LeaseRequest) -> Result<LeaseTerms, Problem> {
@@ -114,7 +117,8 @@ fn client(
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
     let language = language(user_agent);
-    let Some(ClientRequest { id, program, version, host, pid, groups }) = body else {
+    let Some(ClientRequest { id, program, version, host, pid, groups, drain_timeout_ms }) = body
+    else {
         let program = Program { name: cut(user_agent), language, ..Program::default() };
         return Ok(ClientIdentity { credential, id: None, program, services: Vec::new() });
     };
@@ -128,6 +132,7 @@ fn client(
             version: cut(version),
             host: cut(host),
             pid: *pid,
+            drain_timeout_ms: *drain_timeout_ms,
         },
         services: groups.iter().cloned().map(group).collect::<Result<_, _>>()?,
     })

@@ -96,5 +96,6 @@ fn program(config: &Config) -> Program {
         version: version.unwrap_or_default(),
         host: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
         pid: process::id(),
+        drain_timeout_ms: config.node.drain_timeout.as_millis().try_into().ok(),
     }
 }

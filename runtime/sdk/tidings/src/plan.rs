@@ -538,6 +538,7 @@ impl<S> Plan<S> {
             handled: Some(self.types().filter_map(filter).collect()),
             batched: batched.flat_map(PlannedHandler::types).filter_map(filter).collect(),
             ignored: ignored.chain(self.ignored_in.iter().copied().filter_map(filter)).collect(),
+            client: None,
             batching: self.batching.unwrap_or_default(),
             limit: Limit::strictest(self.limits.iter().copied()),
             tenant_limit,

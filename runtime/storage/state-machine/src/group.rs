@@ -13,6 +13,7 @@ use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
 };
 use tidings_types::filter::EventFilters;
+use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
@@ -65,6 +66,8 @@ pub(crate) struct Group {
     /// Whether an operator has paused the group.
     pub(crate) is_paused: bool,
     pub(crate) poison_events: PoisonEvents,
+    /// The events that are kept for the clients that run them. They may have been settled meanwhile.
+    pub(crate) handed_over: BTreeMap<TopicOffset, HandedOverEvent>,
     /// Cluster time at which its last member has left, or an operator has last resumed or moved it. Only valid without members.
     pub(crate) idle_since_ms: u64,
     /// The size of its keyed state. `None` unless the group is stateful.
@@ -98,6 +101,7 @@ impl Group {
             dead_letters: DeadLetters::new(),
             is_paused: false,
             poison_events: PoisonEvents::new(),
+            handed_over: BTreeMap::new(),
             idle_since_ms: now_ms,
             state: None,
             large_states: LargeStates::default(),
@@ -470,6 +474,7 @@ impl Group {
                     n_crashes,
                 })
                 .collect(),
+            handed_over: self.handed_over.values().copied().collect(),
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),

@@ -83,6 +83,8 @@ mod readers;
 
 mod instances;
 
+mod hand_overs;
+
 mod schemas;
 
 mod state;

@@ -593,6 +593,9 @@ impl Model {
                 self.redrive(group, read_at, dead_letters)
             }
             Command::RetractCrash { events } => Ok(self.retract_crash(&events)),
+            Command::HandOver { .. } | Command::EndHandOver { .. } => {
+                unreachable!("`hand_overs` has tests of its own")
+            }
             Command::ReportCrash { events } => {
                 self.report_crash(&events);
                 Ok(CommandReply::Done)
@@ -1260,6 +1263,7 @@ impl Model {
                     n_crashes,
                 })
                 .collect(),
+            handed_over: Vec::new(),
             is_paused: group.is_paused,
             timer_topic: None,
             cell_filters: BTreeMap::new(),

@@ -10,11 +10,11 @@ use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::event::EventTiming;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_BOOKMARKS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
-    CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX,
-    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX,
-    OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX,
-    TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
+    ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX,
+    GROUP_HANDED_OVER_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
+    GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
+    SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -243,6 +243,10 @@ pub enum Refused {
     /// The leader has to look at the asks again.
     #[error("an ask has changed after the leader has read it")]
     AskChanged,
+    #[error(
+        "at most {GROUP_HANDED_OVER_MAX} running events of a service can be handed over, and {ALL_HANDED_OVER_MAX} in all"
+    )]
+    TooManyHandOvers,
 }
 
 impl DiskShares {
@@ -297,6 +301,7 @@ impl Refused {
             | Self::DiskShareUsedUp { .. }
             | Self::DiskFull
             | Self::TooManyInstances
+            | Self::TooManyHandOvers
             | Self::TooManyOpenRequests
             | Self::DeadLettersFull
             | Self::DeadLettersChanged

@@ -28,6 +28,7 @@ use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
 use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
+use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
@@ -337,6 +338,12 @@ pub enum Command {
     },
     /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
     RaiseVersion(ClusterVersion),
+
+    // Hand-overs of leases
+    /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.
+    HandOver { group: GroupId, events: Vec<HandedOverEvent> },
+    /// Ends these hand-overs. A later hand-over of the same event stays.
+    EndHandOver { group: GroupId, events: Vec<HandedOverEvent> },
 }
 
 /// A party that has a [share](crate::share) of the topics. The order is persisted.
@@ -494,6 +501,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
+            | Self::HandOver { .. }
+            | Self::EndHandOver { .. }
             | Self::AddDeadLetter { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
@@ -602,6 +611,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
+            | Self::HandOver { .. }
+            | Self::EndHandOver { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
             | Self::DiscardDeadLetters { .. }

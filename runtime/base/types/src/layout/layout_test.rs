@@ -425,6 +425,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::Checkpoint => 44,
         Command::Purge { .. } => 45,
         Command::RaiseVersion(_) => 46,
+        Command::HandOver { .. } => 47,
+        Command::EndHandOver { .. } => 48,
     }
 }
 

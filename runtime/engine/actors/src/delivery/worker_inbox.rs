@@ -177,6 +177,7 @@ mod tests {
             epoch: GroupEpoch::new(1),
             attempt: 1,
             n_uncounted: 0,
+            resumption: None,
             failing_for: Duration::ZERO,
             n_crashes: 0,
             given_up: None,

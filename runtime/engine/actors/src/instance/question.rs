@@ -108,6 +108,8 @@ pub struct Program {
     /// The name of its machine or pod.
     pub host: String,
     pub pid: u32,
+    /// How long it waits for its handlers when it stops, if that is known.
+    pub drain_timeout_ms: Option<u64>,
 }
 
 /// Asks the leader.

@@ -35,6 +35,7 @@ fn delivery(offset: u64) -> Delivery {
         epoch: GroupEpoch::new(1),
         attempt: 1,
         n_uncounted: 0,
+        resumption: None,
         failing_for: Duration::ZERO,
         n_crashes: 0,
         given_up: None,

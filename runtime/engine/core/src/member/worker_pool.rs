@@ -1,6 +1,8 @@
 //! Worker pool: the workers of one service, and the queue of batches that they share.
 //!
-//! Invariant: a batch waits in the queue only while no worker is idle.
+//! [Spare workers](WorkerId::is_spare) have a queue of their own, for the events that were handed over.
+//!
+//! Invariant: a batch waits in a queue only while no worker of that queue is idle.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,6 +15,13 @@ use crate::worker_batches::{BatchId, Delivery};
 pub(super) struct WorkerPool {
     /// Each worker, and the batch that it runs.
     workers: BTreeMap<WorkerId, Option<BatchId>>,
+    ordinary: Lane,
+    spare: Lane,
+}
+
+/// One queue, and the workers that take from it.
+#[derive(Debug, Default)]
+struct Lane {
     /// The idle workers; the one that has been idle longest comes first.
     idle: VecDeque<WorkerId>,
     queue: VecDeque<(BatchId, Vec<Delivery>)>,
@@ -27,22 +36,23 @@ pub(super) struct Assignment {
 }
 
 impl WorkerPool {
+    /// The number of workers, without the spare ones.
     pub(super) fn n_workers(&self) -> usize {
-        self.workers.len()
+        self.workers.len() - self.workers.range(WorkerId::FIRST_SPARE..).count()
     }
 
     /// Adds a worker that is not in the pool.
     pub(super) fn add_worker(&mut self, worker: WorkerId) {
         let before = self.workers.insert(worker, None);
         assert!(before.is_none(), "a worker is in the pool only once");
-        self.idle.push_back(worker);
+        self.lane(worker.is_spare()).idle.push_back(worker);
     }
 
     /// Removes a worker. Returns the batch that it has not finished, if any.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) -> Option<BatchId> {
         let batch = self.workers.remove(&worker)?;
         if batch.is_none() {
-            self.idle.retain(|&idle| idle != worker);
+            self.lane(worker.is_spare()).idle.retain(|&idle| idle != worker);
         }
         batch
     }
@@ -50,28 +60,42 @@ impl WorkerPool {
     /// Makes a worker idle that has finished its batch.
     pub(super) fn release(&mut self, worker: WorkerId) {
         if self.workers.get_mut(&worker).and_then(Option::take).is_some() {
-            self.idle.push_back(worker);
+            self.lane(worker.is_spare()).idle.push_back(worker);
         }
     }
 
     pub(super) fn push(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
-        self.queue.push_back((batch, deliveries));
+        let is_handed_over = deliveries.first().is_some_and(|it| it.resumption.is_some());
+        self.lane(is_handed_over).queue.push_back((batch, deliveries));
     }
 
     /// Takes a batch out of the queue.
     pub(super) fn withdraw(&mut self, batch: BatchId) {
-        if let Some(idx) = self.queue.iter().position(|(queued, _)| *queued == batch) {
-            self.queue.remove(idx);
+        for Lane { queue, .. } in [&mut self.ordinary, &mut self.spare] {
+            if let Some(idx) = queue.iter().position(|(queued, _)| *queued == batch) {
+                queue.remove(idx);
+            }
         }
     }
 
     /// Gives the oldest batch to an idle worker, if there are both.
     pub(super) fn assign(&mut self) -> Option<Assignment> {
+        let assignment = self.ordinary.assign().or_else(|| self.spare.assign())?;
+        let before = self.workers.insert(assignment.worker, Some(assignment.batch));
+        assert_eq!(before, Some(None), "an idle worker is in the pool, and has no batch");
+        Some(assignment)
+    }
+
+    const fn lane(&mut self, is_spare: bool) -> &mut Lane {
+        if is_spare { &mut self.spare } else { &mut self.ordinary }
+    }
+}
+
+impl Lane {
+    fn assign(&mut self) -> Option<Assignment> {
         self.idle.front()?;
         let (batch, deliveries) = self.queue.pop_front()?;
         let worker = self.idle.pop_front()?;
-        let before = self.workers.insert(worker, Some(batch));
-        assert_eq!(before, Some(None), "an idle worker is in the pool, and has no batch");
         Some(Assignment { worker, batch, deliveries })
     }
 }

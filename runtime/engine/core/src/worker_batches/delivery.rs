@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::Emission;
+use tidings_types::hand_over::Resumption;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
@@ -26,6 +27,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// How many of the earlier attempts do not count against the retry policy.
     pub n_uncounted: u32,
+    /// Set if the event returns to its client after a hand-over. It is then alone in its batch.
+    pub resumption: Option<Resumption>,
     /// Time since the first failure; zero at the first attempt.
     pub failing_for: Duration,
     /// The number of processes that crashed while they handled the event. If there are any, the

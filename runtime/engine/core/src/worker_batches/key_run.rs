@@ -41,6 +41,10 @@ impl KeyRun {
         }
     }
 
+    pub(super) fn row(&self) -> Option<&Bytes> {
+        self.row.as_deref()
+    }
+
     pub(super) fn change_row(&mut self, row: Bytes, entries: EntryWrites) {
         self.new_row = Some(row);
         self.new_entries = entries;

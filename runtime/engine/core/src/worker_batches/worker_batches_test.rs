@@ -31,6 +31,7 @@ fn delivery(offset: u64, key: &str) -> Delivery {
         epoch,
         attempt: 1,
         n_uncounted: 0,
+        resumption: None,
         failing_for: Duration::ZERO,
         n_crashes: 0,
         given_up: None,

@@ -15,6 +15,7 @@
 
 mod delivery;
 mod effects;
+mod hand_overs;
 mod poison_events;
 mod reports;
 mod status;
@@ -122,6 +123,7 @@ impl GroupDispatcher {
     /// unless that was requested before.
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
         self.is_dirty = false;
+        self.expire_hand_overs(step);
         let is_served = self.members.can_deliver(step.sessions);
         let may_deliver = is_served && !self.is_paused && !self.is_on_hold && !self.is_throttled;
         self.scheduler.set_workers(self.members.workers().sum());
@@ -140,6 +142,7 @@ impl GroupDispatcher {
         loop {
             let has_scanned = is_served && may_read && self.scan_events(may_deliver, step);
             if is_served {
+                self.resume_hand_overs(may_read, step);
                 self.scheduler.open_gates();
             }
             self.give_poison_events_their_turn(may_deliver, step);
@@ -218,6 +221,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
             .chain(self.scheduler.row_wake_ms())
+            .chain(self.scheduler.hand_over_wake_ms())
             .chain(self.commits.wake_ms())
             .chain(self.gaps.wake_ms())
             .chain(self.scan.filtered.wake_ms())

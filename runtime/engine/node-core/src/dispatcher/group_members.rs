@@ -7,6 +7,7 @@ use tidings_core::declaration::Declaration;
 use tidings_core::session::{MemberService, ToMember};
 use tidings_core::worker_batches::BatchId;
 use tidings_types::effect::RemovalCount;
+use tidings_types::hand_over::ClientKey;
 use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::seam::millis;
@@ -333,6 +334,22 @@ impl GroupMembers {
             is_free.then(|| (1_000 * n_batches / n_workers, had_turn, member_idx))
         };
         self.iter().filter_map(rank).min().map(|(.., member_idx)| member_idx)
+    }
+
+    /// A member that is hosted for this client, and can take an event. A client can have several members, and ask only
+    /// one of them for events. So they take turns, beginning after `last`.
+    pub(super) fn of_client(
+        &self,
+        client: ClientKey,
+        last: MemberIdx,
+        sessions: &Sessions,
+    ) -> Option<MemberIdx> {
+        let able = self.iter().filter(|(_, member)| {
+            member.declaration.as_ref().is_some_and(|it| it.client == Some(client))
+                && member.can_deliver(sessions)
+                && sessions.get(&member.node).is_some_and(|session| session.has_room())
+        });
+        able.map(|(member_idx, _)| member_idx).min_by_key(|&it| (it <= last, it))
     }
 
     /// Notes that a member has got a batch.

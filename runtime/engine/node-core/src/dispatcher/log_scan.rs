@@ -172,6 +172,11 @@ impl LogScan {
         }
     }
 
+    /// Whether an event is neither scanned nor settled.
+    pub(super) fn is_ahead(&self, TopicOffset { topic, offset }: TopicOffset) -> bool {
+        self.subscriptions.get(&topic).is_some_and(|it| it.is_ahead(offset))
+    }
+
     /// See [`SubscriptionReader::history_ahead`].
     pub(super) fn history_ahead(
         &mut self,
@@ -485,10 +490,13 @@ impl SubscriptionReader {
     /// The history of an event that is neither scanned nor settled, to read or change it. `None` for
     /// all other events.
     fn history_ahead(&mut self, offset: Offset) -> Option<&mut EventHistory> {
+        self.is_ahead(offset).then(|| &mut **self.histories.entry(offset).or_default())
+    }
+
+    fn is_ahead(&self, offset: Offset) -> bool {
         let range = self.settled_ahead.range(..=offset).next_back();
         let is_settled = range.is_some_and(|(_, &end)| offset < end);
-        let is_ahead = self.next <= offset && self.has(offset) && !is_settled;
-        is_ahead.then(|| &mut **self.histories.entry(offset).or_default())
+        self.next <= offset && self.has(offset) && !is_settled
     }
 
     /// Whether the offset is settled. Drops ranges that end before it.

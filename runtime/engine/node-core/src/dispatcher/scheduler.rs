@@ -16,6 +16,7 @@ mod batch;
 mod blame;
 mod cache;
 mod gates;
+mod hand_overs;
 mod routes;
 mod rows;
 
@@ -50,6 +51,7 @@ use crate::held_keys::HeldKeys;
 
 pub(super) use batch::BatchSize;
 pub(super) use blame::Blame;
+pub(super) use hand_overs::Resumable;
 pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.
@@ -60,6 +62,7 @@ pub(super) struct Scheduler {
     batches: InFlightBatches,
     pub(super) types: EventTypes,
     pub(super) held_keys: HeldKeys,
+    hand_overs: hand_overs::HandOvers,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
     health: MemberHealth,
@@ -202,6 +205,7 @@ impl Scheduler {
         };
         let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(strictest);
         if self.tenants.set_limit(tenant_limit) {
+            self.hand_overs.forget_tenants();
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);

@@ -8,7 +8,7 @@ use tidings_core::session::{SessionId, ToMember};
 use tidings_core::worker_batches::BatchId;
 use tidings_replica::Proposal;
 use tidings_types::id::{GroupId, NodeId, Token};
-use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 
@@ -40,6 +40,8 @@ pub struct Outbox {
     pub proposals: Vec<Proposal>,
     /// The events whose last crash the log should take back. If that is lost, the crash counts.
     pub retracted_crashes: Vec<PoisonEvent>,
+    /// The commands that end expired hand-overs. If one is lost, the next leader lets its events expire again.
+    pub ended_hand_overs: Vec<Command>,
     /// Requests for events that are not in memory.
     pub reads: Vec<EventRead>,
     /// Requests for rows and timers.

@@ -139,6 +139,9 @@ impl<R> NodeProcess<R> {
         if !events.is_empty() {
             self.propose_command(Command::RetractCrash { events });
         }
+        for command in mem::take(&mut self.delivery.dispatcher.outbox().ended_hand_overs) {
+            self.propose_command(command);
+        }
         if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
             self.process
                 .wake_before(now.mono + Duration::from_millis(at_ms.saturating_sub(cluster_ms)));

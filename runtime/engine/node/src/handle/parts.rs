@@ -46,6 +46,7 @@ pub(crate) struct ServerParts {
     pub(crate) suspensions: Arc<Suspensions>,
     pub(crate) retention: Retention,
     pub(crate) wipe_within: Duration,
+    pub(crate) drain_timeout: Duration,
     /// Set if a test can advance the time of this node.
     pub(crate) test_mode: Option<TestMode>,
 }

@@ -26,6 +26,10 @@ impl ClientStall {
         self.is_disconnected = true;
     }
 
+    pub(crate) const fn is_disconnected(&self) -> bool {
+        self.is_disconnected
+    }
+
     pub(crate) fn allow(&mut self, task: u64, until: Option<Duration>) {
         match until {
             Some(until) => self.allowed_until.insert(task, until),

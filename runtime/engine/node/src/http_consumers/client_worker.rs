@@ -20,6 +20,7 @@ use tidings_core::supervision::Restart;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
+use tidings_types::layout::row::row_hash;
 use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
 use tokio::sync::mpsc::UnboundedSender;
@@ -211,6 +212,12 @@ impl ClientWorker {
         }
         parts.reports.send(parts.worker, report);
         self.run.is_none()
+    }
+
+    /// The hash of the row that the handler of a leased event sees, if the node knows that row.
+    pub(super) fn row_hash(&self, event: &LeasedEvent) -> Option<u64> {
+        let own = event.delivery.row.as_deref();
+        own.or_else(|| self.run.as_ref()?.row_at(event.position)).map(|row| row_hash(row))
     }
 
     /// Stops a worker that has no run. The batch in its inbox returns to the leader.

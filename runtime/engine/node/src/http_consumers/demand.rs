@@ -9,13 +9,14 @@ use std::time::Duration;
 use tidings_types::id::WorkerId;
 
 use crate::http_consumers::request::{LeaseTerms, WAITING_REQUESTS_MAX};
+use crate::http_consumers::spare_workers::SpareWorkers;
 
 /// The most workers of one consumer.
 pub const WORKERS_MAX: usize = 1_024;
 /// How long single events wait for further events that are probably on their way.
 const FILL_WAIT: Duration = Duration::from_millis(5);
 /// How long workers are kept without a request. A client that asks again at once finds its next events here.
-const SURPLUS_WAIT: Duration = Duration::from_millis(100);
+pub(super) const SURPLUS_WAIT: Duration = Duration::from_millis(100);
 /// The shortest wait of a request. The leader needs a moment to deliver to new workers.
 const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The workers that a client gets in place of those whose handlers do not end.
@@ -40,6 +41,7 @@ pub(super) struct Demand<R> {
     n_expected: usize,
     /// Since when there are more workers than needed.
     surplus_since: Option<Duration>,
+    spares: SpareWorkers,
 }
 
 /// A request without a reply.
@@ -58,7 +60,7 @@ pub(super) struct Resize {
 }
 
 impl<R> Demand<R> {
-    pub(super) const fn new(n_planned: Option<usize>) -> Self {
+    pub(super) fn new(n_planned: Option<usize>) -> Self {
         Self {
             n_planned,
             idle: BTreeSet::new(),
@@ -68,12 +70,18 @@ impl<R> Demand<R> {
             waiting: VecDeque::new(),
             n_expected: usize::MAX,
             surplus_since: None,
+            spares: SpareWorkers::default(),
         }
+    }
+
+    /// The demand of a client that takes runs on this many workers, and resumes the events that were handed over.
+    pub(super) fn resuming(n_planned: usize) -> Self {
+        Self { spares: SpareWorkers::enabled(), ..Self::new(Some(n_planned)) }
     }
 
     /// Whether no request waits and no event is leased.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.busy.is_empty()
+        self.waiting.is_empty() && self.busy.is_empty() && !self.spares.has_leases()
     }
 
     /// Queues a request. Returns its reply if too many requests wait.
@@ -95,6 +103,7 @@ impl<R> Demand<R> {
 
     /// Notes that a worker has a batch.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
+        self.spares.offer(worker, now);
         if self.idle.remove(&worker) {
             self.offers.push_back((worker, now));
         }
@@ -105,6 +114,9 @@ impl<R> Demand<R> {
     /// Single events arrive one by one, and the node cannot see the last one coming. So it waits briefly, but only for
     /// as many events as the request before has found.
     pub(super) fn next_request(&mut self, now: Duration) -> Option<Waiting<R>> {
+        if self.spares.oldest_offer().is_some() {
+            return self.waiting.pop_front();
+        }
         let n_wanted = self.waiting.front()?.terms.n_events_max;
         let &(_, since) = self.offers.front()?;
         let may_fill =
@@ -121,23 +133,27 @@ impl<R> Demand<R> {
         self.waiting.push_front(request);
     }
 
+    /// The next offer to take. Events that were handed over come first.
     pub(super) fn oldest_offer(&self) -> Option<WorkerId> {
-        self.offers.front().map(|&(worker, _)| worker)
+        self.spares.oldest_offer().or_else(|| self.offers.front().map(|&(worker, _)| worker))
     }
 
     /// Takes the oldest offer. Its worker is busy until it is [freed](Self::free).
     pub(super) fn take_offer(&mut self) {
-        self.busy.extend(self.offers.pop_front().map(|(worker, _)| worker));
+        if !self.spares.take_offer() {
+            self.busy.extend(self.offers.pop_front().map(|(worker, _)| worker));
+        }
     }
 
     pub(super) fn free(&mut self, worker: WorkerId) {
+        self.spares.free(worker);
         self.overdue.remove(&worker);
         self.idle.extend(self.busy.take(&worker));
     }
 
     /// Notes that the handler of a busy worker goes on after its timeout.
     pub(super) fn set_overdue(&mut self, worker: WorkerId) {
-        if self.overdue.len() < OVERDUE_MAX {
+        if self.overdue.len() < OVERDUE_MAX && self.n_planned != Some(0) {
             self.overdue.insert(worker);
         }
     }
@@ -169,6 +185,7 @@ impl<R> Demand<R> {
             resize.removed = std::iter::from_fn(next).take(n_workers - n_needed).collect();
             self.surplus_since = None;
         }
+        self.spares.resize(now, &mut resize);
         resize
     }
 
@@ -177,7 +194,8 @@ impl<R> Demand<R> {
         let fill =
             self.waiting.front().and(self.offers.front()).map(|&(_, since)| since + FILL_WAIT);
         let surplus = self.surplus_since.map(|since| since + SURPLUS_WAIT);
-        self.waiting.iter().map(|request| request.until).chain(fill).chain(surplus).min()
+        let waits = self.waiting.iter().map(|request| request.until);
+        waits.chain(fill).chain(surplus).chain(self.spares.wake_at()).min()
     }
 }
 

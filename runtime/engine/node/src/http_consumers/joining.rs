@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_actors::error::CommandError;
 use tidings_actors::process::ProcessHandle;
+use tidings_core::declaration::Declaration;
 use tidings_core::{Input, cron, member};
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleRefused;
@@ -82,7 +83,8 @@ pub(super) async fn join(
     // From here on, this node must know the group and its topics.
     node.catch_up().await?;
     instance.catalog().groups.insert(group, name);
-    if let Err(error) = instance.pubsub().join_group(group, plan.declaration()).await {
+    let declaration = Declaration { client: consumer.resuming_client(), ..plan.declaration() };
+    if let Err(error) = instance.pubsub().join_group(group, declaration).await {
         // After a timeout, the instance would keep trying.
         if !matches!(error, CommandError::Refused(_)) {
             instance.pubsub().tell(Input::Member(member::Input::ServiceDraining { group }));

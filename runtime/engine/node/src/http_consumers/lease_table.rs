@@ -7,22 +7,26 @@ use std::time::Duration;
 
 use tidings_actors::process::ProcessHandle;
 use tidings_core::worker_batches::Delivery;
+use tidings_types::hand_over::{ClientKey, HandedOverEvent};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::limits::HAND_OVER_HOLD;
 use tidings_types::name::TopicName;
-use tidings_types::seam::{Rng, SplitMix};
-use tokio::sync::mpsc::UnboundedSender;
+use tidings_types::offset::TopicOffset;
+use tidings_types::seam::{Rng, SplitMix, millis};
+use tokio::sync::mpsc::{Sender, UnboundedSender};
 use tracing::warn;
 
 use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
+use crate::http_consumers::hand_over;
 use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::notice::{Notice, Notifier};
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
-    Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
-    LeasedEvent, Outcome, Reply,
+    Consumer, EventOutcome, Grant, GrantGuard, Holder, Lease, LeaseError, LeaseId, LeaseState,
+    LeaseTerms, LeasedEvent, Outcome, Reply, Request,
 };
 
 /// The bytes of events and states at which a lease takes no further batch.
@@ -41,6 +45,8 @@ pub(super) struct Membership<'a> {
     pub(super) group: GroupId,
     /// The id of the consumer's task.
     pub(super) task: u64,
+    /// The queue of that task.
+    pub(super) queue: &'a Sender<Request>,
 }
 
 pub(super) struct LeaseTable<'a> {
@@ -67,6 +73,8 @@ struct OpenLease {
     holder: Holder,
     /// The socket on which the lease was granted; `None` over plain HTTP.
     notifier: Option<Notifier>,
+    /// Whether it has events that were handed over, and the client has not reported yet.
+    is_resuming: bool,
     granted_at: Duration,
     expires_at: Duration,
 }
@@ -74,9 +82,14 @@ struct OpenLease {
 // A reply fails only if its client has disconnected.
 impl<'a> LeaseTable<'a> {
     pub(super) fn new(member: &'a Membership<'a>, doorbell: UnboundedSender<WorkerId>) -> Self {
+        let demand = match member.consumer.plan.workers {
+            Some(_) if member.consumer.only_resumes => Demand::resuming(0),
+            Some(n_workers) => Demand::resuming(n_workers),
+            None => Demand::new(None),
+        };
         Self {
             member,
-            demand: Demand::new(member.consumer.plan.workers),
+            demand,
             workers: BTreeMap::new(),
             leases: BTreeMap::new(),
             doorbell,
@@ -141,6 +154,9 @@ impl<'a> LeaseTable<'a> {
         now: Duration,
     ) -> Result<LeaseState, LeaseError> {
         let mut lease = self.leases.remove(&number).ok_or(LeaseError::Ended)?;
+        if mem::take(&mut lease.is_resuming) {
+            self.end_hand_overs(&lease);
+        }
         self.finish(&mut lease, outcomes, now);
         let state = LeaseState { n_open: lease.open.len(), expires_in: lease.duration };
         if state.n_open > 0 {
@@ -205,6 +221,49 @@ impl<'a> LeaseTable<'a> {
         self.end_leases(|_| true, |_| Outcome::Release, now);
     }
 
+    /// Ends a lease that its client has not got. Its events lose no attempt, and their hand-overs go on.
+    pub(super) fn give_back(&mut self, number: u64, now: Duration) {
+        self.end_leases(|it| it.lease.id.number == number, |_| Outcome::Release, now);
+    }
+
+    /// The open events of all leases. The node cannot know which events of a run have started.
+    pub(super) fn events_to_hand_over(&self, client: ClientKey) -> Vec<HandedOverEvent> {
+        let mut events = Vec::new();
+        for (&number, lease) in &self.leases {
+            events.extend(lease.open_events().map(|it| HandedOverEvent {
+                event: TopicOffset::new(it.delivery.topic, it.delivery.offset),
+                key_hash: it.delivery.event.key_hash,
+                row_hash: self.workers.get(&it.worker).and_then(|worker| worker.row_hash(it)),
+                client,
+                lease: number,
+            }));
+        }
+        events
+    }
+
+    /// Ends all leases, because the hand-over of their events is committed.
+    pub(super) fn handed_over(&mut self, now: Duration) {
+        let hold_ms = millis(HAND_OVER_HOLD);
+        for open in self.leases.values() {
+            open.notify(Notice::HandedOver { lease: open.lease.id.to_string(), hold_ms });
+        }
+        self.release_all(now);
+    }
+
+    /// Ends the hand-overs that have brought the events of a lease, which the client is now known to have.
+    fn end_hand_overs(&self, lease: &OpenLease) {
+        let &Membership { node, group, .. } = self.member;
+        let number = lease.lease.id.number;
+        let resumed = lease.open_events().filter(|it| it.delivery.resumption.is_some());
+        let events: BTreeSet<_> =
+            resumed.map(|it| TopicOffset::new(it.delivery.topic, it.delivery.offset)).collect();
+        // This lease may be handed over too before the command is proposed.
+        let is_earlier = move |of: GroupId, it: &HandedOverEvent| {
+            of == group && events.contains(&it.event) && it.lease != number
+        };
+        node.core().spawn(hand_over::end(node.clone(), is_earlier));
+    }
+
     /// Ends the leases whose holders could no longer get their events.
     pub(super) fn release_forbidden(&mut self, now: Duration) {
         let Membership { node, consumer, .. } = self.member;
@@ -227,9 +286,10 @@ impl<'a> LeaseTable<'a> {
     }
 
     pub(super) fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
-        let Membership { instance, consumer, .. } = self.member;
+        let &Membership { instance, consumer, queue, .. } = self.member;
         let is_catching_up = instance.read_models().behind_since(&consumer.group).is_some();
-        Grant { instance: instance.id(), is_catching_up, lease }
+        let guard = lease.as_ref().map(|lease| GrantGuard::new(queue.clone(), lease.id.number));
+        Grant { instance: instance.id(), is_catching_up, lease, guard: guard.unwrap_or_default() }
     }
 
     /// Shortens the leases of a client whose connection has ended. It has probably crashed, and their keys should not
@@ -252,6 +312,7 @@ impl<'a> LeaseTable<'a> {
             }
             let number = self.rng.next_u64();
             let open = (0..events.len()).collect();
+            let is_resuming = events.iter().any(|it| it.delivery.resumption.is_some());
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
             let Requester { reply, holder, notifier } = request.reply;
@@ -265,12 +326,13 @@ impl<'a> LeaseTable<'a> {
                     duration,
                     holder,
                     notifier,
+                    is_resuming,
                     granted_at: now,
                     expires_at: now + duration,
                 },
             );
             if sent.is_err() {
-                self.end_leases(|it| it.lease.id.number == number, |_| Outcome::Release, now);
+                self.give_back(number, now);
                 self.disconnected(now);
             }
         }
@@ -384,7 +446,8 @@ impl<'a> LeaseTable<'a> {
             self.workers.insert(id, worker);
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));
-        let children: Vec<_> = self.workers.values().map(ClientWorker::status).collect();
+        let ordinary = self.workers.range(..WorkerId::FIRST_SPARE);
+        let children: Vec<_> = ordinary.map(|(_, worker)| worker.status()).collect();
         instance.registry().change(&consumer.group, |status| {
             status.n_workers = children.len() as u32;
             status.children = children;

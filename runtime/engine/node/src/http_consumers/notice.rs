@@ -14,6 +14,9 @@ pub enum Notice {
     Draining,
     /// An event of a lease is cancelled, so the client should interrupt its handler.
     Cancel { lease: String, topic: String, offset: u64 },
+    /// A lease has ended with its node. The client should keep its handlers running for up to `hold_ms`, until another
+    /// lease resumes their events.
+    HandedOver { lease: String, hold_ms: u64 },
 }
 
 impl Notice {
@@ -22,6 +25,7 @@ impl Notice {
         match self {
             Self::Draining => "draining",
             Self::Cancel { .. } => "cancel",
+            Self::HandedOver { .. } => "handed_over",
         }
     }
 }

@@ -92,6 +92,7 @@ impl Plan {
             handled: Some(self.filters()),
             ignored: self.ignored.iter().map(|kind| EventFilter::of_type(kind)).collect(),
             batched: batched.flat_map(PlannedHandler::filters).collect(),
+            client: None,
             batching: self.batching,
             limit: self.limit,
             tenant_limit: self.tenant_limit,

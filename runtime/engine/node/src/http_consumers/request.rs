@@ -12,9 +12,11 @@ use tidings_actors::service::row_edits::RowEdits;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
+use tidings_types::hand_over::ClientKey;
 use tidings_types::id::{NodeId, WorkerId};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
+use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
 
 use crate::http_consumers::hosted_instance::ClientIdentity;
@@ -31,6 +33,16 @@ pub struct Consumer {
     /// The group of the service. For a broadcast service, it is the client's own group.
     pub group: GroupName,
     pub plan: Plan,
+    /// Whether it takes only the events that were handed over to its client, because that client is stopping.
+    pub only_resumes: bool,
+}
+
+impl Consumer {
+    /// Its client, if that can resume events after a hand-over.
+    pub(super) fn resuming_client(&self) -> Option<ClientKey> {
+        let id = self.client.id.filter(|_| self.plan.workers.is_some())?;
+        Some(ClientKey::new(self.client.credential.as_ref(), id))
+    }
 }
 
 /// Where the instance of a client with an id may run.
@@ -72,6 +84,32 @@ pub struct Grant {
     pub is_catching_up: bool,
     /// The granted lease; `None` if no event came in time.
     pub lease: Option<Arc<Lease>>,
+    pub guard: GrantGuard,
+}
+
+/// Gives a granted lease back when it is dropped, as when its request is cancelled. Its events lose no attempt.
+#[derive(Debug, Default)]
+pub struct GrantGuard(Option<(Sender<Request>, u64)>);
+
+impl GrantGuard {
+    /// Guards the lease with this number of the task with this queue.
+    pub(super) const fn new(queue: Sender<Request>, number: u64) -> Self {
+        Self(Some((queue, number)))
+    }
+
+    /// Keeps the lease, because its response is on its way.
+    pub fn keep(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for GrantGuard {
+    fn drop(&mut self) {
+        if let Some((queue, number)) = self.0.take() {
+            // If this fails, the lease expires.
+            let _ = queue.try_send(Request::GiveBack { number });
+        }
+    }
 }
 
 /// Events that one client handles.
@@ -169,6 +207,10 @@ pub enum LeaseError {
         "the lease has expired, all its events have an outcome, an operator has ended it, or its node has stopped"
     )]
     Ended,
+    #[error(
+        "the node of the lease has drained, and its open events wait for the next lease of this instance"
+    )]
+    HandedOver,
     #[error(transparent)]
     Command(#[from] CommandError),
 }
@@ -197,6 +239,10 @@ pub(super) enum Request {
         outcomes: Vec<EventOutcome>,
         holder: Holder,
         reply: Reply<LeaseState>,
+    },
+    /// Ends a lease that its client has not got.
+    GiveBack {
+        number: u64,
     },
     Stop(ClientState),
 }

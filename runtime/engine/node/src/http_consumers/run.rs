@@ -76,6 +76,11 @@ impl<O> Run<O> {
         *current = step;
     }
 
+    /// The row that a leased event sees, if it follows another event of its key and all earlier outcomes are known.
+    pub(super) fn row_at(&self, position: usize) -> Option<&Bytes> {
+        self.batches.current_row().filter(|_| position == self.n_replayed)
+    }
+
     /// Replays the events up to the first one that is still leased. `end` gets the position of each reported event,
     /// and the event with its row. Returns the news for the leader; the run ends with the last report.
     pub(super) fn advance(

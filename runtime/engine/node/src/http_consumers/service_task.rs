@@ -3,6 +3,7 @@
 //! - Owns: the [`LeaseTable`] with its workers, and a share of the client's instance.
 //! - Receives from: HTTP requests, and the inboxes of its workers.
 //! - Supervised by: nothing. A panic aborts the process.
+//! - Hands its leases over when its node drains.
 //! - Loses when the process crashes: its leases. Their events are delivered again.
 
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use tidings_actors::actors::abort_on_panic::AbortOnPanic;
 use tidings_actors::cluster::GroupPosition;
+use tidings_actors::error::CommandError;
 use tidings_actors::status::read_models::CatchUpRound;
 use tidings_actors::status::registry::{ServiceState, ServiceStatus};
 use tidings_actors::telemetry::incidents::IncidentKind;
@@ -21,15 +23,15 @@ use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::Command;
-use tokio::sync::mpsc::{Receiver, unbounded_channel};
+use tokio::sync::mpsc::{Receiver, Sender, unbounded_channel};
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::handle::NodeHandle;
 use crate::http_consumers::hosted_instance::HostedInstance;
-use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
+use crate::http_consumers::{hand_over, joining};
 
 /// How long a consumer without requests and leases stays in its group. Joining costs entries in the log.
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
@@ -46,6 +48,7 @@ pub(super) async fn run(
     node: &NodeHandle,
     hosted: &HostedInstance,
     task: u64,
+    queue: &Sender<Request>,
     consumer: &Arc<Consumer>,
     requests: &mut Receiver<Request>,
 ) {
@@ -66,7 +69,7 @@ pub(super) async fn run(
     if let Some((group, first)) = join(node, hosted, consumer, requests).await {
         instance.registry().change(name, |status| status.group = Some(group));
         instance.read_models().end_join(name);
-        let member = Membership { node, instance, hosted, consumer, group, task };
+        let member = Membership { node, instance, hosted, consumer, group, task, queue };
         serve(&member, is_restarted, first, requests).await;
     }
     instance.registry().remove(name);
@@ -124,6 +127,7 @@ async fn serve(
         n_removals: instance.catalog().groups.n_removals(group),
         is_restarted,
         stop: None,
+        hand_over: HandOver::NotNeeded,
         goal: None,
         was_behind: consumer.plan.is_broadcast,
         waits_until: instance.now(),
@@ -166,7 +170,7 @@ async fn serve(
         node.core().spawn(joining::remove_own_group(
             node.clone(),
             consumer.group.clone(),
-            service.stop.is_some(),
+            service.stop.is_some() && service.hand_over != HandOver::Done,
         ));
     }
 }
@@ -181,11 +185,23 @@ struct Service<'a> {
     is_restarted: Arc<AtomicBool>,
     /// The last step of the client's graceful stop.
     stop: Option<ClientState>,
+    hand_over: HandOver,
     goal: Option<Goal>,
     /// Whether it was a read model that is behind, as of the last check.
     was_behind: bool,
     /// When the last request for events has stopped waiting, at the latest.
     waits_until: Duration,
+}
+
+/// How far the hand-over of the leases has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HandOver {
+    NotNeeded,
+    /// The node has drained since this time.
+    Pending(Duration),
+    Done,
+    /// The leases last until they end, or the node stops.
+    Refused,
 }
 
 /// The position of a read model at the start of a round. It has to reach the ends of these topics.
@@ -242,6 +258,7 @@ impl Service<'_> {
                 hosted.reported_at.send_replace(now);
                 drop(reply.send(self.table.report(number, holder, outcomes, now)));
             }
+            Request::GiveBack { number } => self.table.give_back(number, now),
             Request::Stop(state) => {
                 self.drain();
                 self.stop = Some(state);
@@ -255,7 +272,7 @@ impl Service<'_> {
     fn show_health(&self, crash: Option<&CrashRequest>, now: Duration) {
         let Membership { instance, consumer, .. } = self.member;
         let state = match crash {
-            _ if self.stop.is_some() => ServiceState::Draining,
+            _ if self.stop.is_some() || consumer.only_resumes => ServiceState::Draining,
             Some(CrashRequest { is_down: true, .. }) => ServiceState::Restarting,
             _ => ServiceState::Running,
         };
@@ -284,6 +301,7 @@ impl Service<'_> {
         self.table.excuse_stall(now);
         self.report_crash(now).await;
         self.follow_catch_up().await;
+        self.hand_over_if_due(now).await;
         let _guard = AbortOnPanic { actor: "leases" };
         self.table.expire(now);
         self.table.release_forbidden(now);
@@ -313,6 +331,46 @@ impl Service<'_> {
         node.note_incident(IncidentKind::InstanceLost, Some(consumer.group.as_str()), message);
         if let Err(error) = node.pubsub().run(Command::ReportCrash { events }).await {
             warn!(group = %consumer.group, %error, "reporting the crash of an instance failed");
+        }
+    }
+
+    /// Hands the leases of a draining node over to the next instance of their client. The log must know that before
+    /// their events return. No report is taken meanwhile, so the events stay as they are described.
+    async fn hand_over_if_due(&mut self, now: Duration) {
+        let &Membership { node, hosted, consumer, group, .. } = self.member;
+        if self.hand_over == HandOver::NotNeeded && node.condition().is_draining() {
+            self.hand_over = HandOver::Pending(now);
+        }
+        let HandOver::Pending(since) = self.hand_over else { return };
+        let Some(client) = consumer.resuming_client() else { return };
+        // The leases of a client that has crashed expire much sooner than a hand-over would.
+        let has_gone = hosted.lock_stall().is_disconnected();
+        let is_busy = hand_over::runs_handlers(node);
+        if has_gone
+            || !hand_over::is_due(now.saturating_sub(since), node.parts.drain_timeout, is_busy)
+        {
+            return;
+        }
+        let events = self.table.events_to_hand_over(client);
+        let n_events = events.len();
+        if n_events == 0 {
+            return;
+        }
+        // Otherwise the leader would return the events to this instance.
+        self.drain();
+        match node.run(Command::HandOver { group, events }).await {
+            Ok(_) => {
+                let _guard = AbortOnPanic { actor: "leases" };
+                info!(group = %consumer.group, n_events, "handed running events over");
+                self.table.handed_over(now);
+                self.hand_over = HandOver::Done;
+            }
+            Err(error) => {
+                warn!(group = %consumer.group, %error, "handing running events over failed");
+                if matches!(error, CommandError::Refused(_)) {
+                    self.hand_over = HandOver::Refused;
+                }
+            }
         }
     }
 

@@ -67,6 +67,7 @@ pub(crate) struct NodeSetup {
     pub(crate) payload_bytes: usize,
     pub(crate) retention: Retention,
     pub(crate) wipe_within: Duration,
+    pub(crate) drain_timeout: Duration,
     /// The links to other nodes; `None` on a lone node.
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
     /// Where the node listens for instances.
@@ -129,7 +130,14 @@ fn server_parts(
     bridges: Bridges,
 ) -> ServerParts {
     let NodeSetup {
-        observer, retention, wipe_within, carrier, instances_address, test_clock, ..
+        observer,
+        retention,
+        wipe_within,
+        drain_timeout,
+        carrier,
+        instances_address,
+        test_clock,
+        ..
     } = setup;
     let replica = ReplicaClient::new(
         Address::of(actor),
@@ -159,6 +167,7 @@ fn server_parts(
         suspensions: Arc::default(),
         retention,
         wipe_within,
+        drain_timeout,
         test_mode: test_clock.map(|clock| TestMode { clock, source: OnceLock::new() }),
     }
 }

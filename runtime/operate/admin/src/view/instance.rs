@@ -128,6 +128,7 @@ impl OpenInstance {
             version: name(&program.version),
             host: name(&program.host),
             pid: program.pid,
+            drain_timeout_ms: program.drain_timeout_ms,
             address: link.as_ref().map(|link| link.address.clone()).unwrap_or_default(),
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),

@@ -13,6 +13,7 @@ use tidings_api::{
 use tidings_node::http_consumers::{
     Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent, Notifier,
 };
+use tidings_types::hand_over::Resumption;
 use tidings_types::layout::reply::ticket_of;
 use tidings_types::layout::row::Row;
 use tidings_types::offset::TopicOffset;
@@ -60,7 +61,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         }
         granted = wait(&api, &caller, consumer, crash, terms, Hosting::ThisNode, notifier).await?;
     }
-    let Grant { instance, is_catching_up, lease } = granted?;
+    let Grant { instance, is_catching_up, lease, guard } = granted?;
     let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
     let mut pages = FirstPages::read(api.handle(), &caller, &consumer.group, events).await;
     let cell = api.handle().cell_number();
@@ -77,7 +78,9 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
             .collect(),
     };
     // The type in the route table cannot borrow.
-    cleared(clearance, ok_cleared(clearance, &info)?)
+    let response = ok_cleared(clearance, &info)?;
+    guard.keep();
+    cleared(clearance, response)
 }
 
 pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<Empty> {
@@ -143,8 +146,7 @@ async fn wait(
         problem = refusal, if caller.secret().is_some() => return Err(problem),
     };
     // The credential or the topics of the group may have changed since the last check.
-    let lease = granted.as_ref().ok().and_then(|grant| grant.lease.as_ref());
-    check().await.inspect_err(|_| lease.into_iter().for_each(|it| api.leases().give_back(it)))?;
+    check().await?;
     Ok(granted)
 }
 
@@ -169,6 +171,7 @@ fn describe<'a>(
         attempt: delivery.attempt,
         fence: delivery.fence(),
         run: plan.workers.map(|_| worker.get()),
+        is_resumed: delivery.resumption == Some(Resumption::Continue),
         state: row.as_ref().zip(plan.state_version).map(state),
         given_up: delivery
             .given_up

@@ -39,6 +39,11 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let caller = call.request.caller();
     let (report, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
+    if report.give_back {
+        check_mistakes(&[(!report.outcomes.is_empty(), "give_back allows no outcomes")])?;
+        api.leases().give_back(&id);
+        return ok(&LeaseStateInfo::default());
+    }
     let checking = Box::pin(check_report(report, &api, &caller, &lease));
     let checked = caller.within_time_limit(api.handle(), checking).await??;
     let mut outcomes = Vec::new();
@@ -69,7 +74,13 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     }
     let LeaseState { n_open, expires_in } =
         api.leases().report(&id, outcomes, caller.secret()).await?;
-    ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
+    ok(&LeaseStateInfo {
+        open: n_open,
+        expires_in_ms: millis(expires_in),
+        is_draining: api.handle().condition().is_draining(),
+        warnings,
+        refused,
+    })
 }
 
 /// Checks the whole report without changing anything.

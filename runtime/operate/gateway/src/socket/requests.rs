@@ -6,9 +6,8 @@ use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use serde::Deserialize;
-use serde_json::json;
+use tidings_api::error_codes;
 use tidings_api::routes::{Report, Route};
-use tidings_api::{OutcomeKind, error_codes};
 use tidings_http::responder::{Client, Responder};
 use tokio::sync::Semaphore;
 
@@ -46,17 +45,10 @@ pub(super) struct Executor<'a> {
     reads: Semaphore,
 }
 
-/// The fields of a response that are needed to give its lease back.
+/// The part of a response that is needed to give its lease back.
 #[derive(Deserialize)]
 pub(super) struct Grant {
     lease: String,
-    events: Vec<GrantedEvent>,
-}
-
-#[derive(Deserialize)]
-struct GrantedEvent {
-    topic: String,
-    offset: u64,
 }
 
 impl RequestKind {
@@ -110,12 +102,10 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Releases the events of a lease as its client would, so they lose no attempt, and the lease may be of another node.
+    /// Gives a lease back as its client would, so its events lose no attempt, and the lease may be of another node.
     /// If that fails, the lease expires.
     pub(super) async fn give_back(&self, grant: Grant) {
-        let release = |GrantedEvent { topic, offset }| json!({"topic": topic, "offset": offset, "outcome": OutcomeKind::Release});
-        let outcomes: Vec<_> = grant.events.into_iter().map(release).collect();
-        let body = Body::from(json!({"outcomes": outcomes}).to_string());
+        let body = Body::from(r#"{"give_back":true}"#);
         let head = RequestHead::post(Report::path(&grant.lease));
         let request = head.into_request(self.headers).expect("the path is percent-encoded");
         self.answer(request.map(|()| body), RequestKind::Change).await;

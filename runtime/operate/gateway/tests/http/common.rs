@@ -35,7 +35,8 @@ pub(crate) struct Served {
     node: Option<RunningNode>,
     /// Replaces `node` if the node runs in memory.
     pub(crate) core: Option<TestCore>,
-    _data: TempDir,
+    /// `None` after a restart has taken it.
+    data: Option<TempDir>,
 }
 
 impl Served {
@@ -51,6 +52,24 @@ impl Served {
         token: Option<&str>,
     ) -> Self {
         let (services_runtime, data) = ground();
+        Self::start_on(services_runtime, data, services, routes, token)
+    }
+
+    /// Stops a lone node gracefully, and starts it again on its data, at another port.
+    pub(crate) fn restart(mut self) -> Self {
+        let data = self.data.take().unwrap();
+        self.node.as_ref().unwrap().close_intake();
+        drop(self);
+        Self::start_on(ground().0, data, Vec::new(), Router::new(), None)
+    }
+
+    fn start_on(
+        services_runtime: Runtime,
+        data: TempDir,
+        services: Vec<ServiceSpec>,
+        routes: Router,
+        token: Option<&str>,
+    ) -> Self {
         let recorder = Arc::<Recorder>::default();
         let observer = Arc::<Recorder>::clone(&recorder);
         let options = NodeOptions { services, observer, ..NodeOptions::new(data.path()) };
@@ -132,7 +151,7 @@ impl Served {
             end,
             node: None,
             core: None,
-            _data: data,
+            data: Some(data),
         };
         let is_ready = || served.get("/readyz").status == 200;
         assert!((0..2_000).any(|_| is_ready() || pause()), "the node must become ready");

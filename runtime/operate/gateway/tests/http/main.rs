@@ -9,6 +9,7 @@ mod cluster;
 mod common;
 mod entries;
 mod expiry;
+mod hand_overs;
 mod ids;
 mod leases;
 mod ownership;

@@ -147,6 +147,8 @@ fn execute(
         }
         Command::ReportCrash { events } => Ok(count_crashes(state, &events, false, effects)),
         Command::RetractCrash { events } => Ok(count_crashes(state, &events, true, effects)),
+        Command::HandOver { group, events } => state.hand_over(group, events, effects),
+        Command::EndHandOver { group, events } => state.end_hand_over(group, &events, effects),
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
             let group = dead_letter.group;
             let n_before = effects.len();

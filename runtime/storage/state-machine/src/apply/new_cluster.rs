@@ -42,6 +42,7 @@ impl StateMachine {
         for group in self.groups.values_mut().map(Arc::make_mut) {
             group.members.clear();
             group.removals.clear();
+            group.handed_over.clear();
             group.idle_since_ms = self.ts_ms;
             group.epoch = first_epoch;
         }

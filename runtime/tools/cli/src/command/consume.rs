@@ -150,6 +150,7 @@ impl Consumer<'_> {
             max_events: None,
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
+            only_resumed: false,
         };
         let leased = match self.call(|| Lease::request(group, &body)).await {
             Ok(leased) => leased,
@@ -216,7 +217,7 @@ impl Consumer<'_> {
 
     /// Repeats a report until it arrives, or until the lease must have expired.
     async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
-        let body = ReportRequest { outcomes };
+        let body = ReportRequest { give_back: false, outcomes };
         let began = Instant::now();
         loop {
             match self.call(|| Report::request(lease, &body)).await {

@@ -38,6 +38,7 @@ impl GroupDispatcher {
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
+        self.scheduler.begin_hand_overs(&snapshot.handed_over);
         self.filters.clone_from(&snapshot.filters);
         for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
             self.change_history(TopicOffset { topic, offset }, |history| {
@@ -71,6 +72,8 @@ impl GroupDispatcher {
                 }
             }
             &Effect::AskDeferred { key_hash, .. } => self.commits.defer(key_hash),
+            Effect::HandedOver { events, .. } => self.scheduler.begin_hand_overs(events),
+            Effect::HandOverEnded { events, .. } => self.scheduler.end_hand_overs(events),
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history(TopicOffset { topic, offset }, |history| {
                     history.n_crashes = n_crashes;

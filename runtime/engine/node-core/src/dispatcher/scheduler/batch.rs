@@ -63,6 +63,7 @@ impl Scheduler {
         self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
             && !self.is_out_of_memory()
             && !self.is_at_limit()
+            && !self.is_at_limit_with_hand_overs()
     }
 
     pub(super) const fn is_out_of_memory(&self) -> bool {
@@ -196,6 +197,7 @@ impl Scheduler {
             epoch,
             attempt: failures.attempts.saturating_add(1),
             n_uncounted: failures.n_uncounted,
+            resumption: self.resumption(id),
             failing_for: Duration::from_millis(self.step.now_ms.saturating_sub(since_ms)),
             n_crashes: tracked.n_crashes(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),

@@ -73,6 +73,9 @@ impl Scheduler {
         if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {
             self.learn_from(id, &event);
         }
+        if self.hand_overs.holds(hash) {
+            return self.handed_over_place(id, kind);
+        }
         if kind == AttemptKind::Retry
             && let Some(place) = self.failure_gate(key, id, order)
         {
