@@ -18,13 +18,14 @@ services:
       TIDINGS_CONNECT: n1:7272,n2:7272,n3:7272
       TIDINGS_CREDENTIAL: ${WELCOME_CREDENTIAL:?set it to the output of tidings credential create}
       TIDINGS_HTTP__PORT: 8080
+      TIDINGS_NODE__DRAIN_TIMEOUT: ${WELCOME_DRAIN_TIMEOUT:-10s}
     deploy: {replicas: 2}
     read_only: true
     cap_drop: [ALL]
     # An instance exits when it has reached no leader for a minute.
     restart: unless-stopped
-    # Longer than node.drain_timeout, after which the instance ends within 2 s.
-    stop_grace_period: 30s
+    # 20 s more than node.drain_timeout, after which the instance ends within 2 s.
+    stop_grace_period: ${WELCOME_DRAIN_TIMEOUT:-10s}20s
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://127.0.0.1:8080/readyz"]
       interval: 10s

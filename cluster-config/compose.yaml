@@ -3,6 +3,7 @@ name: tidings
 
 x-settings: &settings
   TIDINGS_NODE__DATA_DIR: /data
+  TIDINGS_NODE__DRAIN_TIMEOUT: ${TIDINGS_NODE__DRAIN_TIMEOUT:-10s}
   TIDINGS_CLUSTER__NODES: n1=n1:7271,n2=n2:7271,n3=n3:7271
   TIDINGS_CLUSTER__CERTS: /certs/{node}
   TIDINGS_INSTANCES__LISTEN: 0.0.0.0:7272
@@ -17,8 +18,8 @@ x-node: &node
   depends_on:
     certs: {condition: service_completed_successfully}
   restart: unless-stopped
-  # Longer than node.drain_timeout, after which the node ends within 2 s.
-  stop_grace_period: 30s
+  # 20 s more than node.drain_timeout, after which the node ends within 2 s.
+  stop_grace_period: ${TIDINGS_NODE__DRAIN_TIMEOUT:-10s}20s
   healthcheck:
     test: [CMD, tidings, status, --until-healthy, --server, "http://127.0.0.1:7270", --timeout, 3s, --output, none]
     interval: 10s

@@ -534,7 +534,7 @@ mod tests {
         for (name, value) in [
             ("TIDINGS_NODE__ID", "0"),
             ("TIDINGS_NODE__DATA_DIR", ""),
-            ("TIDINGS_NODE__DRAIN_TIMEOUT", "1h"),
+            ("TIDINGS_NODE__DRAIN_TIMEOUT", "25h"),
             ("TIDINGS_NODE__STORE_MEMORY", "159MiB"),
             ("TIDINGS_HTTP__PORT", "65536"),
             ("TIDINGS_CLUSTER__NODES", "n1=a:1,n1=b:1"),

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use tidings_types::limits::{
-    EVENT_BYTES_MAX, SEGMENT_BYTES, STORE_MEMORY_BYTES_MIN, TOKEN_BYTES_MIN,
+    DRAIN_TIMEOUT_MAX, EVENT_BYTES_MAX, SEGMENT_BYTES, STORE_MEMORY_BYTES_MIN, TOKEN_BYTES_MIN,
 };
 
 use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
 
-const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const ARCHIVE_AFTER_MIN: Duration = Duration::from_secs(1);

@@ -69,6 +69,18 @@ fn the_charts_make_valid_manifests() {
         .text();
 }
 
+#[test]
+#[ignore = "acceptance"]
+fn the_grace_period_of_a_pod_follows_its_time_to_drain() {
+    for name in CHARTS {
+        let mut helm = tool("helm", ".ci/install-tools");
+        helm.args(["template", "--set=image=example,drainTimeoutSeconds=1200", name]);
+        let text = helm.arg(chart(name)).text();
+        assert!(text.contains("terminationGracePeriodSeconds: 1220"), "{text}");
+        assert!(text.contains(r#"TIDINGS_NODE__DRAIN_TIMEOUT, value: "1200s""#), "{text}");
+    }
+}
+
 /// A node refuses variables that it does not know.
 #[test]
 fn all_variables_in_the_files_exist() {

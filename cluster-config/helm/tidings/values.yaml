@@ -19,8 +19,8 @@ spreadBy: kubernetes.io/hostname
 resources:
   requests: {cpu: 500m, memory: 512Mi}
 
-# At least 10 s more than the setting node.drain_timeout.
-terminationGracePeriodSeconds: 30
+# The setting node.drain_timeout: how long a pod that stops waits for its handlers. Its grace period is 20 s longer.
+drainTimeoutSeconds: 10
 
 # These values are added to each pod, and have the form that Kubernetes gives them.
 # For example, `env: [{name: TIDINGS_LOG__FORMAT, value: json}]` changes a setting.

@@ -23,7 +23,7 @@ spec:
         app.kubernetes.io/name: {{ .Release.Name }}
     spec:
       # Longer than preStop and node.drain_timeout together; after both, the node ends within 2 s.
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ add .Values.drainTimeoutSeconds 20 }}
       # Otherwise variables about the service tidings-http look like settings, and the node refuses them.
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -67,7 +67,11 @@ spec:
             - {name: TIDINGS_HTTP__ADDRESS, value: 0.0.0.0}
             - name: TIDINGS_HTTP__TOKEN
               valueFrom: {secretKeyRef: {name: "{{ .Release.Name }}-http", key: token}}
+            - {name: TIDINGS_NODE__DRAIN_TIMEOUT, value: "{{ int .Values.drainTimeoutSeconds }}s"}
             {{- range .Values.env }}
+            {{- if eq .name "TIDINGS_NODE__DRAIN_TIMEOUT" }}
+            {{- fail "set drainTimeoutSeconds instead of TIDINGS_NODE__DRAIN_TIMEOUT, so that the grace period follows" }}
+            {{- end }}
             - {{ toJson . }}
             {{- end }}
           ports:

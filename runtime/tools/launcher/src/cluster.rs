@@ -17,7 +17,7 @@ use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 
 use crate::cell::{CellFlags, CellSetting, cell_dir};
-use crate::daemon::{DATA, Daemon, OWN_NAME, Stopped};
+use crate::daemon::{DATA, Daemon, Draining, OWN_NAME, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, make_private_dir, removed, write_private_file};
 use crate::instance::{self, INSTANCES, Instance};
@@ -338,12 +338,13 @@ impl Cluster {
     }
 
     /// Stops the instances, which need the nodes to confirm their last outcomes, then the nodes, and then the dependencies.
-    pub async fn stop(&self) -> Result<Vec<Stopped>, LaunchError> {
+    pub async fn stop(&self, on_draining: impl Fn(Draining)) -> Result<Vec<Stopped>, LaunchError> {
         let (dependencies, instances): (Vec<_>, Vec<_>) =
             self.instances()?.into_iter().partition(Instance::is_dependency);
-        let mut stopped = instance::stop(&instances).await?;
-        stopped.extend(node::stop(&self.nodes()).await?);
-        stopped.extend(instance::stop(&dependencies).await?);
+        let client = self.client().ok();
+        let mut stopped = instance::stop(&instances, client.as_ref(), &on_draining).await?;
+        stopped.extend(node::stop(&self.nodes(), &on_draining).await?);
+        stopped.extend(instance::stop(&dependencies, None, &on_draining).await?);
         Ok(stopped)
     }
 

@@ -20,6 +20,9 @@ use crate::{node_lock, process_tree};
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A process ends this long after `node.drain_timeout`, whatever its handlers do.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
+/// When a stop first says that it waits for a process, and how often it repeats that.
+const TELL_AFTER: Duration = Duration::from_secs(3);
+const TELL_INTERVAL: Duration = Duration::from_secs(30);
 /// The most bytes that are searched for the last lines of a log.
 const TAIL_BYTES_MAX: u64 = 1 << 20;
 /// Lines of the log in an error.
@@ -185,6 +188,7 @@ impl Daemon {
         pid: Pid,
         signal: StopSignal,
         deadline: Instant,
+        mut on_poll: impl FnMut(),
     ) -> Result<&'static str, LaunchError> {
         let has_children =
             || test_kill_process_group(pid).is_ok() && node_lock::is_held(&self.log_file());
@@ -199,6 +203,7 @@ impl Daemon {
             } else if !is_passed_on && node_lock::has_ended(pid) {
                 is_passed_on = kill_process_group(pid, signal.into()).is_ok();
             }
+            on_poll();
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
         Ok(match signal {
@@ -249,9 +254,18 @@ impl Launch {
     }
 }
 
+/// A process that was told to stop, and still runs.
+#[derive(Clone, Debug)]
+pub struct Draining {
+    pub name: ProcessName,
+    pub waited: Duration,
+    pub drain_timeout: Duration,
+}
+
 /// Stops daemons with their signals, and kills each daemon that needs much longer than its drain timeout.
 pub(crate) async fn stop_all(
     daemons: &[(Daemon, StopSignal, Duration)],
+    on_draining: impl Fn(Draining),
 ) -> Result<Vec<Stopped>, LaunchError> {
     let began = Instant::now();
     // All at once: a node that stops waits for the other nodes to confirm its last outcomes.
@@ -266,8 +280,20 @@ pub(crate) async fn stop_all(
     let mut stopped = Vec::new();
     for ((daemon, signal, drain_timeout), pid) in daemons.iter().zip(terminated) {
         let deadline = began + *drain_timeout + EXIT_MARGIN;
+        let mut tell_at = Instant::now() + TELL_AFTER;
+        let tell = || {
+            if Instant::now() >= tell_at {
+                tell_at += TELL_INTERVAL;
+                let name = daemon.name.clone();
+                on_draining(Draining {
+                    name,
+                    waited: began.elapsed(),
+                    drain_timeout: *drain_timeout,
+                });
+            }
+        };
         let signal = match pid {
-            Some(pid) => Some(daemon.wait_or_kill(pid, *signal, deadline).await?),
+            Some(pid) => Some(daemon.wait_or_kill(pid, *signal, deadline, tell).await?),
             None => None,
         };
         let duration_ms = if pid.is_some() { began.elapsed().as_millis() as u64 } else { 0 };

@@ -13,7 +13,7 @@ use tidings_types::limits::DRAIN_TIMEOUT;
 use tidings_types::name::CredentialName;
 
 use crate::cluster::Cluster;
-use crate::daemon::{Launch, Stopped};
+use crate::daemon::{Draining, Launch, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, file_names, make_private_dir};
 use crate::instance::{self, Instance, StartRecord};
@@ -38,6 +38,7 @@ pub struct Deployment<'a> {
 /// A step of a deployment.
 #[derive(Clone, Copy, Debug)]
 pub enum Step<'a> {
+    Draining(&'a Draining),
     Stopped(&'a Stopped),
     /// This additional instance starts, to try the new version.
     Surge(&'a InstanceName),
@@ -267,7 +268,10 @@ impl Deployment<'_> {
     }
 
     async fn stop(&self, instances: &[Instance]) -> Result<(), LaunchError> {
-        for stopped in instance::stop(instances).await?.iter().filter(|it| it.signal.is_some()) {
+        let client = self.cluster.client().ok();
+        let on_draining = |draining: Draining| (self.on_step)(Step::Draining(&draining));
+        let stopped = instance::stop(instances, client.as_ref(), on_draining).await?;
+        for stopped in stopped.iter().filter(|it| it.signal.is_some()) {
             (self.on_step)(Step::Stopped(stopped));
         }
         Ok(())
@@ -381,7 +385,7 @@ impl Deployment<'_> {
             };
             if check.check == GROUPS_CHECK {
                 // The next `up` then starts it again, and waits for it.
-                instance::stop(slice::from_ref(instance)).await?;
+                instance::stop(slice::from_ref(instance), None, drop).await?;
                 return Err(LaunchError::InstanceRefused {
                     dir,
                     instance: name,

@@ -5,16 +5,23 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use tidings_types::limits::DRAIN_TIMEOUT;
+use tidings_api::InstanceInfo;
+use tidings_api::routes::ListInstances;
+use tidings_client::NodeClient;
+use tidings_types::limits::{DRAIN_TIMEOUT, DRAIN_TIMEOUT_MAX};
+use tokio::time::timeout;
 
-use crate::daemon::{Daemon, StopSignal, Stopped, stop_all};
+use crate::daemon::{Daemon, Draining, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
 use crate::files::{file_names, make_private_dir, removed, write_private_file};
 use crate::name::{InstanceName, ProcessName};
+use crate::node_lock::descends_from;
 use crate::ready_check::ReadyCheck;
 
 /// The directory of all instances, in the directory of the cluster.
 pub(crate) const INSTANCES: &str = "instances";
+/// How long a stop waits for the cluster's list of instances.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An instance that may or may not run. A dependency has one instance.
 #[derive(Clone, Debug)]
@@ -90,12 +97,58 @@ impl Instance {
     }
 }
 
-/// Stops these instances gracefully, all at once.
-pub async fn stop(instances: &[Instance]) -> Result<Vec<Stopped>, LaunchError> {
-    let with_terms = |instance: &Instance| match instance.record() {
-        Ok(record) => (instance.daemon(), record.stop_signal, record.drain_timeout),
-        // A damaged record must not keep any instance running.
-        Err(_) => (instance.daemon(), StopSignal::Term, DRAIN_TIMEOUT),
+/// Stops these instances gracefully, all at once. Each has the time to drain that it has told the `cluster`, and at
+/// least that of its settings.
+pub(crate) async fn stop(
+    instances: &[Instance],
+    cluster: Option<&NodeClient>,
+    on_draining: impl Fn(Draining),
+) -> Result<Vec<Stopped>, LaunchError> {
+    let may_have_told = instances.iter().any(|it| it.is_running() && !it.is_dependency());
+    let mut listed = Vec::new();
+    if let Some(cluster) = cluster.filter(|_| may_have_told)
+        && let Ok(Ok(all)) = timeout(LIST_TIMEOUT, cluster.call(ListInstances::request())).await
+    {
+        listed = all;
+    }
+    let with_terms = |instance: &Instance| {
+        let daemon = instance.daemon();
+        let told = daemon.started().and_then(|process| told_drain_timeout(process.pid, &listed));
+        let (signal, drain_timeout) = match instance.record() {
+            Ok(record) => (record.stop_signal, record.drain_timeout),
+            // A damaged record must not keep any instance running.
+            Err(_) => (StopSignal::Term, DRAIN_TIMEOUT),
+        };
+        (daemon, signal, drain_timeout.max(told.unwrap_or_default()))
     };
-    stop_all(&instances.iter().map(with_terms).collect::<Vec<_>>()).await
+    let daemons: Vec<_> = instances.iter().map(with_terms).collect();
+    stop_all(&daemons, on_draining).await
+}
+
+/// The longest time to drain that a process or one of its children has told the cluster.
+fn told_drain_timeout(pid: u32, instances: &[InstanceInfo]) -> Option<Duration> {
+    let own = instances.iter().filter(|it| it.pid != 0 && descends_from(it.pid, pid));
+    let longest_ms = own.filter_map(|it| it.drain_timeout_ms).max()?;
+    Some(Duration::from_millis(longest_ms).min(DRAIN_TIMEOUT_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_gets_the_longest_time_that_it_has_told() {
+        let pid = std::process::id();
+        let instance = |pid, drain_timeout_ms| InstanceInfo {
+            pid,
+            drain_timeout_ms,
+            ..InstanceInfo::default()
+        };
+        let mut listed = vec![instance(1, Some(900_000)), instance(pid, None)];
+        assert_eq!(told_drain_timeout(pid, &listed), None);
+        listed.extend([instance(pid, Some(300_000)), instance(pid, Some(1_000))]);
+        assert_eq!(told_drain_timeout(pid, &listed), Some(Duration::from_secs(300)));
+        listed.push(instance(pid, Some(u64::MAX)));
+        assert_eq!(told_drain_timeout(pid, &listed), Some(DRAIN_TIMEOUT_MAX));
+    }
 }

@@ -8,7 +8,7 @@ use tidings_config::load::{Options, load_from};
 use tidings_types::id::NodeId;
 use tidings_types::limits::DRAIN_TIMEOUT;
 
-use crate::daemon::{Daemon, Launch, StopSignal, Stopped, stop_all};
+use crate::daemon::{Daemon, Draining, Launch, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
 use crate::lone_node::IDENTITY;
 use crate::name::ProcessName;
@@ -61,10 +61,13 @@ impl ClusterNode {
 }
 
 /// Stops these nodes gracefully, all at once.
-pub async fn stop(nodes: &[ClusterNode]) -> Result<Vec<Stopped>, LaunchError> {
+pub async fn stop(
+    nodes: &[ClusterNode],
+    on_draining: impl Fn(Draining),
+) -> Result<Vec<Stopped>, LaunchError> {
     let with_terms = |node: &ClusterNode| {
         let timeout = node.config().map_or(DRAIN_TIMEOUT, |config| config.node.drain_timeout);
         (node.daemon(), StopSignal::Term, timeout)
     };
-    stop_all(&nodes.iter().map(with_terms).collect::<Vec<_>>()).await
+    stop_all(&nodes.iter().map(with_terms).collect::<Vec<_>>(), on_draining).await
 }

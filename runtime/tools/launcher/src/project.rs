@@ -13,9 +13,10 @@ use serde::de::IgnoredAny;
 use tidings_config::config::Config;
 use tidings_config::key::variable;
 use tidings_config::load::load_tables;
+use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::id::NodeId;
-use tidings_types::limits::CREDENTIAL_INSTANCES_MAX;
+use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, DRAIN_TIMEOUT_MAX};
 use tidings_types::name::{CredentialName, GroupName};
 
 use crate::daemon::StopSignal;
@@ -191,6 +192,7 @@ struct ServiceTable {
     data_dir: bool,
     ready: Option<Probe>,
     surge: Option<bool>,
+    drain_timeout: Option<String>,
     #[serde(skip)]
     stop_signal: StopSignal,
 }
@@ -458,13 +460,24 @@ impl ProjectService {
             publish,
             own,
             publish_rate,
-            env,
+            mut env,
             port,
             data_dir,
             ready,
             surge,
+            drain_timeout,
             stop_signal,
         } = table;
+        if let Some(text) = drain_timeout {
+            let time = parse_duration(&text).map_err(|why| format!("`drain_timeout`: {why}"))?;
+            if time > DRAIN_TIMEOUT_MAX {
+                return Err(format!(
+                    "`drain_timeout` exceeds {}",
+                    show_duration(DRAIN_TIMEOUT_MAX)
+                ));
+            }
+            env.insert(variable("node.drain_timeout"), text);
+        }
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
             return Err("the name of a service must not have a dot, or look like n1".to_owned());
         }
@@ -567,6 +580,20 @@ mod tests {
         assert_eq!((mail.n_instances, mail.port_of(1)), (0, None));
         assert!(billing.check_program().is_err() && mail.check_program().is_ok());
         assert!(project.service("bill").unwrap_err().to_string().contains("billing, mail"));
+    }
+
+    #[test]
+    fn the_time_to_drain_of_a_service_becomes_its_variable() {
+        let with = |time: &str| {
+            let general = "[env]\nTIDINGS_NODE__DRAIN_TIMEOUT = '1s'";
+            parse(&format!(
+                "{general}\n[services.mail]\ncommand = ['sh']\ndrain_timeout = '{time}'"
+            ))
+        };
+        let project = with("20m").unwrap();
+        assert_eq!(project.service("mail").unwrap().env["TIDINGS_NODE__DRAIN_TIMEOUT"], "20m");
+        assert!(with("soon").unwrap_err().contains("`drain_timeout`"));
+        assert!(with("25h").unwrap_err().contains("exceeds"));
     }
 
     /// `tidings verify` must never reach the database of `tidings up`.

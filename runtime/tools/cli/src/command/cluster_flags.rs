@@ -7,7 +7,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
-use tidings_launcher::daemon::{Daemon, Stopped};
+use tidings_launcher::daemon::{Daemon, Draining, Stopped};
 use tidings_launcher::deployment::Step;
 use tidings_launcher::instance::Instance;
 use tidings_launcher::project::Project;
@@ -109,6 +109,7 @@ pub(super) fn project_of(cluster: &Cluster) -> Result<Project, CliError> {
 /// Reports the progress of a deployment.
 pub(super) fn tell_step(output: &Output, step: Step<'_>) {
     output.hint(&match step {
+        Step::Draining(draining) => waiting_for(draining),
         Step::Stopped(stopped) => format!("stopped {}: {}", stopped.name, how_stopped(stopped)),
         Step::Surge(name) => format!("trying the new version in an additional instance, {name}"),
         Step::Ready(name, after) => format!("{name} is ready after {:.1} s", after.as_secs_f64()),
@@ -122,6 +123,15 @@ pub(super) fn tell_step(output: &Output, step: Step<'_>) {
             format!("revoked the credential {name}, because the project has no such service")
         }
     });
+}
+
+/// Says why a stop takes time.
+pub(super) fn waiting_for(Draining { name, waited, drain_timeout }: &Draining) -> String {
+    format!(
+        "{name} has been finishing its work for {} s, and may take {} s",
+        waited.as_secs(),
+        drain_timeout.as_secs()
+    )
 }
 
 pub(super) fn how_stopped(stopped: &Stopped) -> String {

@@ -4,7 +4,9 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_launcher::cluster::{Cluster, command_for};
 
-use crate::command::cluster_flags::{ClusterFlags, how_stopped, in_cell, list_by_cell};
+use crate::command::cluster_flags::{
+    ClusterFlags, how_stopped, in_cell, list_by_cell, waiting_for,
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -21,7 +23,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let mut stopped = Vec::new();
     // The first cell runs the dependencies of all cells.
     for cluster in clusters.iter().rev() {
-        stopped.extend(in_cell(cluster, cluster.stop().await?));
+        stopped.extend(in_cell(cluster, cluster.stop(|it| output.hint(&waiting_for(&it))).await?));
     }
     list_by_cell(output, &stopped, &["NAME", "STOPPED"], |it| {
         vec![it.name.to_string(), how_stopped(it)]

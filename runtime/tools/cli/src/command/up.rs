@@ -215,7 +215,7 @@ async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<()
             node.id
         ));
         let settings = node.config()?;
-        node::stop(slice::from_ref(&node)).await?;
+        node::stop(slice::from_ref(&node), drop).await?;
         wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
     }
     Ok(())

@@ -29,7 +29,7 @@ pub(super) async fn run(context: &Context, args: Args, config: Config) -> Result
     let dir = args.flags.data.clone().unwrap_or_else(|| PathBuf::from(DIR));
     let cluster = open_or_create(&dir, &args)?;
     let result = start_and_run(context, &args, &cluster, &config, &mut signal).await;
-    cluster.stop().await?;
+    cluster.stop(drop).await?;
     let wipe = cluster.command("tidings down --wipe");
     context.output.next_here(&["tidings demo --nodes 3", &wipe]);
     result
