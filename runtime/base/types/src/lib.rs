@@ -60,6 +60,8 @@ pub mod ask;
 
 pub mod step;
 
+pub mod hand_over;
+
 pub mod layout;
 
 pub mod leader_request;

@@ -87,6 +87,8 @@ mod readers;
 
 mod instances;
 
+mod hand_overs;
+
 mod schemas;
 
 mod state;

@@ -29,6 +29,7 @@ use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
 use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
+use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
@@ -351,6 +352,12 @@ pub enum Command {
     /// Says of each filter in `handled` whether publishers may cancel its events. The other filters of the group stay as
     /// they are, because they belong to other versions of its service.
     DeclareCancellable { group: GroupId, handled: EventFilters, cancellable: EventFilters },
+
+    // Hand-overs of leases
+    /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.
+    HandOver { group: GroupId, events: Vec<HandedOverEvent> },
+    /// Ends these hand-overs. A later hand-over of the same event stays.
+    EndHandOver { group: GroupId, events: Vec<HandedOverEvent> },
 }
 
 /// A party that has a [share](crate::share) of the topics. The order is persisted.
@@ -510,6 +517,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
+            | Self::HandOver { .. }
+            | Self::EndHandOver { .. }
             | Self::AddDeadLetter { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
@@ -621,6 +630,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
+            | Self::HandOver { .. }
+            | Self::EndHandOver { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
             | Self::DiscardDeadLetters { .. }

@@ -447,6 +447,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::RecordStep(_) => 47,
         Command::Cancel(_) => 48,
         Command::DeclareCancellable { .. } => 49,
+        Command::HandOver { .. } => 50,
+        Command::EndHandOver { .. } => 51,
     }
 }
 

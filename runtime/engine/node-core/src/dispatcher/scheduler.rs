@@ -17,6 +17,7 @@ mod batch;
 mod blame;
 mod cache;
 mod gates;
+mod hand_overs;
 mod routes;
 mod rows;
 mod shares;
@@ -55,6 +56,7 @@ use crate::held_keys::HeldKeys;
 
 pub(super) use batch::BatchSize;
 pub(super) use blame::Blame;
+pub(super) use hand_overs::Resumable;
 pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.
@@ -65,6 +67,7 @@ pub(super) struct Scheduler {
     batches: InFlightBatches,
     pub(super) types: EventTypes,
     pub(super) held_keys: HeldKeys,
+    hand_overs: hand_overs::HandOvers,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
     health: MemberHealth,
@@ -216,6 +219,7 @@ impl Scheduler {
         };
         let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(strictest);
         if self.tenants.set_limit(tenant_limit, self.step.mono_ms) {
+            self.hand_overs.forget_tenants();
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);

@@ -47,6 +47,11 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let (mut report, _memory): (ReportRequest, _) =
         api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
+    if report.give_back {
+        check_mistakes(&[(!report.outcomes.is_empty(), "give_back allows no outcomes")])?;
+        api.leases().give_back(&id);
+        return ok(&LeaseStateInfo::default());
+    }
     if !report.running.is_empty() {
         api.leases().note_running(&id, running_handlers(mem::take(&mut report.running), &lease));
     }
@@ -97,6 +102,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     ok(&LeaseStateInfo {
         open: n_open,
         expires_in_ms: millis(expires_in),
+        is_draining: api.handle().condition().is_draining(),
         warnings,
         refused,
         cancelled,
