@@ -32,7 +32,6 @@ use tidings_types::limits::{
     BATCH_STACK_TRACE_BYTES_MAX, DELIVERY_EVENTS_MAX, STACK_TRACE_BYTES_MIN,
 };
 use tidings_types::offset::TopicOffset;
-use tidings_types::offset::TopicOffset;
 
 pub use crate::worker_batches::delivery::{
     Delivery, DeliveryResult, FinalError, Outcome, StateChange,

@@ -118,8 +118,9 @@ use crate::input::StateEdit;
 use crate::task::{EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
-pub(crate) use attempts::{AttemptState, EarlierEvents};
+pub(crate) use attempts::AttemptState;
 pub(crate) use pending_proposals::is_proposal;
+pub(crate) use scheduler::EarlierEvents;
 pub use step::{Clocks, Outbox};
 
 /// Delivers the events of all groups. Works only while this node leads.

@@ -49,6 +49,7 @@ mod scheduled;
 
 mod screened_batches;
 
+mod step_calls;
 mod steps;
 
 mod releaser;
@@ -100,7 +101,7 @@ use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
 use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
-use crate::process::steps::{StepCall, StepCalls};
+use crate::process::step_calls::{StepCall, StepCalls};
 use crate::process::sweeper::Sweeper;
 use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};

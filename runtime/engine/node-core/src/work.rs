@@ -51,4 +51,6 @@ pub enum WaitCause {
     ReadingLimit,
     /// An outcome or a change of the key is not committed yet.
     Commit,
+    /// A handler of the key may still run at a client whose lease was [handed over](tidings_types::hand_over).
+    HandOver,
 }

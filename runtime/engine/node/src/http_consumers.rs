@@ -19,6 +19,7 @@ mod lease_table;
 mod notice;
 mod plan;
 mod request;
+mod resize;
 mod rules;
 mod run;
 mod service_task;
@@ -50,9 +51,9 @@ pub use crate::http_consumers::notice::{Notice, Notifier};
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, GrantGuard, Hosting, Lease, LeaseError, LeaseId,
-    LeaseState, LeaseTerms, LeasedEvent, Outcome, RunningHandler, WAITING_REQUESTS_MAX,
+    LeaseState, LeaseTerms, LeasedEvent, LeasedEventRef, Outcome, RunningHandler,
+    WAITING_REQUESTS_MAX,
 };
-pub use crate::http_consumers::steps::LeasedEventRef;
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;

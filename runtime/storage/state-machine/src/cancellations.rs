@@ -17,10 +17,10 @@ use tidings_types::limits::{
 };
 use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, StepResult};
+use tidings_types::step::{Step, steps_bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The encoded size of a record or a step besides its texts, rounded up.
+/// The encoded size of a record or a timer besides its texts, rounded up.
 const FIXED_BYTES: usize = 64;
 /// The encoded size of the [`Cancellations`] of all groups.
 pub(crate) const ALL_CANCELLATIONS_BYTES_MAX: usize = KEPT_CANCELLATION_BYTES_MAX
@@ -75,15 +75,8 @@ impl CancellableHandlers {
 
 impl Cancellation {
     fn n_bytes(&self) -> usize {
-        let step_bytes = |step: &Step| {
-            let result_bytes = match &step.result {
-                StepResult::Value(json) => json.len(),
-                StepResult::Failed(error) => error.len(),
-            };
-            FIXED_BYTES + step.name.len() + result_bytes
-        };
         let name_bytes = self.by.as_ref().map_or(0, |name| name.as_str().len());
-        FIXED_BYTES + name_bytes + self.steps.iter().map(step_bytes).sum::<usize>()
+        FIXED_BYTES + name_bytes + steps_bytes(&self.steps)
     }
 }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::hand_over::{ClientKey, HandedOverEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
@@ -12,6 +13,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::step::{Step, StepRecord, StepRefused, StepResult};
 
 use crate::naive_test::records;
 use crate::support_test::{
@@ -53,6 +55,44 @@ fn the_first_of_ack_and_cancellation_counts_and_a_repeat_gets_the_same_answer() 
     let effects = apply(&mut state, SectionKind::Command, &cancel([2, 1]).encode());
     assert_eq!(effects, [Effect::CommandApplied { section: 0, reply }]);
     assert!(StateMachine::decode(&state.encode()).unwrap() == state);
+}
+
+#[test]
+fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
+    let mut state = with_events(1);
+    let step = Step {
+        name: "charge".to_owned(),
+        input_hash: None,
+        result: StepResult::Value("7".into()),
+        started_ms: 1,
+        duration_ms: 2,
+        attempt: 1,
+    };
+    let record =
+        StepRecord { group: GROUP, event: at(0), key_hash: 7, event_bytes: 9, step: step.clone() };
+    command(&mut state, Command::RecordStep(record.clone())).unwrap();
+    command(&mut state, cancel([0])).unwrap();
+    assert_eq!(state.cancellation_of(GROUP, at(0)).unwrap().steps, [step]);
+    assert!(!state.has_steps(GROUP));
+    assert_eq!(command(&mut state, Command::RecordStep(record)), Err(StepRefused::Fenced.into()));
+}
+
+/// No later event of the key may start beside a handler that has yet to be interrupted.
+#[test]
+fn a_cancelled_event_is_handed_over_and_a_handled_event_is_not() {
+    let mut state = with_events(2);
+    command(&mut state, cancel([0])).unwrap();
+    ack(&mut state, 1, 1);
+    let client = ClientKey::new(None, 7);
+    let events = [0, 1].map(|offset| HandedOverEvent {
+        event: at(offset),
+        key_hash: offset,
+        row_hash: None,
+        client,
+        lease: 1,
+    });
+    command(&mut state, Command::HandOver { group: GROUP, events: events.to_vec() }).unwrap();
+    assert_eq!(state.handed_over().map(|(_, it)| it.event).collect::<Vec<_>>(), [at(0)]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The events that are [handed over](tidings_types::hand_over), until their clients have them again.
 
+use std::collections::BTreeSet;
+
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::GroupId;
@@ -15,7 +17,8 @@ impl StateMachine {
         groups.flat_map(|(&id, group)| group.handed_over.values().map(move |event| (id, event)))
     }
 
-    /// Records the hand-over of those events that are not settled. It replaces their earlier hand-overs.
+    /// Records the hand-over of those events that are not settled, or are cancelled while their handlers still run. It
+    /// replaces their earlier hand-overs.
     pub(crate) fn hand_over(
         &mut self,
         group: GroupId,
@@ -24,7 +27,11 @@ impl StateMachine {
     ) -> Result<CommandReply, Refused> {
         let n_everywhere: usize = self.groups.values().map(|it| it.handed_over.len()).sum();
         let found = group_mut(&mut self.groups, group)?;
-        events.retain(|it| found.check_open(it.event.topic, it.event.offset, &self.topics).is_ok());
+        let cancelled: BTreeSet<_> = found.cancellations.latest().map(|it| it.event).collect();
+        events.retain(|it| {
+            cancelled.contains(&it.event)
+                || found.check_open(it.event.topic, it.event.offset, &self.topics).is_ok()
+        });
         let n_new = events.iter().filter(|it| !found.handed_over.contains_key(&it.event)).count();
         if found.handed_over.len() + n_new > GROUP_HANDED_OVER_MAX
             || n_everywhere + n_new > ALL_HANDED_OVER_MAX

@@ -22,7 +22,7 @@ use tracing::warn;
 use crate::error::{CallError, CommandError};
 use crate::messages::pubsub_client::RETRY_INTERVAL;
 use crate::process::ProcessHandle;
-use crate::service::worker_events::WorkerParts;
+use crate::service::worker_events::{WorkerEvents, WorkerParts};
 use crate::telemetry::incidents::IncidentKind;
 use crate::telemetry::metrics::GroupLabel;
 
@@ -69,11 +69,14 @@ pub struct StepLog {
     attempt: u32,
 }
 
-impl StepLog {
-    pub(crate) const fn new(parts: Arc<WorkerParts>, delivery: &Delivery) -> Self {
-        Self { parts, event: delivery.address(), attempt: delivery.attempt }
+impl WorkerEvents {
+    /// The steps of the running event.
+    pub fn step_log(&self, delivery: &Delivery) -> StepLog {
+        StepLog { parts: self.shared_parts(), event: delivery.address(), attempt: delivery.attempt }
     }
+}
 
+impl StepLog {
     /// Returns the recorded steps, once the earlier events of the key are committed. The worker reports the finished
     /// events of its batch for that, and returns the unstarted events.
     ///

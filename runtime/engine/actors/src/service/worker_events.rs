@@ -26,7 +26,6 @@ use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-use crate::service::steps::StepLog;
 use crate::status::decode_failures::DecodeFailures;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
@@ -290,10 +289,9 @@ impl WorkerEvents {
         self.parts.inbox.with_batches(|batches| batches.change_row(row, entries));
     }
 
-    /// The steps of the running event.
-    pub fn step_log(&self, delivery: &Delivery) -> StepLog {
-        let parts = self.shared_parts.get_or_init(|| Arc::new(self.parts.clone()));
-        StepLog::new(Arc::clone(parts), delivery)
+    /// The parts of this worker, for a value that outlives the borrow of its events.
+    pub(super) fn shared_parts(&self) -> Arc<WorkerParts> {
+        Arc::clone(self.shared_parts.get_or_init(|| Arc::new(self.parts.clone())))
     }
 
     /// A delivery as the retry policy must see it: a step that its handler has recorded has renewed its attempts.

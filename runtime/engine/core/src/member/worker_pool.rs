@@ -15,13 +15,13 @@ use crate::worker_batches::{BatchId, Delivery};
 pub(super) struct WorkerPool {
     /// Each worker, and the batch that it runs.
     workers: BTreeMap<WorkerId, Option<BatchId>>,
-    ordinary: Lane,
-    spare: Lane,
+    ordinary: WorkQueue,
+    spare: WorkQueue,
 }
 
 /// One queue, and the workers that take from it.
 #[derive(Debug, Default)]
-struct Lane {
+struct WorkQueue {
     /// The idle workers; the one that has been idle longest comes first.
     idle: VecDeque<WorkerId>,
     queue: VecDeque<(BatchId, Vec<Delivery>)>,
@@ -45,14 +45,14 @@ impl WorkerPool {
     pub(super) fn add_worker(&mut self, worker: WorkerId) {
         let before = self.workers.insert(worker, None);
         assert!(before.is_none(), "a worker is in the pool only once");
-        self.lane(worker.is_spare()).idle.push_back(worker);
+        self.queue_mut(worker.is_spare()).idle.push_back(worker);
     }
 
     /// Removes a worker. Returns the batch that it has not finished, if any.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) -> Option<BatchId> {
         let batch = self.workers.remove(&worker)?;
         if batch.is_none() {
-            self.lane(worker.is_spare()).idle.retain(|&idle| idle != worker);
+            self.queue_mut(worker.is_spare()).idle.retain(|&idle| idle != worker);
         }
         batch
     }
@@ -60,18 +60,18 @@ impl WorkerPool {
     /// Makes a worker idle that has finished its batch.
     pub(super) fn release(&mut self, worker: WorkerId) {
         if self.workers.get_mut(&worker).and_then(Option::take).is_some() {
-            self.lane(worker.is_spare()).idle.push_back(worker);
+            self.queue_mut(worker.is_spare()).idle.push_back(worker);
         }
     }
 
     pub(super) fn push(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
         let is_handed_over = deliveries.first().is_some_and(|it| it.resumption.is_some());
-        self.lane(is_handed_over).queue.push_back((batch, deliveries));
+        self.queue_mut(is_handed_over).queue.push_back((batch, deliveries));
     }
 
     /// Takes a batch out of the queue.
     pub(super) fn withdraw(&mut self, batch: BatchId) {
-        for Lane { queue, .. } in [&mut self.ordinary, &mut self.spare] {
+        for WorkQueue { queue, .. } in [&mut self.ordinary, &mut self.spare] {
             if let Some(idx) = queue.iter().position(|(queued, _)| *queued == batch) {
                 queue.remove(idx);
             }
@@ -86,12 +86,12 @@ impl WorkerPool {
         Some(assignment)
     }
 
-    const fn lane(&mut self, is_spare: bool) -> &mut Lane {
+    const fn queue_mut(&mut self, is_spare: bool) -> &mut WorkQueue {
         if is_spare { &mut self.spare } else { &mut self.ordinary }
     }
 }
 
-impl Lane {
+impl WorkQueue {
     fn assign(&mut self) -> Option<Assignment> {
         self.idle.front()?;
         let (batch, deliveries) = self.queue.pop_front()?;

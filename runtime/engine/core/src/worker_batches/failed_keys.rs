@@ -8,7 +8,8 @@ use crate::worker_batches::delivery::DeliveryResult;
 pub struct FailedKeys(Vec<u64>);
 
 impl FailedKeys {
-    pub(crate) fn contains(&self, key_hash: u64) -> bool {
+    /// Whether the further results of this key are void.
+    pub fn contains(&self, key_hash: u64) -> bool {
         self.0.contains(&key_hash)
     }
 

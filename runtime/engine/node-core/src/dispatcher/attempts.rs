@@ -5,6 +5,7 @@ use tidings_types::step::StepRequest;
 
 use crate::dispatcher::Dispatcher;
 use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::scheduler::EarlierEvents;
 use crate::dispatcher::tracked_events::Stage;
 
 /// What the leader knows of an attempt that a process claims.
@@ -16,16 +17,6 @@ pub(crate) enum AttemptState {
     Unknown,
     /// It does not count.
     Fenced,
-}
-
-/// The state of the events that precede a running event in its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EarlierEvents {
-    Committed,
-    /// Their successes are on their way to the log.
-    Pending,
-    /// One of them is delivered again, so the running handler may have seen a state that is never committed.
-    Repeated,
 }
 
 impl Dispatcher {

@@ -18,11 +18,14 @@ use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 
 impl Dispatcher {
-    /// Whether a member has got an unsettled event, and has not reported on it.
+    /// Whether a member has got an unsettled event and has not reported on it, or has handed it over.
     pub(crate) fn is_event_in_flight(&self, group: GroupId, event: TopicOffset) -> bool {
         self.groups.get(&group).is_some_and(|found| {
             let scheduler = &found.scheduler;
-            scheduler.find(event).is_some_and(|id| scheduler.get(id).stage() == Stage::InFlight)
+            scheduler.is_handed_over(event)
+                || scheduler
+                    .find(event)
+                    .is_some_and(|id| scheduler.get(id).stage() == Stage::InFlight)
         })
     }
 }

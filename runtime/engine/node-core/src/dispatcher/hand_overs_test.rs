@@ -12,6 +12,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
 
 use crate::dispatcher::driver_test::{NODE, World};
+use crate::work::{EventWait, UnsettledEvent, WaitCause};
 
 /// A group whose only member is not the client to which the first event is handed over.
 struct Case {
@@ -82,6 +83,16 @@ fn other_members_get_the_event_when_its_hand_over_ends_or_expires() {
     case.world.pass(5_000);
     case.world.transfer_all();
     assert!(case.is_delivered()[0]);
+}
+
+#[test]
+fn the_event_counts_as_running_and_says_why_it_waits() {
+    let case = Case::new(Declaration::default(), ["ann", "ann", "bob"]);
+    let HandedOverEvent { event, key_hash, .. } = case.handed_over;
+    let dispatcher = &case.world.dispatcher;
+    assert!(dispatcher.is_event_in_flight(case.group, event));
+    let wait = dispatcher.wait_of(case.group, UnsettledEvent { event, key_hash });
+    assert_eq!(wait, Some(EventWait::Own(WaitCause::HandOver)));
 }
 
 #[test]

@@ -270,6 +270,12 @@ impl InFlightBatches {
         &mut self.get_mut(position.batch_idx()).sent.failed_keys
     }
 
+    /// Whether the further results of a key are void in the batch with this position.
+    pub(super) fn has_failed_key(&self, position: BatchPosition, key_hash: u64) -> bool {
+        let batch = self.batches.get(position.batch_idx());
+        batch.is_some_and(|it| it.sent.failed_keys.contains(key_hash))
+    }
+
     /// Closes a position whose outcome is committed or stale.
     pub(super) fn close(&mut self, position: BatchPosition) {
         let batch = self.get_mut(position.batch_idx());

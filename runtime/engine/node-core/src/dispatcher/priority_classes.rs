@@ -108,18 +108,20 @@ pub(super) struct Priorities {
 impl Priorities {
     /// Takes the declarations of the members. Returns whether events may have other priorities now.
     pub(super) fn update(&mut self, declarations: &[&Declaration]) -> bool {
-        let mut versions: Vec<&Declaration> = Vec::new();
+        let mut versions: Vec<Declaration> = Vec::new();
         if declarations.iter().any(|it| it.has_priorities()) {
             for &declaration in declarations {
-                if !versions.contains(&declaration) {
-                    versions.push(declaration);
+                // The instances of one version differ in their clients.
+                let version = Declaration { client: None, ..declaration.clone() };
+                if !versions.contains(&version) {
+                    versions.push(version);
                 }
             }
         }
         let is_same = versions.len() == self.versions.len()
-            && versions.iter().all(|&it| self.versions.contains(it));
+            && versions.iter().all(|it| self.versions.contains(it));
         if !is_same {
-            self.versions = versions.into_iter().cloned().collect();
+            self.versions = versions;
         }
         !is_same
     }

@@ -37,7 +37,6 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::GIVEN_UP_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::dispatcher::attempts::EarlierEvents;
 use crate::dispatcher::breaker::CircuitBreakers;
 use crate::dispatcher::breaker_names::BreakerNames;
 use crate::dispatcher::budget::Budget;
@@ -90,6 +89,16 @@ pub(super) struct Scheduler {
     rows: Option<rows::Rows>,
     filling: batch::Filling,
     step: CurrentStep,
+}
+
+/// The state of the events that precede a running event in its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EarlierEvents {
+    Committed,
+    /// Their successes are on their way to the log.
+    Pending,
+    /// One of them is cancelled or delivered again, so the running handler may have seen a state that is never committed.
+    Repeated,
 }
 
 /// The gate of the possible poison events.
@@ -312,6 +321,10 @@ impl Scheduler {
     /// How far the events are that precede an event in flight in its key.
     pub(super) fn earlier_events(&self, id: TrackedId) -> EarlierEvents {
         let key = self.table.key(self.get(id).key);
+        // An earlier event that was cancelled has left the queue, although this handler has seen its row.
+        if self.get(id).position.is_some_and(|it| self.batches.has_failed_key(it, key.hash)) {
+            return EarlierEvents::Repeated;
+        }
         let mut is_pending = key.has_uncommitted();
         if self.get(id).order.is_none() {
             // An event that is not read yet has no place in the queue of its key.

@@ -12,7 +12,7 @@ use tidings_types::seam::StepTime;
 use crate::input::StateEdit;
 use crate::output::NodeOutput;
 use crate::process::requests::Requester;
-use crate::process::steps::StepCall;
+use crate::process::step_calls::StepCall;
 use crate::process::{NodeProcess, Work};
 use crate::task::scheduled::ScheduledId;
 

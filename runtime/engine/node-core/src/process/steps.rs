@@ -6,18 +6,15 @@
 //! A record that passes the check reaches the log before any outcome of its attempt, because the proposals keep their
 //! order. Whatever the state would refuse, or has already, gets its reply without an entry.
 
-use std::collections::BTreeMap;
 use std::mem;
 
 use tidings_core::session::ToMember;
 use tidings_core::{CommandFailure, CommandResult};
 use tidings_replica::Input as ReplicaInput;
 use tidings_types::effect::CommandReply;
-use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::limits::PROPOSED_STEP_BYTES_MAX;
-use tidings_types::offset::TopicOffset;
 use tidings_types::seam::StepTime;
 use tidings_types::step::{Step, StepAction, StepRecord, StepRefused, StepRequest};
 
@@ -25,47 +22,7 @@ use crate::dispatcher::{AttemptState, EarlierEvents};
 use crate::output::NodeOutput;
 use crate::process::NodeProcess;
 use crate::process::requests::Requester;
-
-/// A request of a process, with the token of its reply.
-#[derive(Debug)]
-pub(super) struct StepCall {
-    pub(super) token: Token,
-    pub(super) sender: NodeId,
-    pub(super) request: Box<StepRequest>,
-}
-
-/// The calls that the leader has taken and not answered.
-#[derive(Debug, Default)]
-pub(super) struct StepCalls {
-    /// The openings that wait for earlier events: at most one for each event in flight.
-    openings: BTreeMap<(GroupId, TopicOffset), StepCall>,
-    /// The bytes of the records that each group has proposed.
-    proposed_bytes: BTreeMap<GroupId, usize>,
-}
-
-impl StepCalls {
-    /// Reserves room for a record, within half of the room that other groups leave. The first record of a group always
-    /// has room.
-    fn reserve(&mut self, group: GroupId, n_bytes: usize) -> bool {
-        let all_bytes: usize = self.proposed_bytes.values().sum();
-        let own_bytes = self.proposed_bytes.entry(group).or_default();
-        let share_bytes = PROPOSED_STEP_BYTES_MAX.saturating_sub(all_bytes - *own_bytes) / 2;
-        let has_room = *own_bytes == 0 || *own_bytes + n_bytes <= share_bytes;
-        if has_room {
-            *own_bytes += n_bytes;
-        }
-        has_room
-    }
-
-    /// Releases the room of a record that has its result.
-    pub(super) fn release(&mut self, group: GroupId, n_bytes: usize) {
-        let own_bytes = self.proposed_bytes.get_mut(&group).expect("the record has reserved room");
-        *own_bytes -= n_bytes;
-        if *own_bytes == 0 {
-            self.proposed_bytes.remove(&group);
-        }
-    }
-}
+use crate::process::step_calls::StepCall;
 
 impl<R> NodeProcess<R> {
     /// Answers a call, proposes its record, or lets its opening wait.
@@ -167,20 +124,4 @@ impl<R> NodeProcess<R> {
 
 fn refusal(refused: StepRefused) -> CommandResult {
     Err(CommandFailure::Refused(refused.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_flood_of_records_leaves_room_for_other_groups() {
-        let mut calls = StepCalls::default();
-        let [flooding, other] = [1, 2].map(GroupId::new);
-        let n_bytes = PROPOSED_STEP_BYTES_MAX / 8;
-        let mut n_taken = |group| (0..9).filter(|_| calls.reserve(group, n_bytes)).count();
-        assert_eq!([n_taken(flooding), n_taken(other)], [4, 2]);
-        calls.release(flooding, 4 * n_bytes);
-        assert!(calls.reserve(other, n_bytes));
-    }
 }

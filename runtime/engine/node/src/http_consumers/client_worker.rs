@@ -111,7 +111,10 @@ impl ClientWorker {
             process: instance.clone(),
         };
         let status = ChildStatus {
-            name: format!("worker {}", worker.get()),
+            name: match worker.get().checked_sub(WorkerId::FIRST_SPARE.get()) {
+                Some(number) => format!("spare worker {number}"),
+                None => format!("worker {}", worker.get()),
+            },
             restart: Restart::Temporary,
             state: ChildState::Running,
             since: instance.now(),

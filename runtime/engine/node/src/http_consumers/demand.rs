@@ -9,14 +9,13 @@ use std::time::Duration;
 use tidings_types::id::WorkerId;
 
 use crate::http_consumers::request::{LeaseTerms, WAITING_REQUESTS_MAX};
+use crate::http_consumers::resize::{Resize, SURPLUS_WAIT};
 use crate::http_consumers::spare_workers::SpareWorkers;
 
 /// The most workers of one consumer.
 pub const WORKERS_MAX: usize = 1_024;
 /// How long single events wait for further events that are probably on their way.
 const FILL_WAIT: Duration = Duration::from_millis(5);
-/// How long workers are kept without a request. A client that asks again at once finds its next events here.
-pub(super) const SURPLUS_WAIT: Duration = Duration::from_millis(100);
 /// The shortest wait of a request. The leader needs a moment to deliver to new workers.
 const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The workers that a client gets in place of those whose handlers do not end.
@@ -52,13 +51,6 @@ pub(super) struct Waiting<R> {
     until: Duration,
 }
 
-/// The workers that the node has to start and to stop.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Resize {
-    pub(super) added: Vec<WorkerId>,
-    pub(super) removed: Vec<WorkerId>,
-}
-
 impl<R> Demand<R> {
     pub(super) fn new(n_planned: Option<usize>) -> Self {
         Self {
@@ -77,6 +69,11 @@ impl<R> Demand<R> {
     /// The demand of a client that takes runs on this many workers, and resumes the events that were handed over.
     pub(super) fn resuming(n_planned: usize) -> Self {
         Self { spares: SpareWorkers::enabled(), ..Self::new(Some(n_planned)) }
+    }
+
+    /// The spare worker that has no event.
+    pub(super) const fn idle_spare(&self) -> Option<WorkerId> {
+        self.spares.idle()
     }
 
     /// Whether no request waits and no event is leased.

@@ -20,16 +20,17 @@ use tracing::warn;
 
 use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
-use crate::http_consumers::demand::{Demand, Resize};
+use crate::http_consumers::demand::Demand;
 use crate::http_consumers::hand_over;
 use crate::http_consumers::hosted_instance::HostedInstance;
 use crate::http_consumers::notice::{Notice, Notifier};
 use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, GrantGuard, Holder, Lease, LeaseError, LeaseId, LeaseState,
-    LeaseTerms, LeasedEvent, Outcome, Reply, Request, RunningHandler,
+    LeaseTerms, LeasedEvent, LeasedEventRef, Outcome, Reply, Request, RunningHandler, StepAccess,
+    StepPurpose,
 };
-use crate::http_consumers::steps::{LeasedEventRef, StepAccess, StepPurpose};
+use crate::http_consumers::resize::Resize;
 
 /// The bytes of events and states at which a lease takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;
@@ -507,8 +508,9 @@ impl<'a> LeaseTable<'a> {
             self.workers.insert(id, worker);
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));
-        let ordinary = self.workers.range(..WorkerId::FIRST_SPARE);
-        let children: Vec<_> = ordinary.map(|(_, worker)| worker.status()).collect();
+        // A spare worker is listed while it has an event, so that operators see the progress of a resumed handler.
+        let listed = self.workers.iter().filter(|&(&id, _)| Some(id) != self.demand.idle_spare());
+        let children: Vec<_> = listed.map(|(_, worker)| worker.status()).collect();
         instance.registry().change(&consumer.group, |status| {
             status.n_workers = children.len() as u32;
             status.children = children;

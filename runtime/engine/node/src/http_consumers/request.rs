@@ -18,6 +18,7 @@ use tidings_types::hand_over::ClientKey;
 use tidings_types::id::{NodeId, WorkerId};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
 use tidings_types::stack_trace::StackTrace;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
@@ -25,7 +26,6 @@ use tokio::sync::oneshot;
 use crate::http_consumers::hosted_instance::ClientIdentity;
 use crate::http_consumers::notice::Notifier;
 use crate::http_consumers::plan::Plan;
-use crate::http_consumers::steps::StepAccess;
 
 /// The most lease requests of one client and group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;
@@ -137,6 +137,31 @@ pub struct LeasedEvent {
     pub(super) position: usize,
     /// Whether an ordinary failure would make the event a dead letter, or pause its key.
     pub is_last_attempt: bool,
+}
+
+/// An event of a lease, as its client names it.
+#[derive(Clone, Debug)]
+pub struct LeasedEventRef {
+    pub lease: LeaseId,
+    pub topic: TopicName,
+    pub offset: Offset,
+}
+
+/// A request about the steps of an event, for the task of its consumer.
+#[derive(Debug)]
+pub(super) struct StepAccess {
+    pub(super) event: LeasedEventRef,
+    pub(super) purpose: StepPurpose,
+    pub(super) holder: Holder,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StepPurpose {
+    /// Takes back the later events of the run, which must not wait behind a long handler.
+    Open,
+    Record,
+    /// A new step is recorded, so the attempt counts as the first one.
+    RenewAttempts,
 }
 
 /// A leased event whose handler runs, as its client has said.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings_types::id::WorkerId;
 
-use crate::http_consumers::demand::{Resize, SURPLUS_WAIT};
+use crate::http_consumers::resize::{Resize, SURPLUS_WAIT};
 
 /// The default has no workers, and starts none.
 #[derive(Debug, Default)]
@@ -24,6 +24,11 @@ pub(super) struct SpareWorkers {
 impl SpareWorkers {
     pub(super) fn enabled() -> Self {
         Self { next: Some(WorkerId::FIRST_SPARE), ..Self::default() }
+    }
+
+    /// The worker that has no event.
+    pub(super) const fn idle(&self) -> Option<WorkerId> {
+        self.idle
     }
 
     pub(super) fn has_leases(&self) -> bool {

@@ -5,42 +5,17 @@
 
 use std::time::Duration;
 
-use tidings_actors::service::steps::{OpenSteps, StepClient};
+use tidings_actors::service::steps::{OpenSteps, StepClient, StepLogError};
 use tidings_link::instances::Secret;
-use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
 use tidings_types::step::Step;
 
-use crate::http_consumers::request::{Holder, LeaseError, LeaseId, Request};
-use crate::http_consumers::{Leases, ask};
+use crate::http_consumers::request::{
+    LeaseError, LeasedEventRef, Request, StepAccess, StepPurpose,
+};
+use crate::http_consumers::{Leases, hand_over};
 
 /// How long a request waits for the leader. Its client then repeats it, which extends the lease again.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// An event of a lease, as its client names it.
-#[derive(Clone, Debug)]
-pub struct LeasedEventRef {
-    pub lease: LeaseId,
-    pub topic: TopicName,
-    pub offset: Offset,
-}
-
-/// A request about the steps of an event, for the task of its consumer.
-#[derive(Debug)]
-pub(super) struct StepAccess {
-    pub(super) event: LeasedEventRef,
-    pub(super) purpose: StepPurpose,
-    pub(super) holder: Holder,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StepPurpose {
-    /// Takes back the later events of the run, which must not wait behind a long handler.
-    Open,
-    Record,
-    /// A new step is recorded, so the attempt counts as the first one.
-    RenewAttempts,
-}
 
 impl Leases {
     /// Opens the steps of a leased event, and extends its lease. The later events of its run count as released.
@@ -53,7 +28,7 @@ impl Leases {
         holder: Option<&Secret>,
     ) -> Result<OpenSteps, LeaseError> {
         let client = self.step_client(event, StepPurpose::Open, holder).await?;
-        Ok(client.open(PATIENCE).await?)
+        self.unless_handed_over(event, client.open(PATIENCE).await).await
     }
 
     /// Commits a step of a leased event, and extends its lease. Returns the step that counts instead, if its name has
@@ -68,7 +43,7 @@ impl Leases {
         holder: Option<&Secret>,
     ) -> Result<Option<Step>, LeaseError> {
         let client = self.step_client(event, StepPurpose::Record, holder).await?;
-        let earlier = client.record(step, PATIENCE).await?;
+        let earlier = self.unless_handed_over(event, client.record(step, PATIENCE).await).await?;
         if client.is_renewed_by(earlier.as_ref()) {
             // The step is recorded even if the lease has ended meanwhile, and then no outcome needs the renewal.
             let _ = self.step_client(event, StepPurpose::RenewAttempts, holder).await;
@@ -84,6 +59,19 @@ impl Leases {
     ) -> Result<StepClient, LeaseError> {
         let access = StepAccess { event: event.clone(), purpose, holder: holder.cloned() };
         let request = |reply| Request::Steps { access, reply };
-        ask(self.queue_of_lease(&event.lease)?, &event.lease.group, request).await
+        self.ask_about(&event.lease, request).await
+    }
+
+    /// The result of a request to the leader. A hand-over also fences the attempt, but then its handler must go on.
+    async fn unless_handed_over<T>(
+        &self,
+        event: &LeasedEventRef,
+        result: Result<T, StepLogError>,
+    ) -> Result<T, LeaseError> {
+        let is_fenced = matches!(result, Err(StepLogError::Fenced));
+        if is_fenced && hand_over::is_handed_over(&self.node, event.lease.number).await {
+            return Err(LeaseError::HandedOver);
+        }
+        Ok(result?)
     }
 }

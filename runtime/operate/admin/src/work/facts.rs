@@ -122,6 +122,7 @@ fn cause_info(cause: &WaitCause) -> WaitInfo {
         WaitCause::PublishRate => WaitReason::PublishRate,
         WaitCause::ReadingLimit => WaitReason::ReadingLimit,
         WaitCause::Commit => WaitReason::Commit,
+        WaitCause::HandOver => WaitReason::HandOver,
     };
     WaitInfo::new(reason, None)
 }

@@ -11,8 +11,10 @@ impl GroupDispatcher {
         self.scheduler.batches().open().flat_map(move |OpenBatch { sent, since_ms, n_ahead }| {
             let member = self.members.get(sent.member);
             let declaration = member.declaration.as_ref();
-            // A member that drains has returned the batches that it had not started.
-            let has_worker = declaration.is_none() || n_ahead < member.n_workers;
+            // A member that drains has returned the batches that it had not started. One without workers has only
+            // resumed events.
+            let has_worker =
+                declaration.is_none() || member.n_workers == 0 || n_ahead < member.n_workers;
             let unreported = sent.events.iter().skip(sent.n_reported).enumerate();
             unreported.filter_map(move |(idx, &id)| {
                 let id = id?;
@@ -36,6 +38,9 @@ impl GroupDispatcher {
         event: UnsettledEvent,
         sessions: &Sessions,
     ) -> EventWait {
+        if self.scheduler.is_handed_over(event.event) {
+            return EventWait::Own(WaitCause::HandOver);
+        }
         let wait = self.scheduler.wait_of(event, self.outcome_queue.is_quota_full());
         match (wait, self.halt(sessions)) {
             (EventWait::Own(own), Some(cause)) if own != WaitCause::Commit => EventWait::Own(cause),

@@ -62,6 +62,10 @@ impl Scheduler {
         !self.hand_overs.events.is_empty()
     }
 
+    pub(in crate::dispatcher) fn is_handed_over(&self, event: TopicOffset) -> bool {
+        self.hand_overs.events.contains_key(&event)
+    }
+
     pub(in crate::dispatcher) fn handed_over(&self) -> impl Iterator<Item = TopicOffset> {
         self.hand_overs.events.keys().copied()
     }

@@ -45,6 +45,9 @@ impl Scheduler {
             (Stage::DeadLettering, _) if is_quota_full => {
                 WaitCause::Backlog(WaitReason::DeadLetterQuota)
             }
+            (Stage::Waiting, None) if self.hand_overs.holds(self.key_hash(id)) => {
+                WaitCause::HandOver
+            }
             _ => WaitCause::Commit,
         }
     }
