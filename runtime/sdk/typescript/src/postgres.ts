@@ -8,7 +8,7 @@ import * as pg from "./postgres/adapters/pg.js";
 import * as postgresJs from "./postgres/adapters/postgres-js.js";
 import * as prisma from "./postgres/adapters/prisma.js";
 
-export type { Adapter, Loan, Queryable } from "./postgres/adapter.js";
+export type { Adapter, Loan, Queryable, Session } from "./postgres/adapter.js";
 
 /** The option `database` of a service. {@link postgres} creates it. */
 export interface Postgres<Db = unknown> {

@@ -9,13 +9,22 @@ export interface Queryable {
   query(sql: string, values: string[]): PromiseLike<{ rows: readonly unknown[] }>;
 }
 
+/** Runs the statements of the library in a transaction of the inbox. */
+export interface Session extends Queryable {
+  /**
+   * Runs statements without values in one round trip, and gives the rows of the first. It is called once, before
+   * any other statement, so an adapter may send its `begin` with them. Without it, each is a `query`.
+   */
+  start?(statements: string[]): PromiseLike<{ rows: readonly unknown[] }>;
+}
+
 /** Makes the transactions of a driver or an ORM usable for the inbox. `Db` is the type of `cx.db`. */
 export interface Adapter<Db> {
   /**
    * Begins a transaction, and calls `work` once, with the value of `cx.db` and with a way to run the statements
    * of the library. If `work` resolves, it commits, and rejects if that fails. Otherwise it rolls back.
    */
-  transact(work: (db: Db, own: Queryable) => Promise<void>, loan: Loan): PromiseLike<unknown>;
+  transact(work: (db: Db, own: Session) => Promise<void>, loan: Loan): PromiseLike<unknown>;
   /**
    * The SQLSTATE of an error that PostgreSQL has sent, such as `40001`. It is needed unless such errors, or their
    * causes, have the fields `code` and `severity`. Without it, they would look like a lost connection.

@@ -1,5 +1,6 @@
 // Writes events into the outbox. They are checked first, since the relay cannot tell the caller.
 
+import { utf8Length } from "#platform";
 import { DataError, TransactionError, describe } from "../errors.js";
 import { stringify } from "../json.js";
 import type { NewEvent } from "../protocol.js";
@@ -64,14 +65,18 @@ function queryableOf(within: unknown): Queryable {
   throw new TransactionError(UNKNOWN);
 }
 
-/** Reads the columns by their positions, because a driver may rename them. */
 export async function textRows(
   transaction: Queryable,
   sql: string,
   values: string[],
 ): Promise<(string | null)[][]> {
   const { rows } = await transaction.query(sql, values);
-  return Array.from(rows, (row) => Object.values(row as Record<string, string | null>));
+  return Array.from(rows, columnsOf);
+}
+
+/** Reads the columns by their positions, because a driver may rename them. */
+export function columnsOf(row: unknown): (string | null)[] {
+  return Object.values(row as Record<string, string | null>);
 }
 
 /** The rows for {@link INSERT}. Throws a `DataError` for events that a node would refuse. */
@@ -79,7 +84,7 @@ export function toRows(events: readonly NewEvent[]): Row[] {
   let nBytes = 0;
   const rows = events.map((event) => {
     const data = event.data === undefined ? undefined : stringify(event.data);
-    nBytes += checkEnvelope(event) + byteLength(data ?? "");
+    nBytes += checkEnvelope(event) + utf8Length(data ?? "");
     nBytes += Math.floor(((event.data_base64 ?? "").replace(/=+$/, "").length * 3) / 4);
     const headers = event.headers && JSON.stringify(Object.fromEntries(event.headers));
     return { ...event, data, headers };
@@ -88,16 +93,12 @@ export function toRows(events: readonly NewEvent[]): Row[] {
   return rows;
 }
 
-export function byteLength(text: string): number {
-  return new TextEncoder().encode(text).length;
-}
-
 export function checkSize(subject: string, nBytes: number, nBytesMax: number): void {
   if (nBytes > nBytesMax)
     throw new DataError(`${nBytes} bytes of ${subject} exceed ${nBytesMax} bytes`);
 }
 
-export function checkName(kind: "topic" | "group", name: string): void {
+export function checkName(kind: "topic" | "service", name: string): void {
   if (!/^[a-z0-9_-]+(\.[a-z0-9_-]+)*$/.test(name))
     throw new DataError(`the ${kind} "${name}" may have only a-z, 0-9, _, - and single dots`);
   checkSize(`the ${kind}`, name.length, NAME_BYTES_MAX);
@@ -115,8 +116,8 @@ function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEven
   const texts = headers.flat();
   if (!texts.every((text) => typeof text === "string" && text.isWellFormed()))
     throw new DataError("each header must be a well-formed string");
-  const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + byteLength(texts.join(""));
-  checkSize("the key", byteLength(key), KEY_BYTES_MAX);
+  const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + utf8Length(texts.join(""));
+  checkSize("the key", utf8Length(key), KEY_BYTES_MAX);
   checkSize("the headers", nHeaderBytes, HEADERS_BYTES_MAX);
-  return EVENT_FIXED_BYTES + byteLength(id + type + key) + nHeaderBytes;
+  return EVENT_FIXED_BYTES + utf8Length(id + type + key) + nHeaderBytes;
 }

@@ -1,8 +1,9 @@
 // What a handler has said about requests, as the column `reply` of the inbox keeps it for a repeat of the event.
 
+import { utf8Length } from "#platform";
 import { type Json, isRecord, parse, stringify } from "../json.js";
 import type { Effects } from "../protocol.js";
-import { EVENTS_BYTES_MAX, byteLength, checkSize } from "./outbox.js";
+import { EVENTS_BYTES_MAX, checkSize } from "./outbox.js";
 
 const REPLY_BYTES_MAX = 64 * 1024;
 /** The most bytes that a reply takes in a transaction, besides its JSON and its key. */
@@ -16,9 +17,9 @@ export type Replies = Pick<Effects, "reply" | "reply_later" | "ticket_replies">;
 export function checkReplies({ reply, ticket_replies = [] }: Replies, key = ""): void {
   let nAllBytes = 0;
   for (const json of [reply ?? null, ...ticket_replies.map((it) => it.reply)]) {
-    const nBytes = byteLength(stringify(json));
+    const nBytes = utf8Length(stringify(json));
     checkSize("the reply", nBytes, REPLY_BYTES_MAX);
-    nAllBytes += nBytes + REPLY_FIXED_BYTES + byteLength(key);
+    nAllBytes += nBytes + REPLY_FIXED_BYTES + utf8Length(key);
   }
   checkSize("the replies", nAllBytes, EVENTS_BYTES_MAX);
 }

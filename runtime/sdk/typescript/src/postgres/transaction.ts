@@ -1,10 +1,10 @@
 // A transaction of an adapter, with the statements that come before and after a handler.
 
 import { TransactionError, Unavailable, describe } from "../errors.js";
-import type { Adapter, Queryable } from "./adapter.js";
+import type { Adapter, Session } from "./adapter.js";
 import { type InboxKey, identity } from "./emitted.js";
 import { ENDED, HandlerLoan } from "./loan.js";
-import { INSERT, type Row, textRows } from "./outbox.js";
+import { INSERT, type Row, columnsOf, textRows } from "./outbox.js";
 import * as sqlstate from "./sqlstate.js";
 
 /**
@@ -65,7 +65,7 @@ export class Transaction {
   db: unknown;
   readonly #loan = new HandlerLoan();
   /** Set while the adapter holds the connection. Afterwards, that may belong to another transaction. */
-  #own: Queryable | undefined;
+  #own: Session | undefined;
   #shouldCommit = false;
 
   constructor(private readonly adapter: Adapter<unknown>) {}
@@ -78,13 +78,13 @@ export class Transaction {
   async run<Result>(timeoutMs: number, body: () => Promise<Result>): Promise<Result> {
     const { signal } = this.#loan;
     let result: Promise<Result> | undefined;
-    const work = async (db: unknown, own: Queryable) => {
+    const work = async (db: unknown, own: Session) => {
       signal.throwIfAborted();
       if (result) throw new TransactionError("an adapter must not repeat a transaction");
       this.db = db;
       this.#own = own;
       const cut = new Promise((_, reject) => signal.addEventListener("abort", reject));
-      result = this.#configure(timeoutMs).then(() => this.#runBody(body));
+      result = this.#start(own, timeoutMs).then(() => this.#runBody(body));
       await Promise.race([result, cut]);
       if (!this.#shouldCommit) throw new TransactionError("tidings rolls this transaction back");
     };
@@ -162,12 +162,13 @@ export class Transaction {
     this.#loan.abort();
   }
 
-  async #configure(timeoutMs: number): Promise<void> {
+  async #start(own: Session, timeoutMs: number): Promise<void> {
     let isReadOnly;
     try {
-      const [settings] = await this.#send(configure(Math.min(timeoutMs, TIMEOUT_MS_MAX)));
-      isReadOnly = settings![0] === "on";
-      await this.#send(GUARD);
+      const first = configure(Math.min(timeoutMs, TIMEOUT_MS_MAX));
+      const { rows } = await (own.start ? own.start([first, GUARD]) : own.query(first, []));
+      if (!own.start) await this.#send(GUARD);
+      isReadOnly = columnsOf(rows[0])[0] === "on";
     } catch (cause) {
       if (this.#has(cause, sqlstate.BAD_VALUE))
         throw new Unavailable("the adapter runs statements outside of its transaction");

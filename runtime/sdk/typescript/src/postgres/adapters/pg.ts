@@ -1,6 +1,6 @@
 // The adapter for node-postgres, the package `pg`.
 
-import type { Adapter, Loan, Queryable } from "../adapter.js";
+import type { Adapter, Loan, Queryable, Session } from "../adapter.js";
 
 export interface Emitter {
   on(event: string, listener: (...args: any[]) => void): unknown;
@@ -37,8 +37,7 @@ export function adapter(pool: PgPool<PgPoolClient>): Adapter<PgPoolClient> {
       if (loan.signal.aborted) return release(false);
       loan.signal.addEventListener("abort", () => release(true));
       try {
-        await client.query("begin", []);
-        await work(lend(client, loan), client);
+        await work(lend(client, loan), sessionOf(client));
         await client.query("commit", []);
       } catch (error) {
         if (!isReleased) await client.query("rollback", []).then(undefined, () => release(true));
@@ -46,6 +45,17 @@ export function adapter(pool: PgPool<PgPoolClient>): Adapter<PgPoolClient> {
       } finally {
         release(false);
       }
+    },
+  };
+}
+
+function sessionOf(client: PgPoolClient): Session {
+  return {
+    query: (sql, values) => client.query(sql, values),
+    async start(statements) {
+      // Several statements give a list of results.
+      const results: unknown = await client.query(["begin", ...statements].join(";"), []);
+      return (results as { rows: unknown[] }[])[1]!;
     },
   };
 }

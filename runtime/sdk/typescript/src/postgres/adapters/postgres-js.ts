@@ -1,6 +1,6 @@
 // The adapter for postgres.js, the package `postgres`.
 
-import type { Adapter, Loan, Queryable } from "../adapter.js";
+import type { Adapter, Loan, Queryable, Session } from "../adapter.js";
 
 export interface PostgresJs<Db> {
   /** TypeScript infers the transaction from the last overload. */
@@ -32,7 +32,16 @@ export function queryable(sql: Sql): Queryable {
 
 export function adapter(pool: PostgresJs<Sql>): Adapter<Sql> {
   return {
-    transact: (work, loan) => pool.begin("", (sql) => work(lend(sql, loan), queryable(sql))),
+    transact: (work, loan) => pool.begin("", (sql) => work(lend(sql, loan), sessionOf(sql))),
+  };
+}
+
+/** The driver sends a statement without waiting for the result of the one before. */
+function sessionOf(sql: Sql): Session {
+  const { query } = queryable(sql);
+  return {
+    query,
+    start: async (statements) => (await Promise.all(statements.map((text) => query(text, []))))[0]!,
   };
 }
 
