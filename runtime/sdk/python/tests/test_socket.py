@@ -192,6 +192,33 @@ async def test_an_outage_behind_a_proxy_is_no_reason_to_fall_back(connect: Conne
         assert (await connect(node.url)(RAW)).offset == 7
 
 
+async def test_a_bad_gateway_must_repeat_itself_to_cost_the_socket(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with fake_node(store) as node:
+        node.refusal = 502, "Bad Gateway"
+        publish = connect(node.url)
+        await publish(RAW)
+        assert "Upgrade" not in caplog.text
+        monkeypatch.setattr("tidings._transport.monotonic", lambda: time.monotonic() + 2)
+        await publish(RAW)
+        await publish(RAW)
+        assert node.n_upgrades == 2 and "Upgrade" in caplog.text
+
+
+async def test_a_refusal_over_plain_http_also_proves_the_fallback(connect: Connect) -> None:
+    async def refuse(_: Call) -> tuple[int, Any]:
+        return 403, {"code": "T0001", "detail": "forbidden", "retry": "never"}
+
+    async with fake_node(refuse) as node:
+        node.refusal = 426, "Upgrade Required"
+        publish = connect(node.url)
+        for _ in range(2):
+            with pytest.raises(tidings.Refused):
+                await publish(RAW)
+        assert node.n_upgrades == 1
+
+
 async def test_the_setting_turns_the_socket_off(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,11 @@ class UpgradeRefused(Exception):
 class NoSocket(Exception):
     """The URL has answered, but not with a socket. Plain HTTP may still work."""
 
+    def __init__(self, reason: str, may_be_outage: bool = False) -> None:
+        super().__init__(reason)
+        # A proxy gives the same answer while the node behind it is down.
+        self.may_be_outage = may_be_outage
+
 
 class _RequestHead(msgspec.Struct, omit_defaults=True, gc=False):
     id: int
@@ -159,10 +164,11 @@ class SocketProtocol:
         status, content = response.status_code, bytes(response.body)
         if self._websocket.subprotocol == _SUBPROTOCOL and not self._websocket.handshake_exc:
             self.is_open = True
-        elif status in _GENERAL_REFUSALS and _is_problem(content):
+        elif status in _GENERAL_REFUSALS and is_problem(content):
             self._end(UpgradeRefused(RawResponse(status, content)))
         else:
-            self._end(NoSocket(f"the upgrade to a WebSocket was answered with status {status}"))
+            reason = f"the upgrade to a WebSocket was answered with status {status}"
+            self._end(NoSocket(reason, may_be_outage=status >= 500))
 
     def _read_message(self, responses: dict[int, RawResponse]) -> None:
         line, _, body = self._fragments.partition(b"\n")
@@ -181,7 +187,7 @@ class SocketProtocol:
         self.error = self.error or error
 
 
-def _is_problem(content: bytes) -> bool:
+def is_problem(content: bytes | bytearray) -> bool:
     try:
         msgspec.json.decode(content, type=Problem)
     except ValueError:

@@ -1,6 +1,7 @@
 """Sends a request to one node after the other, until one answers or the deadline has passed."""
 
 import logging
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
@@ -11,7 +12,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused
+from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused, is_problem
 from ._wire import Problem, Response
 from .duration import millis
 from .errors import Refused, TooManyRequests, Unavailable
@@ -28,6 +29,8 @@ _PAUSE_FIRST = 0.05
 _PAUSE_MAX = 1.0
 # A URL that passes no socket is asked for one again after so many seconds.
 _FALLBACK_TIME = 300.0
+# The same after an answer that may only mean an outage, unless that answer repeats itself.
+_OUTAGE_FALLBACK_TIME = 1.0
 
 # A node refuses a retry if the cluster may have forgotten the ids of an attempt of this age.
 _RETRY_AGE = "tidings-retry-age-ms"
@@ -49,6 +52,8 @@ class Transport(ABC):
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
+        # The time at which a URL has begun to look as if it had an outage.
+        self._doubted_at = dict.fromkeys(nodes.urls, -math.inf)
 
     @abstractmethod
     async def close(self) -> None: ...
@@ -139,7 +144,8 @@ class Transport(ABC):
             except NoSocket as reason:
                 response = await self._over_http(node, access, request, began + limit - monotonic())
                 # If both ways fail, a proxy has lost its node, or the URL is wrong.
-                if response.status < 300:
+                status = response.status
+                if status < 300 or (status < 500 and is_problem(response.content)):
                     self._fall_back(node, reason)
             if response.status < 300:
                 return response.status, msgspec.json.decode(response.content, type=expected)
@@ -152,7 +158,14 @@ class Transport(ABC):
             return 0, Problem("", describe(error), "unknown")
 
     def _fall_back(self, node: str, reason: NoSocket) -> None:
-        self.nodes.http_until[node] = monotonic() + _FALLBACK_TIME
+        now = monotonic()
+        if reason.may_be_outage:
+            if now > self._doubted_at[node] + _FALLBACK_TIME:
+                self._doubted_at[node] = now
+            if (retry_at := self._doubted_at[node] + _OUTAGE_FALLBACK_TIME) > now:
+                self.nodes.http_until[node] = retry_at
+                return
+        self.nodes.http_until[node] = now + _FALLBACK_TIME
         warn_once(
             f"{node} gets plain HTTP requests, which cost more, because {reason}; let the proxy "
             "pass the headers Upgrade and Connection, or set TIDINGS_CLIENT__TRANSPORT=http"
