@@ -261,8 +261,8 @@ const hotels = service("hotels").on(Stay, ({ hotel }, cx) => {
   if (word === "skipped") throw new Skip("the hotel is unknown");
   if (word === "closed") throw new Fatal("closed for the winter");
   if (!["later", "relayed", "hasty", "private"].includes(word)) return hotel.length;
-  const groups = word === "private" ? [] : ["trips"];
-  const ticket = cx.ticket(word === "hasty" ? 0 : "10m", { groups });
+  const services = word === "private" ? [] : ["trips"];
+  const ticket = cx.ticket(word === "hasty" ? 0 : "10m", { services });
   if (hotel === "relayed") cx.emit(Settle, { key: hotel, ticket, nights: 100 });
   else cx.emit(Done, { key: hotel, text: ticket });
   return ticket;

@@ -340,9 +340,9 @@ hotels = Service("hotels")
 async def stay(request: Stay, cx: Cx) -> int | Ticket[int]:
     match request.hotel.split("-")[0]:
         case "later" | "relayed":
-            ticket = cx.ticket(request, within=600, groups=["trips"])
+            ticket = cx.ticket(request, within=600, services=["trips"])
         case "hasty":
-            ticket = cx.ticket(request, within=0, groups=["trips"])
+            ticket = cx.ticket(request, within=0, services=["trips"])
         case "private":
             ticket = cx.ticket(request, within=600)
         case "skipped":

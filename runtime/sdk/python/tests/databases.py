@@ -165,14 +165,14 @@ async def execute(db: Any, sql: str) -> None:
 
 
 async def pause(cx: tidings.Cx) -> None:
-    await finish((time.sleep if cx.group.startswith("blocking") else asyncio.sleep)(0.05))
+    await finish((time.sleep if cx.service.startswith("blocking") else asyncio.sleep)(0.05))
 
 
 async def note(cx: tidings.Cx, text: str) -> None:
-    await execute(cx.db, f"insert into effects values ('{cx.group}', '{text}')")
+    await execute(cx.db, f"insert into effects values ('{cx.service}', '{text}')")
 
 
 async def note_and_emit(job: Job, cx: tidings.Cx) -> int:
     await note(cx, job.action)
-    cx.emit(Done(text=cx.group))
+    cx.emit(Done(text=cx.service))
     return cx.attempt

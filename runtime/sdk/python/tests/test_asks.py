@@ -46,7 +46,7 @@ def rehearse_answers(service: Service[Any], *pages: list[dict[str, object]]) -> 
 
     rehearsal = Rehearsal(service, _read_answers=read)
     rehearsal.fields = {
-        "topic": f"tidings.timers.{service.group}",
+        "topic": f"tidings.timers.{service.name}",
         "type": "tidings.answers.reserve.v1",
         "data": {"ask": 1},
         "answers": wire[0] | {"context": {"name": "Rome"}},

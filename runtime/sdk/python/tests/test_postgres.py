@@ -234,7 +234,7 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
     conflicts, loans = Counter[str](), {}
 
     async def body(job: Job, cx: tidings.Cx) -> None:
-        db = loans[cx.group] = cx.db
+        db = loans[cx.service] = cx.db
         await note_and_emit(job, cx)
         match job.action:
             case "caught":
@@ -243,7 +243,7 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
             case "savepoint":
                 with suppress(Exception):
                     async with entering(
-                        db.transaction() if "pool" in cx.group else db.begin_nested()
+                        db.transaction() if "pool" in cx.service else db.begin_nested()
                     ):
                         await note(cx, "undone")
                         await execute(db, "select 1 / 0")
@@ -257,13 +257,13 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
                 await note(cx, "outside")
                 await execute(db, "commit")
             case "close":
-                if "session" in cx.group:
-                    db.add(Purchase(service=cx.group, note="unflushed"))
+                if "session" in cx.service:
+                    db.add(Purchase(service=cx.service, note="unflushed"))
                 await finish(db.close())
             case "deferred":
                 await execute(db, "insert into uniques values (1), (1)")
-            case "conflict" if conflicts[cx.group] < 2:
-                conflicts[cx.group] += 1
+            case "conflict" if conflicts[cx.service] < 2:
+                conflicts[cx.service] += 1
                 await execute(db, "do $$ begin raise serialization_failure; end $$")
             case "refused":
                 cx.emit(Done(), id="no spaces")
@@ -307,14 +307,14 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
     async def stubborn(job: Job, cx: tidings.Cx) -> None:
         with suppress(Exception, asyncio.CancelledError):
             await note(cx, "early")
-        started.add(cx.group)
+        started.add(cx.service)
         while not may_go_on:
             with suppress(asyncio.CancelledError):
                 await pause(cx)
         for step in (cx.db.rollback, lambda: note(cx, "late"), cx.db.commit):
             with suppress(Exception):
                 await finish(step())
-        ended.add(cx.group)
+        ended.add(cx.service)
 
     services = services_of(sources, stubborn, timeout=1 if interruption == "timeout" else 600)
     node = await tidings_node(*services, outbox=server.url)
@@ -367,7 +367,7 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
     started, has_crashed = set[str](), False
 
     async def body(job: Job, cx: tidings.Cx) -> int:
-        started.add(cx.group)
+        started.add(cx.service)
         while not has_crashed:
             await pause(cx)
         try:

@@ -34,7 +34,7 @@ class Placed(tidings.Event, topic="orders", type="placed.v1", key="cart", strict
 
 
 async def checkout(request: Checkout, cx: Cx) -> Ticket[Receipt]:
-    ticket = cx.ticket(request, within=timedelta(minutes=10), groups=["orders"])
+    ticket = cx.ticket(request, within=timedelta(minutes=10), services=["orders"])
     assert_type(ticket, Ticket[Receipt])
     cx.emit(Placed(cart=request.cart, ticket=ticket))
     return ticket
@@ -73,7 +73,7 @@ async def test_a_test_context_makes_tickets_and_records_their_first_replies() ->
     assert not cx.reply_to(make_ticket(Checkout, deadline=now), Receipt(cents=3))
     assert cx.replies == {ticket: Receipt(cents=1)}
     with pytest.raises(Unstorable, match="9 groups; the limit is 8"):
-        cx.ticket(Checkout(cart="a"), 1, groups=list("abcdefgh"))
+        cx.ticket(Checkout(cart="a"), 1, services=list("abcdefgh"))
     # A reply that nobody gets is not encoded.
     assert cx.reply_to(Ticket("t1.void"), float("nan"))
     assert not cx.reply_to(Ticket(str(make_ticket(Checkout, deadline=now))), float("nan"))

@@ -33,7 +33,7 @@ export type Answer<R extends RequestType> = R extends RequestType
       /** The place of the request in its ask, from 0. */
       readonly index: number;
       /** The service that was asked. */
-      readonly group: string;
+      readonly service: string;
       readonly key: string;
       readonly request: Output<R["data"]>;
     } & AnswerOutcome<Output<R["reply"]>>
@@ -165,7 +165,7 @@ export class PagedAnswers implements Answers<RequestType> {
 
   #decodeItem({
     index,
-    group,
+    group: service,
     type,
     key = "",
     data,
@@ -187,7 +187,7 @@ export class PagedAnswers implements Answers<RequestType> {
         error = describe(cause);
       }
     }
-    return { type, index, group, key, request, outcome, reply: decoded, error } as AnyAnswer;
+    return { type, index, service, key, request, outcome, reply: decoded, error } as AnyAnswer;
   }
 
   #decodeRequest({ type, data }: RequestType, json: Json): unknown {

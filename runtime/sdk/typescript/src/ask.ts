@@ -5,16 +5,16 @@ import { type EventType, type RequestType, encodeEvent } from "./event.js";
 import { toJson } from "./json.js";
 import type { NewAsk } from "./protocol.js";
 import type { Input, Schema } from "./schema.js";
-import { type Group, nameOf } from "./ticket.js";
+import { type ServiceRef, nameOf } from "./ticket.js";
 import { injectTrace } from "./tracing.js";
 
 /** An ask of this call. One handler of `onAnswers` must list the types of all its requests. */
 export interface Ask {
   /** Adds a request, which may have another type and another service. */
-  and<Data extends Schema>(service: Group, type: RequestType<Data>, data: Input<Data>): this;
+  and<Data extends Schema>(service: ServiceRef, type: RequestType<Data>, data: Input<Data>): this;
   /** Adds any number of requests. */
   andAll<Data extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: RequestType<Data>,
     data: Iterable<Input<Data>>,
   ): this;
@@ -39,11 +39,11 @@ export class AskBuilder implements Ask {
     this.#asker = asker;
   }
 
-  and(service: Group, type: EventType, data: unknown): this {
+  and(service: ServiceRef, type: EventType, data: unknown): this {
     return this.andAll(service, type, [data]);
   }
 
-  andAll(service: Group, type: EventType, data: Iterable<unknown>): this {
+  andAll(service: ServiceRef, type: EventType, data: Iterable<unknown>): this {
     if (!this.#asker.isOpen()) return this;
     this.#asker.admit(type, this.#ask.type);
     const group = nameOf(service);

@@ -32,7 +32,7 @@ import { Registry } from "./registry.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 import { type ClientOptions, Settings } from "./settings.js";
 import type { StateCodec } from "./state.js";
-import { type Group, nameOf } from "./ticket.js";
+import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs, optionalMillis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { Transport } from "./transport.js";
@@ -94,7 +94,7 @@ export interface StoredRequest {
 
 /** The part of a stateful service that is needed to read its state. */
 export interface HasState<State> {
-  readonly group: string;
+  readonly name: string;
   readonly stateCodec: StateCodec<State>;
 }
 
@@ -250,7 +250,7 @@ export class Client {
    * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. A handler uses `cx.ask`.
    */
   async ask<Data extends Schema, Reply extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: EventType<Data, Reply>,
     data: Input<Data>,
     options: PublishOptions = {},
@@ -280,7 +280,7 @@ export class Client {
    * the same credential. The result and the errors are those of {@link ask}.
    */
   async waitForReply<Reply extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: EventType<Schema, Reply>,
     { eventId, offset }: StoredRequest,
     options: CallOptions = {},
@@ -293,7 +293,7 @@ export class Client {
 
   /**
    * The committed state of a key, or `undefined` if it has none. With `after`, it first waits until the
-   * service has settled that event. For the name of a group in place of its service, the result is plain JSON.
+   * service has settled that event. For a name in place of the service, the result is plain JSON.
    */
   async state<State = Json>(
     service: string | HasState<State>,
@@ -314,7 +314,7 @@ export class Client {
       } catch (error) {
         if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
         if (!hasCode(error, NOT_FOUND)) throw error;
-        // A misspelled group has the same code, and must not look like a key without state.
+        // A misspelled name has the same code, and must not look like a key without state.
         await this.#send({ method: "GET", path: route`/v1/groups/${group}`, signal }, deadline);
         return undefined;
       }
@@ -481,9 +481,9 @@ function decodeState<State>(service: string | HasState<State>, stored: StoredSta
     : service.stateCodec.load(stored).state;
 }
 
-/** Returns the group that is asked and the schema of its reply, unless the call is not allowed. */
+/** Returns the name of the service that is asked and the schema of its reply, unless the call is not allowed. */
 function checkAsk<Reply extends Schema>(
-  service: Group,
+  service: ServiceRef,
   type: Pick<EventType<Schema, Reply>, "type" | "reply">,
 ): { group: string; schema: Reply } {
   if (!type.reply) throw new TypeError(`${type.type} declares no reply`);

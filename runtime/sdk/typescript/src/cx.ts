@@ -7,13 +7,13 @@ import type { EventFields, EventType, RawEvent, ReplyValue, RequestType } from "
 import type { Log } from "./log.js";
 import type { MapType } from "./map.js";
 import type { Input, Schema } from "./schema.js";
-import type { Group, HasTicket, Ticket } from "./ticket.js";
+import type { ServiceRef, HasTicket, Ticket } from "./ticket.js";
 import type { Duration } from "./time.js";
 
 /** The context of a task, a resource or a handler of batches. */
 export interface ServiceCx<Resources = {}> {
-  /** The group of the service. For a broadcast service that has joined, it has a suffix. */
-  readonly group: string;
+  /** The name of the service. For a broadcast service that has joined, it has a suffix. */
+  readonly service: string;
   /** The values that `resource` has opened, by their names. */
   readonly resources: Resources;
   /** Publishes at once, whatever the result of a handler. */
@@ -39,7 +39,7 @@ export interface Metadata {
   readonly key: string;
   /** The number of this call for the event, from 1. */
   readonly attempt: number;
-  /** A fencing token, which grows whenever a process joins or leaves the group. */
+  /** A fencing token, which grows whenever an instance joins or leaves the service. */
   readonly fence: number;
   /** When the event was published. */
   readonly time: Date;
@@ -114,14 +114,14 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
    * @throws {Fatal} if the data does not match its schema, or the service has no handler for the answers.
    */
   ask<Data extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: RequestType<Data>,
     data: Input<Data>,
     timeout: Duration,
   ): Ask;
   /** As `ask`, with any number of requests. Without requests, the handler of the answers is called all the same. */
   askAll<Data extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: RequestType<Data>,
     data: Iterable<Input<Data>>,
     timeout: Duration,
@@ -157,7 +157,7 @@ export interface HookCx<Resources = {}> extends Cx<Resources> {
 
 /** A due time of a cron schedule. */
 export interface Tick {
-  /** The name of the schedule, without its group. */
+  /** The name of the schedule, without its service. */
   readonly name: string;
   /** It is the same in each attempt, and the handler never starts earlier. */
   readonly due: Date;

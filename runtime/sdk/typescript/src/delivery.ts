@@ -17,7 +17,7 @@ import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import {
-  type Group,
+  type ServiceRef,
   type Ticket,
   type TicketOptions,
   VOID_TICKET,
@@ -31,7 +31,7 @@ import type { UnknownField } from "./unknown-fields.js";
 import { Writes } from "./writes.js";
 
 const TIMER_NAME_BYTES_MAX = 128;
-const TICKET_GROUPS_MAX = 8;
+const TICKET_SERVICES_MAX = 8;
 
 /** The running service, as its deliveries see it. */
 export interface Host extends ReadHost {
@@ -68,7 +68,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   readonly effects: Effects = {};
   /** The tickets that this call has made, by their texts. */
   protected deferrals: Map<string, ReplyLater> | undefined;
-  #ticketGroups: string[] | undefined;
+  #ticketServices: string[] | undefined;
   #maps: Map<MapType, CallMap<unknown, unknown>> | undefined;
   #reader: CallReader | undefined;
   readonly #host: Host;
@@ -83,7 +83,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     this.#call = call;
   }
 
-  get group() {
+  get service() {
     return this.#host.group;
   }
   get resources() {
@@ -187,20 +187,22 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     if (effects.reply_later) delete effects.reply_later;
   }
 
-  ticket<Reply>(within: Duration, { groups = [] }: TicketOptions = {}): Ticket<Reply> {
+  ticket<Reply>(within: Duration, { services = [] }: TicketOptions = {}): Ticket<Reply> {
     const within_ms = millis(within);
     const { ticket, asked_ms = 0 } = this.event;
     const text = ticket ? `${ticket}.${asked_ms + within_ms}` : VOID_TICKET;
-    // All tickets of a call name one request, so they share the list of their groups.
-    const names = (this.#ticketGroups ??= []);
-    const added = [...new Set(groups.map(nameOf))].filter((name) => !names.includes(name));
-    const nGroups = names.length + added.length;
-    if (nGroups > TICKET_GROUPS_MAX)
-      throw new Unstorable(`a ticket names ${nGroups} groups; the limit is ${TICKET_GROUPS_MAX}`);
+    // All tickets of a call name one request, so they share the list of their services.
+    const names = (this.#ticketServices ??= []);
+    const added = [...new Set(services.map(nameOf))].filter((name) => !names.includes(name));
+    const nServices = names.length + added.length;
+    if (nServices > TICKET_SERVICES_MAX)
+      throw new Unstorable(
+        `a ticket names ${nServices} services; the limit is ${TICKET_SERVICES_MAX}`,
+      );
     try {
-      added.forEach((name) => checkName("group", name));
+      added.forEach((name) => checkName("service", name));
     } catch (cause) {
-      throw new Unstorable("a ticket names a group that cannot exist", { cause });
+      throw new Unstorable("a ticket names a service that cannot exist", { cause });
     }
     names.push(...added);
     (this.deferrals ??= new Map()).set(text, { within_ms, groups: names });
@@ -222,11 +224,11 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     return "sent";
   }
 
-  ask(service: Group, type: EventType, data: unknown, timeout: Duration): Ask {
+  ask(service: ServiceRef, type: EventType, data: unknown, timeout: Duration): Ask {
     return this.askAll(service, type, [data], timeout);
   }
 
-  askAll(service: Group, type: EventType, data: Iterable<unknown>, timeout: Duration): Ask {
+  askAll(service: ServiceRef, type: EventType, data: Iterable<unknown>, timeout: Duration): Ask {
     this.#needState("ask");
     const ask: NewAsk = {
       type: type.type,
@@ -367,5 +369,5 @@ export function warnOfKeptFields(
 }
 
 export function logOf({ logger, group }: Host, { id, type, key, attempt }: LeasedEvent): Log {
-  return logWith(logger, { group, id, type, key, attempt });
+  return logWith(logger, { service: group, id, type, key, attempt });
 }

@@ -69,12 +69,12 @@ export type {
   TaskOptions,
 } from "./options.js";
 export { postgres } from "./postgres.js";
-export type { Adapter, Loan, Postgres, Queryable } from "./postgres.js";
+export type { Adapter, Loan, Postgres, Queryable, Session } from "./postgres.js";
 export type { Input, Output, Schema } from "./schema.js";
 export { service } from "./service.js";
 export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";
 export type { ClientOptions } from "./settings.js";
 export type { StateOptions } from "./state.js";
 export { isTicket } from "./ticket.js";
-export type { Group, HasTicket, Ticket, TicketOptions } from "./ticket.js";
+export type { ServiceRef, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";

@@ -60,10 +60,10 @@ export class Instance implements AsyncDisposable {
     { isRepeating = false, ownsProcess = false } = {},
   ) {
     const host = builtin("node:os").hostname();
-    const groups = services.map((service) => service.group);
-    const twice = groups.find((group, index) => groups.indexOf(group) !== index);
-    if (twice) throw new PlanError(`two services have the group ${twice}`);
-    if (groups.length === 0) throw new PlanError("there is no service to run");
+    const names = services.map((service) => service.name);
+    const twice = names.find((name, index) => names.indexOf(name) !== index);
+    if (twice) throw new PlanError(`two services have the name ${twice}`);
+    if (names.length === 0) throw new PlanError("there is no service to run");
 
     const settings = new Settings(options);
     const version = options.version ?? (env.TIDINGS_PROGRAM_VERSION || env.npm_package_version);
@@ -80,7 +80,7 @@ export class Instance implements AsyncDisposable {
         version,
         host,
         pid: process.pid,
-        groups,
+        groups: names,
       },
       client: this.client,
       transport: this.#transport,
@@ -96,7 +96,7 @@ export class Instance implements AsyncDisposable {
     void this.#run();
   }
 
-  /** For a readiness probe: whether all services have joined their groups, reach a node, and do not stop. */
+  /** For a readiness probe: whether all services have joined, reach a node, and do not stop. */
   ready(): boolean {
     return !this.#draining.signal.aborted && this.#members.every((member) => member.isReady);
   }

@@ -91,7 +91,7 @@ export class Lease implements RunOwner {
     if (this.#hasEnded) return;
     this.#end();
     this.host.logger.warn(
-      { group: this.host.group, reason },
+      { service: this.host.group, reason },
       "a lease has ended early, so its open events will come again",
     );
     for (const run of this.#runs) run.cancel(new DOMException(reason, "AbortError"));

@@ -10,7 +10,7 @@ type Fields = Record<string, unknown>;
 /** Takes the log lines of the library. A logger of pino or Fastify fits, and so does `console`. */
 export type Logger = Record<Level, (fields: Fields, message: string) => void>;
 
-/** Writes lines that name the group and, in a handler, the event. */
+/** Writes lines that name the service and, in a handler, the event. */
 export type Log = Record<Level, (message: string, fields?: Fields) => void>;
 
 function forEachLevel<T>(make: (level: Level) => T): Record<Level, T> {

@@ -1,4 +1,4 @@
-// A service as a member of its group: it keeps one lease request waiting, and looks after its leases.
+// A service as it runs in this instance: it keeps one lease request waiting, and looks after its leases.
 
 import type { Client } from "./client.js";
 import { RequestError, describe } from "./errors.js";
@@ -249,7 +249,7 @@ export class Member implements LeaseHost {
     const kind = error.code ?? String(error.status);
     if (kind !== this.#lastError) {
       this.logger.warn(
-        { group: this.group, error: describe(error) },
+        { service: this.group, error: describe(error) },
         "cannot get events; trying again",
       );
     }
@@ -261,7 +261,7 @@ export class Member implements LeaseHost {
     this.group = group;
     this.#clockOffsetMs = now_ms - monotonicMs();
     if (this.#link === "down" || instance !== this.#instance)
-      this.logger.info({ group, instance }, "the service has joined");
+      this.logger.info({ service: group, instance }, "the service has joined");
     if (!this.#instance) void this.#registerSchemas();
     this.#instance = instance;
     this.#lastError = undefined;

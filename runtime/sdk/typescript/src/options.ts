@@ -12,7 +12,7 @@ export interface Retry {
   attempts?: number;
 }
 
-/** A limit on the handlers of a whole group, across all its processes. */
+/** A limit on the handlers of a whole service, across all its instances. */
 export interface Limit {
   concurrency?: number;
   perSecond?: number;
@@ -35,7 +35,7 @@ export interface Policy {
 export interface ServiceOptions extends Policy {
   /** The number of keys that this process handles concurrently, from 1 to 1,024. Default: 8. */
   workers?: number;
-  /** Where a new group starts. Default: `earliest`. */
+  /** Where a new service starts. Default: `earliest`. */
   from?: "earliest" | "latest";
   /** Event types that are acknowledged without a handler, such as the type of a removed handler. */
   ignore?: readonly string[];

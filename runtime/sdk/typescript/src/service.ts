@@ -57,13 +57,13 @@ export interface CronOptions<Resources = {}, Db = never> extends HandlerOptions<
 
 /** A service with any state and resources. */
 export interface AnyService {
-  readonly group: string;
+  readonly name: string;
   readonly plan: Plan;
 }
 
-/** A consumer group with its handlers. {@link service} creates it. `State` and `Db` are `never` if it has none. */
+/** A named set of handlers. {@link service} creates it. `State` and `Db` are `never` if it has none. */
 export class Service<State = never, Resources = {}, Db = never> implements AnyService {
-  readonly group: string;
+  readonly name: string;
   /** For the library's own use. */
   readonly stateCodec: IfStateful<State, StateCodec<State>, undefined>;
 
@@ -71,7 +71,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
     /** For the library's own use. */
     readonly plan: Plan,
   ) {
-    this.group = plan.group;
+    this.name = plan.group;
     this.stateCodec = plan.state as typeof this.stateCodec;
   }
 
@@ -201,7 +201,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   ): this;
   cron(name: string, expression: string, ...rest: unknown[]): this {
     if (typeof rest.at(-1) !== "function") {
-      throw new PlanError(`service ${this.group}: the handler is the last argument of cron`);
+      throw new PlanError(`service ${this.name}: the handler is the last argument of cron`);
     }
     const options = (rest.at(-2) ?? {}) as CronOptions;
     const { handle, onDeadLetter } = untyped(rest.at(-1), options);
@@ -258,7 +258,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 }
 
 /**
- * Declares a service. All processes with the same `group` share its events. With `state` and `initial`, it
+ * Declares a service. All instances with the same `name` share its events. With `state` and `initial`, it
  * keeps a state for each key, which each event changes exactly once. With `database`, each event changes
  * your own tables exactly once; see `postgres`.
  *
@@ -271,16 +271,16 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
  * ```
  */
 export function service<S extends Schema = never, Db = never>(
-  group: string,
+  name: string,
   options:
     | (ServiceOptions & StateOptions<S> & Without<"broadcast" | "batch" | "database">)
     | (StatelessOptions & { database?: Postgres<Db> } & Without<keyof StateOptions>) = {},
 ): Service<NoInfer<Output<S>>, {}, NoInfer<Db>> {
   if (!options.state !== !options.initial) {
-    throw new PlanError(`service ${group}: state and initial must be given together`);
+    throw new PlanError(`service ${name}: state and initial must be given together`);
   }
   const codec = options.state && new StateCodec(options as StateOptions);
-  return new Service(new Plan(group, options, codec, options.database));
+  return new Service(new Plan(name, options, codec, options.database));
 }
 
 function untyped(handle: unknown, options: Policy & { onDeadLetter?: unknown }): NewHandler {

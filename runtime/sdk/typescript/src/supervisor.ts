@@ -27,13 +27,13 @@ export class Supervisor {
     host: Host,
   ) {
     this.#cx = {
-      get group() {
+      get service() {
         return host.group;
       },
       resources: host.resources,
       client: host.client,
       signal: this.#stopping.signal,
-      log: logWith(host.logger, { group: plan.group }),
+      log: logWith(host.logger, { service: plan.group }),
       now: () => host.now(),
     };
   }

@@ -16,16 +16,16 @@ declare const takes: unique symbol;
 
 /**
  * Names a request whose caller waits for a `Reply`. It is a string, so it fits into an event, a state, an entry or
- * the context of an ask; see {@link isTicket}. It is no secret: only the groups that it was made for can reply.
+ * the context of an ask; see {@link isTicket}. It is no secret: only the services that it was made for can reply.
  */
 export type Ticket<Reply> = string & { readonly [takes]: (reply: Reply) => void };
 
-/** A service, or the name of its group. */
-export type Group = string | { readonly group: string };
+/** A service, or its name. */
+export type ServiceRef = string | { readonly name: string };
 
 export interface TicketOptions {
   /** Up to 8 further services that may reply. The service that makes the ticket always may. */
-  groups?: readonly Group[] | undefined;
+  services?: readonly ServiceRef[] | undefined;
 }
 
 /** The part of a context that the handler of a request gets: `StateCx<Cart> & HasTicket<Receipt>`. */
@@ -68,8 +68,8 @@ export function deadlineOf(ticket: string): number {
   return Number(TICKET.exec(ticket)?.[2] ?? Infinity);
 }
 
-export function nameOf(group: Group): string {
-  return typeof group === "string" ? group : group.group;
+export function nameOf(service: ServiceRef): string {
+  return typeof service === "string" ? service : service.name;
 }
 
 function crc32c(bytes: Uint8Array): number {

@@ -18,7 +18,7 @@ test("another service replies to a ticket, until it expires", async () => {
   const Passed = event({ topic: "passed", type: "passed.v1", key: null, data });
   const statuses: string[] = [];
   const front = service("front").on(Own, ({ by }, cx) => {
-    const ticket = cx.ticket("1h", { groups: ["back"] });
+    const ticket = cx.ticket("1h", { services: ["back"] });
     cx.emit(Passed, { by, ticket }, by < 0 ? { delay: "2h" } : {});
     return ticket;
   });

@@ -50,8 +50,8 @@ suite("tickets and asks", { concurrency: true }, () => {
     node.start(
       service("counter")
         .on(Echo, (text, cx) => {
-          cx.ticket("5s", { groups: ["a"] });
-          const ticket = cx.ticket("1s", { groups: [{ group: "b" }] });
+          cx.ticket("5s", { services: ["a"] });
+          const ticket = cx.ticket("1s", { services: [{ name: "b" }] });
           tickets.push(ticket);
           return text === "later" ? ticket : text;
         })
@@ -133,8 +133,8 @@ suite("tickets and asks", { concurrency: true }, () => {
       () => cx.replyTo(testTicket<{ name: string }>(), z.object({ name: z.string() }), row),
       ({ cause }) => /reply\.password would be lost/.test(String(cause)),
     );
-    assert.throws(() => cx.ticket("1m", { groups: ["A"] }), /cannot exist/);
-    assert.throws(() => cx.ticket("1m", { groups: [..."abcdefghi"] }), /the limit is 8/);
+    assert.throws(() => cx.ticket("1m", { services: ["A"] }), /cannot exist/);
+    assert.throws(() => cx.ticket("1m", { services: [..."abcdefghi"] }), /the limit is 8/);
   });
 
   test("each schema library has a field for a ticket", () => {
@@ -313,9 +313,9 @@ suite("tickets and asks", { concurrency: true }, () => {
 
   test("a test context records asks and tickets, and test answers are decoded", async () => {
     const cx = testCx();
-    const ticket = cx.ticket<number>("1m", { groups: ["b"] });
+    const ticket = cx.ticket<number>("1m", { services: ["b"] });
     cx.ask("a", Add, { key: "k", by: 1 }, "1s").and("b", Echo, "x").withContext(ticket);
-    assert.deepEqual(cx.tickets, [{ ticket, withinMs: 60_000, groups: ["b"] }]);
+    assert.deepEqual(cx.tickets, [{ ticket, withinMs: 60_000, services: ["b"] }]);
     assert.deepEqual(
       [cx.asked(Echo), cx.asks[0]?.context, cx.asks[0]?.requests[0]?.key],
       [["x"], ticket, "k"],

@@ -126,7 +126,9 @@ const Passed = event({ ...names, key: null, data: z.object({ ticket: OrderTicket
 const defer = (_: unknown, cx: StateCx<Order> & HasTicket<Order>) => cx.ticket("1m");
 orders.on(Pay, defer);
 defer(null, testCx<Order>());
-orders.on(Pay, async ({ n }, cx) => (n > 0 ? cx.ticket("1m", { groups: [plain, "b"] }) : cx.state));
+orders.on(Pay, async ({ n }, cx) =>
+  n > 0 ? cx.ticket("1m", { services: [plain, "b"] }) : cx.state,
+);
 plain.on(Passed, ({ ticket }, cx) => cx.replyTo(ticket, Order, { status: "paid", lines: [] }));
 plain.onBatch(Add, (items) => items.map((item) => item.data.by || item.ticket("1m")));
 v.parse(v.object({ t: v.custom<Ticket<number>>(isTicket) }), null).t satisfies Ticket<number>;

@@ -62,7 +62,7 @@ class AnswerReader:
     async def _fetch(self, start: int, is_blocking: bool) -> AnswersPage:
         with self._cx._reading():
             client, timeout = self._cx._reader(is_blocking), self._cx._read_timeout()
-            return await client._read_answers(self._cx.group, self._ended, start, timeout)
+            return await client._read_answers(self._cx.service, self._ended, start, timeout)
 
     def _decode_page(self, page: AnswersPage) -> Page[Any]:
         kept = [item for item in page.items if item.outcome != "erased"]
@@ -82,7 +82,7 @@ class AnswerReader:
             raise Unstorable(f"cannot decode the request {item.type} of the ask") from error
         outcome = _OUTCOMES.get(item.outcome, "unavailable")
         answer = Answer(
-            request, outcome=outcome, error=item.error or "", group=item.group, index=item.index
+            request, outcome=outcome, error=item.error or "", service=item.group, index=item.index
         )
         if outcome == "replied":
             try:

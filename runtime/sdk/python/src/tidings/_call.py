@@ -178,7 +178,7 @@ class Caller:
         call_next: Next = innermost
         for hook in reversed(self.plan.hooks):
             call_next = partial(hook, cx, call_next)
-        with _tracing.span(cx.group, cx._delivery) if self.is_traced else nullcontext():
+        with _tracing.span(cx.service, cx._delivery) if self.is_traced else nullcontext():
             await call_next()
         return reply
 
@@ -314,7 +314,7 @@ def _load_state(state_type: StateType, row: Row | None, cx: Cx) -> Loaded:
         cx._failed_read = error
         raise
     if loaded.unknown:
-        for warning in loaded.warnings(f"a state of {cx.group}"):
+        for warning in loaded.warnings(f"a state of {cx.service}"):
             warn_once(warning)
     cx._state, cx._row = loaded.state, row
     return loaded

@@ -170,7 +170,7 @@ class Consumer:
                     raise PlanError(f"the plan of {self.plan.group} is refused: {error}") from None
                 self._note(error)
                 if not error.code or error.status == 409:
-                    # This URL leads to no node, or to a node whose Rust service has the group.
+                    # This URL leads to no node, or to a node that runs a Rust service of this name.
                     nodes = self.process.transport.nodes
                     nodes.leave(nodes.current)
                 await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))

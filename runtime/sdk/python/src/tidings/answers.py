@@ -27,14 +27,14 @@ class Answer(Generic[_Request]):
     Attributes:
         outcome: One of these words:
             `replied`: The handler has replied.
-            `no_reply`: The group has settled the request without a reply.
+            `no_reply`: The service has settled the request without a reply.
             `dead_letter`: The request has become a dead letter.
             `timeout`: The ask has ended first. The answer follows in a late event.
             `expired`: The handler has taken a ticket, which nobody has answered in time.
-            `unavailable`: The answer is unknown, for example because the group has left the topic.
+            `unavailable`: The answer is unknown, for example because the service has unsubscribed.
             `undecodable`: The handler has replied, but not with the type of the request's reply.
         error: The text of a dead letter, or the fault of an undecodable reply.
-        group: The group that was asked.
+        service: The service that was asked.
         index: The place of the request in its ask, from 0.
     """
 
@@ -42,7 +42,7 @@ class Answer(Generic[_Request]):
     outcome: AnswerOutcome
     _reply: Any
     error: str
-    group: str
+    service: str
     index: int
 
     def __init__(
@@ -52,14 +52,14 @@ class Answer(Generic[_Request]):
         *,
         outcome: AnswerOutcome = "replied",
         error: str = "",
-        group: str = "",
+        service: str = "",
         index: int = 0,
     ) -> None:
         self.request = request
         self.outcome = outcome
         self._reply = reply
         self.error = error
-        self.group = group
+        self.service = service
         self.index = index
 
     @property

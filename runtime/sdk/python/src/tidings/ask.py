@@ -8,7 +8,7 @@ import msgspec
 from . import _tracing
 from ._values import dump_any
 from ._wire import AskedRequest, NewAsk
-from .client import Group, name_of_group
+from .client import ServiceRef, name_of_service
 from .event import Request, declaration_of, encode
 from .failure import Unstorable
 
@@ -21,7 +21,7 @@ _CONTEXT_BYTES_MAX = 64 * 1024
 class Asker(Protocol):
     """A `Cx`, as far as an ask needs it."""
 
-    def _note_requests(self, ask: "Ask", group: str, requests: list[Request[Any]]) -> None: ...
+    def _note_requests(self, ask: "Ask", service: str, requests: list[Request[Any]]) -> None: ...
 
 
 class Ask:
@@ -43,13 +43,13 @@ class Ask:
         self._types = types
         self._headers = headers
 
-    def add(self, group: str | Group, request: Request[Any]) -> Self:
-        """Asks a group one more request."""
-        return self.add_all(group, [request])
+    def add(self, service: str | ServiceRef, request: Request[Any]) -> Self:
+        """Asks a service one more request."""
+        return self.add_all(service, [request])
 
-    def add_all(self, group: str | Group, requests: Iterable[Request[Any]]) -> Self:
-        """Asks a group further requests."""
-        name, requests = name_of_group(group), list(requests)
+    def add_all(self, service: str | ServiceRef, requests: Iterable[Request[Any]]) -> Self:
+        """Asks a service further requests."""
+        name, requests = name_of_service(service), list(requests)
         headers = {**_tracing.headers_of_span(), **self._headers}
         encoded = [self._encode(name, request, headers) for request in requests]
         self._cx._note_requests(self, name, requests)
@@ -58,10 +58,10 @@ class Ask:
             self._new.type = None
         return self
 
-    def _encode(self, group: str, request: Request[Any], headers: dict[str, str]) -> msgspec.Raw:
+    def _encode(self, service: str, request: Request[Any], headers: dict[str, str]) -> msgspec.Raw:
         try:
             new = encode(request, None, headers)
-            asked = AskedRequest(*msgspec.structs.astuple(new), group=group)
+            asked = AskedRequest(*msgspec.structs.astuple(new), group=service)
             encoded = msgspec.Raw(msgspec.json.encode(asked))
         except ValueError as error:
             raise Unstorable(f"the request {type(request).__name__} cannot be encoded") from error
@@ -74,26 +74,26 @@ class Ask:
 
 
 def types_of_handler(
-    group: str, answered: AnsweredTypes, request_type: type[Request[Any]] | None
+    service: str, answered: AnsweredTypes, request_type: type[Request[Any]] | None
 ) -> frozenset[str]:
     """The types of requests of the handler that gets an ask. Raises `Unstorable` without one."""
     if request_type:
         if types := answered.get(declaration_of(request_type).type):
             return types
         raise Unstorable(
-            f"{group} has no handler of Answers[{request_type.__name__}]; add a handler whose "
+            f"{service} has no handler of Answers[{request_type.__name__}]; add a handler whose "
             f"first parameter is `answers: tidings.Answers[{request_type.__name__}]`"
         )
     handlers = set(answered.values())
     if not handlers:
         raise Unstorable(
-            f"{group} has no handler of Answers; add a handler whose first parameter is "
+            f"{service} has no handler of Answers; add a handler whose first parameter is "
             "`answers: tidings.Answers[...]`, with the type of the requests"
         )
     if len(handlers) > 1:
         # Looking at the first request would hide this mistake until a list is empty.
         raise Unstorable(
-            f"{group} has several handlers of Answers, so ask_all needs `request_type=`, "
+            f"{service} has several handlers of Answers, so ask_all needs `request_type=`, "
             "which chooses the handler also for an empty list"
         )
     return handlers.pop()

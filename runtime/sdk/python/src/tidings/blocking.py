@@ -11,7 +11,7 @@ from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
 from ._wire import EntryPage, EntryQuery
-from .client import AsyncClient, Group, Published, Scheduled, _Listing
+from .client import AsyncClient, Published, Scheduled, ServiceRef, _Listing
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
 from .key import Key
@@ -119,7 +119,7 @@ class Client:
 
     def ask(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request: Request[Reply],
         *,
         id: str | None = None,
@@ -128,12 +128,12 @@ class Client:
     ) -> Reply:
         """Publishes a request and returns its reply; see `AsyncClient.ask`."""
         return self._call(
-            lambda client: client.ask(group, request, id=id, headers=headers, timeout=timeout)
+            lambda client: client.ask(service, request, id=id, headers=headers, timeout=timeout)
         )
 
     def wait_for_reply(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request_type: type[Request[Reply]],
         *,
         id: str,
@@ -143,65 +143,73 @@ class Client:
         """Waits for the reply to a stored request; see `AsyncClient.wait_for_reply`."""
         return self._call(
             lambda client: client.wait_for_reply(
-                group, request_type, id=id, offset=offset, timeout=timeout
+                service, request_type, id=id, offset=offset, timeout=timeout
             )
         )
 
     @overload
     def state(
-        self, group: Group[State], key: Key, *, after: Published | None = None
+        self, service: ServiceRef[State], key: Key, *, after: Published | None = None
     ) -> State | None: ...
 
     @overload
-    def state(self, group: str, key: Key, *, after: Published | None = None) -> Any: ...
+    def state(self, service: str, key: Key, *, after: Published | None = None) -> Any: ...
 
-    def state(self, group: str | Group, key: Key, *, after: Published | None = None) -> Any:
+    def state(self, service: str | ServiceRef, key: Key, *, after: Published | None = None) -> Any:
         """The committed state of a key; see `AsyncClient.state`."""
-        return self._call(lambda client: client.state(group, key, after=after))
+        return self._call(lambda client: client.state(service, key, after=after))
 
     @overload
     def states(
-        self, group: Group[State], prefix: Key = "", *, limit: int | None = None
+        self, service: ServiceRef[State], prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, State | None]]: ...
 
     @overload
     def states(
-        self, group: str, prefix: Key = "", *, limit: int | None = None
+        self, service: str, prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, Any]]: ...
 
     def states(
-        self, group: str | Group, prefix: Key = "", *, limit: int | None = None
+        self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, Any]]:
         """The keys that start with `prefix`, each with its state; see `AsyncClient.states`."""
-        listing = _Listing(self._of_process(), group, prefix, limit)
+        listing = _Listing(self._of_process(), service, prefix, limit)
         while (page := complete(listing.read_page())) is not None:
             yield from page
 
     def map(
-        self, group: str | Group, key: Key, map: Map[Name, Value]
+        self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
     ) -> BlockingMapReader[Name, Value]:
         """Reads the committed entries of a key; see `AsyncClient.map`."""
 
         def fetch(query: EntryQuery) -> Awaitable[EntryPage]:
-            return self._of_process().map(group, key, map)._fetch(query)
+            return self._of_process().map(service, key, map)._fetch(query)
 
         return BlockingMapReader(MapReader(map, fetch))
 
     @overload
     def state_with_entries(
-        self, group: Group[State], key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self,
+        service: ServiceRef[State],
+        key: Key,
+        map: Map[Name, Value],
+        **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, State]: ...
 
     @overload
     def state_with_entries(
-        self, group: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self, service: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
     ) -> StateWithEntries[Name, Value, Any]: ...
 
     def state_with_entries(
-        self, group: str | Group, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self,
+        service: str | ServiceRef,
+        key: Key,
+        map: Map[Name, Value],
+        **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, Any]:
         """The state and a page of entries at one moment; see `AsyncClient.state_with_entries`."""
-        return self._call(lambda client: client.state_with_entries(group, key, map, **selection))
+        return self._call(lambda client: client.state_with_entries(service, key, map, **selection))
 
     def _call(self, method: Callable[[AsyncClient], Coroutine[Any, Any, _Result]]) -> _Result:
         return complete(method(self._of_process()))

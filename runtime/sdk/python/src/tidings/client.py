@@ -74,24 +74,24 @@ class Scheduled:
 
 @dataclass(frozen=True, slots=True)
 class _StoredRequest:
-    """A request that is in the log, and the group that was asked."""
+    """A request that is in the log, and the service that was asked."""
 
-    group: str
+    service: str
     topic: str
     offset: int
     id: str
 
 
-class Group(Protocol[State]):
+class ServiceRef(Protocol[State]):
     """A `Service`, as far as a client needs it."""
 
-    group: str
+    name: str
     state_type: StateType[State] | None
 
 
-def name_of_group(group: str | Group) -> str:
+def name_of_service(service: str | ServiceRef) -> str:
     """The name of a service, or the name itself."""
-    return group if isinstance(group, str) else group.group
+    return service if isinstance(service, str) else service.name
 
 
 class AsyncClient:
@@ -260,14 +260,14 @@ class AsyncClient:
 
     async def ask(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request: Request[Reply],
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> Reply:
-        """Publishes a request, and returns the reply of its handler in `group`, or to its ticket.
+        """Publishes a request, and returns the reply of its handler in `service`, or to its ticket.
 
         The request is published once, however long the wait takes. A repeat with the same `id`
         gets the same reply, and is not handled again, until ten minutes after that reply. The
@@ -277,7 +277,7 @@ class AsyncClient:
         event is stored. `TooManyRequests` means that this caller has too many open requests. In a
         handler it raises `AskedByHandler`, because waiting handlers could take all workers.
         """
-        id, name = id or new_id(), name_of_group(group)
+        id, name = id or new_id(), name_of_service(service)
         _refuse_in_handler(name)
         new = encode(request, id, headers)
         limit = self._timeout if timeout is None else seconds(timeout)
@@ -292,7 +292,7 @@ class AsyncClient:
 
     async def wait_for_reply(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request_type: type[Request[Reply]],
         *,
         id: str,
@@ -304,7 +304,7 @@ class AsyncClient:
         `id` and `offset` are the `event_id` and the `offset` of an `AskTimeout`, also from another
         process with the same credential. The result and the errors are those of `ask`.
         """
-        name = name_of_group(group)
+        name = name_of_service(service)
         _refuse_in_handler(name)
         stored = _StoredRequest(name, declaration_of(request_type).topic, offset, id)
         limit = self._timeout if timeout is None else seconds(timeout)
@@ -318,7 +318,7 @@ class AsyncClient:
         route = f"{_path_of_events(request.topic)}/{request.offset}/reply"
 
         def path() -> str:
-            return route + _wait_query({"reply_from": request.group, "id": request.id}, end)
+            return route + _wait_query({"reply_from": request.service, "id": request.id}, end)
 
         try:
             while True:
@@ -336,34 +336,36 @@ class AsyncClient:
 
     @overload
     async def state(
-        self, group: Group[State], key: Key, *, after: Published | None = None
+        self, service: ServiceRef[State], key: Key, *, after: Published | None = None
     ) -> State | None: ...
 
     @overload
-    async def state(self, group: str, key: Key, *, after: Published | None = None) -> Any: ...
+    async def state(self, service: str, key: Key, *, after: Published | None = None) -> Any: ...
 
-    async def state(self, group: str | Group, key: Key, *, after: Published | None = None) -> Any:
+    async def state(
+        self, service: str | ServiceRef, key: Key, *, after: Published | None = None
+    ) -> Any:
         """The committed state of a key, or `None` if it has none.
 
         For a service the state has its type, or `UnreadableState` is raised. For the name of a
-        group it is plain JSON. With `after`, the read waits until that event is settled. A key of
+        service it is plain JSON. With `after`, the read waits until that event is settled. A key of
         several fields can be given as a tuple.
         """
-        stored = await self._read_state(name_of_group(group), text_of_key(key), after)
-        return _decode_state(group, stored.version, stored.state)
+        stored = await self._read_state(name_of_service(service), text_of_key(key), after)
+        return _decode_state(service, stored.version, stored.state)
 
     @overload
     def states(
-        self, group: Group[State], prefix: Key = "", *, limit: int | None = None
+        self, service: ServiceRef[State], prefix: Key = "", *, limit: int | None = None
     ) -> AsyncIterator[tuple[str, State | None]]: ...
 
     @overload
     def states(
-        self, group: str, prefix: Key = "", *, limit: int | None = None
+        self, service: str, prefix: Key = "", *, limit: int | None = None
     ) -> AsyncIterator[tuple[str, Any]]: ...
 
     def states(
-        self, group: str | Group, prefix: Key = "", *, limit: int | None = None
+        self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> AsyncIterator[tuple[str, Any]]:
         """The keys that start with `prefix` in their order, each with its state as for `state`.
 
@@ -376,30 +378,40 @@ class AsyncClient:
         """
 
         async def iterate() -> AsyncIterator[tuple[str, Any]]:
-            listing = _Listing(self, group, prefix, limit)
+            listing = _Listing(self, service, prefix, limit)
             while (page := await listing.read_page()) is not None:
                 for item in page:
                     yield item
 
         return iterate()
 
-    def map(self, group: str | Group, key: Key, map: Map[Name, Value]) -> MapReader[Name, Value]:
+    def map(
+        self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
+    ) -> MapReader[Name, Value]:
         """Reads the committed entries of a key: `await client.map(sellers, "7", OPEN).len()`."""
-        fetch = partial(self._read_entries, name_of_group(group), text_of_key(key), map.name)
+        fetch = partial(self._read_entries, name_of_service(service), text_of_key(key), map.name)
         return MapReader(map, fetch)
 
     @overload
     async def state_with_entries(
-        self, group: Group[State], key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self,
+        service: ServiceRef[State],
+        key: Key,
+        map: Map[Name, Value],
+        **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, State]: ...
 
     @overload
     async def state_with_entries(
-        self, group: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self, service: str, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
     ) -> StateWithEntries[Name, Value, Any]: ...
 
     async def state_with_entries(
-        self, group: str | Group, key: Key, map: Map[Name, Value], **selection: Unpack[Range[Name]]
+        self,
+        service: str | ServiceRef,
+        key: Key,
+        map: Map[Name, Value],
+        **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, Any]:
         """The state of a key and a range of its entries at one moment, so that they agree.
 
@@ -408,17 +420,17 @@ class AsyncClient:
         query = map._query(selection)
         limit = _wire.PAGE_ITEMS_MAX if query.limit is None else query.limit
         query.with_state, query.limit = True, max(1, min(limit, _wire.PAGE_ITEMS_MAX))
-        page = await self._read_entries(name_of_group(group), text_of_key(key), map.name, query)
+        page = await self._read_entries(name_of_service(service), text_of_key(key), map.name, query)
         return StateWithEntries(
-            _decode_state(group, page.state.version, page.state.value) if page.state else None,
+            _decode_state(service, page.state.version, page.state.value) if page.state else None,
             [(map._name_of(it.name), map._load(it).state) for it in page.entries[:limit]],
             n_entries=page.count,
             has_more=page.more or len(page.entries) > limit,
         )
 
-    async def _read_state(self, group: str, key: str, after: Published | None) -> _wire.KeyState:
+    async def _read_state(self, service: str, key: str, after: Published | None) -> _wire.KeyState:
         query = {"key": key} | ({"after": f"{after.topic}@{after.offset}"} if after else {})
-        path = _path_of(group)
+        path = _path_of(service)
         deadline = time.monotonic() + self._timeout
         get = partial(
             self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX if after else 0
@@ -429,7 +441,7 @@ class AsyncClient:
                     return await get(f"{path}/state?{urlencode(query)}", None, _wire.KeyState)
                 except Refused as refused:
                     if refused.code == _NOT_FOUND:
-                        # A misspelled group has the same code as a key without a state.
+                        # A misspelled service has the same code as a key without a state.
                         await get(path, None, _wire.Response)
                         return _wire.KeyState()
                     if refused.code != _NOT_YET:
@@ -438,18 +450,23 @@ class AsyncClient:
                         raise Unavailable(str(refused), False) from None
 
     async def _read_entries(
-        self, group: str, key: str, map: str, query: _wire.EntryQuery, timeout: float | None = None
+        self,
+        service: str,
+        key: str,
+        map: str,
+        query: _wire.EntryQuery,
+        timeout: float | None = None,
     ) -> _wire.EntryPage:
         body = _encoder.encode(msgspec.structs.replace(query, key=key, map=map))
-        path = f"{_path_of(group)}/state/entries"
+        path = f"{_path_of(service)}/state/entries"
         return await self._read("POST", path, body, _wire.EntryPage, timeout)
 
     async def _read_answers(
-        self, group: str, ended: _wire.EndedAsk, start: int, timeout: float
+        self, service: str, ended: _wire.EndedAsk, start: int, timeout: float
     ) -> _wire.AnswersPage:
         """Raises `Unstorable` if the ask is gone, since no later attempt could read its answers."""
         late = {"late_from": ended.late.start, "late_to": ended.late.end} if ended.late else {}
-        path = f"{_path_of(group)}/asks/{ended.ask}/answers?{urlencode({'from': start, **late})}"
+        path = f"{_path_of(service)}/asks/{ended.ask}/answers?{urlencode({'from': start, **late})}"
         try:
             return await self._read("GET", path, None, _wire.AnswersPage, timeout)
         except Refused as refused:
@@ -514,13 +531,13 @@ class AsyncClient:
 
 
 class _Listing:
-    """The pages of the keys of a group."""
+    """The pages of the keys of a service."""
 
     def __init__(
-        self, client: AsyncClient, group: str | Group, prefix: Key, limit: int | None
+        self, client: AsyncClient, service: str | ServiceRef, prefix: Key, limit: int | None
     ) -> None:
         self._client = client
-        self._group = group
+        self._service = service
         self._prefix = text_of_prefix(prefix)
         self._n_left = sys.maxsize if limit is None else limit
         self._cursor: str | None = ""
@@ -531,22 +548,22 @@ class _Listing:
             return None
         limit = min(self._n_left, _wire.PAGE_ITEMS_MAX)
         query = urlencode({"prefix": self._prefix, "cursor": self._cursor, "limit": limit})
-        path = f"{_path_of(name_of_group(self._group))}/state/keys?{query}"
+        path = f"{_path_of(name_of_service(self._service))}/state/keys?{query}"
         page = await self._client._read("GET", path, None, _wire.KeyPage)
         self._cursor = page.cursor
         self._n_left -= len(page.keys)
-        return [(it.key, _decode_state(self._group, it.version, it.state)) for it in page.keys]
+        return [(it.key, _decode_state(self._service, it.version, it.state)) for it in page.keys]
 
 
-def _decode_state(group: str | Group, version: int | None, stored: msgspec.Raw) -> Any:
+def _decode_state(service: str | ServiceRef, version: int | None, stored: msgspec.Raw) -> Any:
     if version is None or not stored:
         return None
-    state_type = None if isinstance(group, str) else group.state_type
+    state_type = None if isinstance(service, str) else service.state_type
     return state_type.decode(version, bytes(stored)) if state_type else json.loads(bytes(stored))
 
 
-def _path_of(group: str) -> str:
-    return f"/v1/groups/{quote(group, safe='')}"
+def _path_of(service: str) -> str:
+    return f"/v1/groups/{quote(service, safe='')}"
 
 
 @lru_cache(maxsize=1024)
@@ -554,10 +571,10 @@ def _path_of_events(topic: str) -> str:
     return f"/v1/topics/{quote(topic, safe='')}/events"
 
 
-def _refuse_in_handler(group: str) -> None:
+def _refuse_in_handler(service: str) -> None:
     if _tracing.handled.get():
         raise AskedByHandler(
-            f"a handler cannot ask {group}: two services that wait for each other would stop; "
+            f"a handler cannot ask {service}: two services that wait for each other would stop; "
             "use cx.ask, or emit an event"
         )
 
@@ -572,7 +589,7 @@ def _reply_of(
     answer: _wire.Answer, request_type: type[Request[Reply]], request: _StoredRequest, limit: float
 ) -> Reply:
     """Decodes the reply, or raises the error of the outcome."""
-    id, offset, group = request.id, request.offset, request.group
+    id, offset, service = request.id, request.offset, request.service
     match answer.outcome:
         case "replied":
             try:
@@ -582,12 +599,12 @@ def _reply_of(
                 raise AskError(id, offset, reason) from error
             return reply
         case "pending":
-            raise AskTimeout(id, offset, f"{group} has not replied within {limit:g} s")
+            raise AskTimeout(id, offset, f"{service} has not replied within {limit:g} s")
         case "no_reply":
-            raise NoReply(id, offset, f"{group} has settled it without a reply")
+            raise NoReply(id, offset, f"{service} has settled it without a reply")
         case "expired":
-            raise AskExpired(id, offset, f"nobody has answered the ticket of {group} in time")
+            raise AskExpired(id, offset, f"nobody has answered the ticket of {service} in time")
         case "dead_letter":
-            raise DeadLettered(id, offset, f"it is a dead letter of {group}: {answer.error}")
+            raise DeadLettered(id, offset, f"it is a dead letter of {service}: {answer.error}")
         case other:
             raise AskError(id, offset, f"its reply is unavailable: {answer.error or other}")

@@ -28,7 +28,7 @@ from ._wire import (
 )
 from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
-from .client import AsyncClient, Group, name_of_group
+from .client import AsyncClient, ServiceRef, name_of_service
 from .duration import Duration, millis
 from .errors import Refused, ServiceError, Unavailable, UnreadableState
 from .event import Event, RawEvent, Request, encode, reply_type_of
@@ -41,11 +41,11 @@ _Event = TypeVar("_Event")
 _Reply = TypeVar("_Reply")
 Db = TypeVar("Db", default=Any, covariant=True)
 
-GROUP_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
+SERVICE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 
 _TIMER_NAME_BYTES_MAX = 128
-_TICKET_GROUPS_MAX = 8
-_GROUP_NAME_BYTES_MAX = 128
+_TICKET_SERVICES_MAX = 8
+_SERVICE_NAME_BYTES_MAX = 128
 # The least seconds that a read of a handler gets.
 _READ_TIMEOUT_MIN = 1.0
 
@@ -139,7 +139,7 @@ class Cx(Generic[State, Db]):
 
     @property
     def fence(self) -> int:
-        """A token that grows whenever a process joins or leaves the group.
+        """A token that grows whenever an instance joins or leaves the service.
 
         If your database refuses writes with a lower token than it has seen for the key, a
         process that has lost the event without knowing it changes nothing.
@@ -161,8 +161,8 @@ class Cx(Generic[State, Db]):
         return next((value for other, value in self.headers if other.lower() == name.lower()), None)
 
     @property
-    def group(self) -> str:
-        """The group of the service. For a broadcast service, it has a suffix for this process."""
+    def service(self) -> str:
+        """The name of the service. For a broadcast service, it has a suffix for this instance."""
         return self._scope.group
 
     @property
@@ -228,36 +228,40 @@ class Cx(Generic[State, Db]):
 
     @overload
     def ticket(
-        self, request: Request[_Reply], within: Duration, *, groups: Iterable[str | Group] = ()
+        self,
+        request: Request[_Reply],
+        within: Duration,
+        *,
+        services: Iterable[str | ServiceRef] = (),
     ) -> Ticket[_Reply]: ...
 
     @overload
     def ticket(
-        self, request: Event, within: Duration, *, groups: Iterable[str | Group] = ()
+        self, request: Event, within: Duration, *, services: Iterable[str | ServiceRef] = ()
     ) -> Ticket[Any]: ...
 
     def ticket(
-        self, request: Event, within: Duration, *, groups: Iterable[str | Group] = ()
+        self, request: Event, within: Duration, *, services: Iterable[str | ServiceRef] = ()
     ) -> Ticket[Any]:
         """A ticket for the handled `request`. Return it, and the request stays open.
 
         Example:
             @carts.on
             async def checkout(request: Checkout, cx: tidings.Cx) -> tidings.Ticket[Receipt]:
-                ticket = cx.ticket(request, within=600, groups=["orders"])
+                ticket = cx.ticket(request, within=600, services=["orders"])
                 cx.emit(Placed(order_id=request.order_id, ticket=ticket))
                 return ticket
 
-        This group and up to 8 further `groups` can answer it with `reply_to`. The request expires
+        This service and up to 8 other `services` can answer it with `reply_to`. The request expires
         `within` the time after it was published, and after 90 days at the latest. Each attempt gets
         an equal ticket. If nobody has asked, or in a reaction, answers to the ticket do nothing.
         """
         self._open_ack()
         delivery, within_ms = self._delivery, millis(within)
         text = f"{delivery.ticket}.{delivery.asked_ms + within_ms}" if delivery.ticket else VOID
-        # All tickets of a call name one request, so they share the list of their groups.
+        # All tickets of a call name one request, so they share the list of their services.
         names = next((later.groups for later in self._tickets.values()), [])
-        names[:] = _groups_of_ticket(names, groups)
+        names[:] = _services_of_ticket(names, services)
         self._tickets[text] = ReplyLater(within_ms, names)
         return typed_ticket(reply_type_of(type(request)), text)
 
@@ -281,7 +285,7 @@ class Cx(Generic[State, Db]):
 
     def ask(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request: Request[Any],
         *,
         timeout: Duration,
@@ -290,7 +294,7 @@ class Cx(Generic[State, Db]):
     ) -> Ask:
         """Emits a request, whose answer this key gets as an event; see `ask_all`."""
         return self.ask_all(
-            group,
+            service,
             [request],
             timeout=timeout,
             request_type=type(request),
@@ -300,7 +304,7 @@ class Cx(Generic[State, Db]):
 
     def ask_all(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         requests: Iterable[Request[Any]],
         *,
         timeout: Duration,
@@ -321,10 +325,10 @@ class Cx(Generic[State, Db]):
         towards the 1 MiB that a call can emit.
         """
         ack, answered = self._stateful_ack(), self._scope.answered_types
-        types = None if answered is None else types_of_handler(self.group, answered, request_type)
+        types = None if answered is None else types_of_handler(self.service, answered, request_type)
         new = NewAsk(millis(timeout), len(ack.emit or ()), [], min(types) if types else None)
         new.context = encode_context(context)
-        ask = Ask(self, new, types, headers or {}).add_all(group, requests)
+        ask = Ask(self, new, types, headers or {}).add_all(service, requests)
         if ack.asks is None:
             ack.asks = []
         ack.asks.append(new)
@@ -379,7 +383,7 @@ class Cx(Generic[State, Db]):
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
             raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
         if delay_ms is not None and not self._scope.handles_timer(name):
-            raise Unstorable(f"{self.group} has no handler for the timer {name!r}")
+            raise Unstorable(f"{self.service} has no handler for the timer {name!r}")
         ack.timers = {**(ack.timers or {}), name: delay_ms}
 
     def _set_reply(self, event: object, reply: object) -> None:
@@ -405,14 +409,14 @@ class Cx(Generic[State, Db]):
         has_reply = self._ack.reply is not None or self._ack.reply_later is not None
         return bool(self._tickets) and self._delivery.wants_reply and not has_reply
 
-    def _note_requests(self, ask: Ask, group: str, requests: list[Request[Any]]) -> None:
+    def _note_requests(self, ask: Ask, service: str, requests: list[Request[Any]]) -> None:
         self._open_ack()
         self._scope.emitted_types.update(map(type, requests))
 
     def _open_map(self, map: Map[Name, Value], is_blocking: bool) -> KeyMap[Name, Value]:
         async def fetch(query: EntryQuery) -> EntryPage:
             reader, timeout = self._reader(is_blocking), self._read_timeout()
-            return await reader._read_entries(self.group, self.key, map.name, query, timeout)
+            return await reader._read_entries(self.service, self.key, map.name, query, timeout)
 
         self._check_stateful()
         return KeyMap(map, fetch, self)
@@ -475,15 +479,17 @@ def _encode_reply(reply_type: Any, reply: object) -> msgspec.Raw:
     return msgspec.Raw(encoded)
 
 
-def _groups_of_ticket(earlier: list[str], groups: Iterable[str | Group]) -> list[str]:
+def _services_of_ticket(earlier: list[str], services: Iterable[str | ServiceRef]) -> list[str]:
     """A node checks the names too, but only after the transaction of an inbox has committed."""
-    added = [groups] if isinstance(groups, str) else map(name_of_group, groups)
+    added = [services] if isinstance(services, str) else map(name_of_service, services)
     names = list(dict.fromkeys([*earlier, *added]))
-    if len(names) > _TICKET_GROUPS_MAX:
-        raise Unstorable(f"a ticket names {len(names)} groups; the limit is {_TICKET_GROUPS_MAX}")
+    if len(names) > _TICKET_SERVICES_MAX:
+        raise Unstorable(
+            f"a ticket names {len(names)} services; the limit is {_TICKET_SERVICES_MAX}"
+        )
     for name in names:
-        if not GROUP_NAME.fullmatch(name) or len(name) > _GROUP_NAME_BYTES_MAX:
-            raise Unstorable(f"a ticket names {name!r}, which cannot be a group")
+        if not SERVICE_NAME.fullmatch(name) or len(name) > _SERVICE_NAME_BYTES_MAX:
+            raise Unstorable(f"a ticket names {name!r}, which cannot be a service")
     return names
 
 
@@ -527,14 +533,19 @@ class Batch(list[Item[_Event, Db]]):
 
 
 def add_event_fields(record: logging.LogRecord) -> bool:
-    """A filter for log handlers that adds `group`, `event_id`, `key` and `attempt` to a record.
+    """A filter for log handlers that adds `service`, `event_id`, `key` and `attempt` to a record.
 
     The field `tidings` has all of them as text for a format. Outside of handlers, it is empty.
     """
     fields: dict[str, object] = {}
     if current := _tracing.handled.get():
-        group, event = current
-        fields = {"group": group, "event_id": event.id, "key": event.key, "attempt": event.attempt}
+        service, event = current
+        fields = {
+            "service": service,
+            "event_id": event.id,
+            "key": event.key,
+            "attempt": event.attempt,
+        }
     for name, value in fields.items():
         vars(record).setdefault(name, value)
     record.tidings = "".join(f" {name}={value}" for name, value in fields.items())

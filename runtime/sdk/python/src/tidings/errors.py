@@ -103,7 +103,7 @@ class AskTimeout(AskError):
 
 
 class NoReply(AskError):
-    """The group has settled the event without a reply."""
+    """The service has settled the event without a reply."""
 
 
 class AskExpired(AskError):

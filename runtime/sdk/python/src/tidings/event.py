@@ -146,7 +146,7 @@ class Tick(BaseModel):
     """A due time of a cron schedule.
 
     Attributes:
-        name: The name of the schedule, without its group.
+        name: The name of the schedule, without its service.
         due: The time at which it was due, with the offset of the schedule's zone. It is the same
             in each attempt, and its handler never starts earlier.
     """

@@ -87,9 +87,9 @@ class Instance:
         drain_timeout: Duration = 10,
         **settings: Unpack[Settings],
     ) -> None:
-        self._groups = [service._plan.group for service in services]
-        if not services or len(set(self._groups)) < len(services):
-            raise PlanError(f"an instance needs services with different groups, not {self._groups}")
+        self._names = [service._plan.group for service in services]
+        if not services or len(set(self._names)) < len(services):
+            raise PlanError(f"an instance needs services with different names, not {self._names}")
         self._services = services
         self._version = version or os.getenv("TIDINGS_PROGRAM_VERSION", "")
         self._drain_timeout = seconds(drain_timeout)
@@ -123,7 +123,7 @@ class Instance:
         self._raise_failure()
 
     def ready(self) -> bool:
-        """Whether all services are working members of their groups."""
+        """Whether all services have joined, and are working."""
         return bool(self._consumers) and all(consumer.is_ready for consumer in self._consumers)
 
     async def wait_until_ready(self, timeout: Duration = 30) -> None:
@@ -162,7 +162,7 @@ class Instance:
             "version": self._version,
             "host": socket.gethostname(),
             "pid": os.getpid(),
-            "groups": self._groups,
+            "groups": self._names,
         }
         client = await stack.enter_async_context(AsyncClient(**self._settings))
         blocking_client = stack.enter_context(Client(**self._settings))
@@ -249,7 +249,7 @@ def lifespan(
     """Runs services inside a web server: `FastAPI(lifespan=tidings.lifespan(catalog, audit))`.
 
     The server starts when the services are ready, or after 5 s. If a service escalates later, the
-    process gets SIGTERM. The default of `program` is the first group, and not the server's name.
+    process gets SIGTERM. The default of `program` is the first service, and not the server's name.
     """
     if services:
         settings.setdefault("program", services[0]._plan.group)

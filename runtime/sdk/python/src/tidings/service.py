@@ -1,4 +1,4 @@
-"""A service is a consumer group with handlers, which decorators add."""
+"""A service is a name with handlers, which decorators add."""
 
 import inspect
 import math
@@ -14,7 +14,7 @@ from ._consumer import Consumer
 from ._signature import bind, event_of, name_of
 from ._wire import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from .client import AsyncClient, Published
-from .cx import GROUP_NAME
+from .cx import SERVICE_NAME
 from .duration import Duration, millis, seconds
 from .errors import PlanError, ServiceError
 from .event import AnyEvent, Event, RawEvent, Tick, Timer, declaration_of
@@ -48,10 +48,10 @@ _REACTION_FORMS = {"(event, error, cx)": slice(0, 3), "(event, error)": slice(0,
 
 
 class Service(Generic[State]):
-    """A consumer group with its handlers. All processes that run it share its events.
+    """A named set of handlers. All instances that run it share its events.
 
     Args:
-        group: The durable name under which the cluster keeps positions, state and dead letters.
+        name: The durable name under which the cluster keeps positions, state and dead letters.
         workers: The number of keys that this process handles concurrently, from 1 to 1,024.
         database: Gives each handler a transaction in `cx.db`, which commits once for each event.
             For the ORM of Django, it is a `tidings.django.Database`.
@@ -62,10 +62,10 @@ class Service(Generic[State]):
         upgrade: Makes a state from an older version and its decoded JSON. By default that JSON
             is validated as the current type, and its key waits if a field would be lost. The
             result is stored once a handler changes it.
-        start: Where a new group starts to read.
+        start: Where a new service starts to read.
         timeout: The default timeout of the handlers.
         retry: The default retries of the handlers.
-        limit: Limits the handlers of the whole group.
+        limit: Limits the handlers of the whole service.
         limit_per_key_prefix: A separator and a limit for each tenant. With `":"`, the tenant
             of the key `acme:17` is `acme`.
         batch: The size and the wait of batches.
@@ -78,7 +78,7 @@ class Service(Generic[State]):
 
     def __init__(
         self,
-        group: str,
+        name: str,
         *,
         workers: int = 8,
         database: Postgres | None = None,
@@ -97,19 +97,19 @@ class Service(Generic[State]):
         ignore: Iterable[str] = (),
         escalate_after: Duration = math.inf,
     ) -> None:
-        if not GROUP_NAME.fullmatch(group):
-            raise PlanError(f"the group {group!r} may have only a-z, 0-9, _, - and single dots")
+        if not SERVICE_NAME.fullmatch(name):
+            raise PlanError(f"the name {name!r} may have only a-z, 0-9, _, - and single dots")
         if database is not None:
-            _check_database(group, database, state is not None, broadcast)
-        self.group = group
+            _check_database(name, database, state is not None, broadcast)
+        self.name = name
         self.state_type: StateType[State] | None = None
         if state is not None:
             self.state_type = StateType(
                 TypeAdapter(state), version, upgrade, "state", initial or state
             )
-            _check_initial(group, self.state_type)
+            _check_initial(name, self.state_type)
         elif initial or upgrade or version != 1:
-            raise PlanError(f"{group} needs `state=` to have initial, version or upgrade")
+            raise PlanError(f"{name} needs `state=` to have initial, version or upgrade")
         options: dict[str, object] = {
             "from": start,
             "broadcast": broadcast,
@@ -123,7 +123,7 @@ class Service(Generic[State]):
         if batch:
             options["batch"] = {"size": batch.size, "wait_ms": millis(batch.wait)}
         self._plan = Plan(
-            group,
+            name,
             workers,
             self.state_type,
             database,
@@ -226,7 +226,7 @@ class Service(Generic[State]):
         def add(function: _Function) -> _Function:
             bound = bind(function, _TIMER_FORMS)
             handler = self._handler(
-                bound, TIMER_TOPIC_PREFIX + self.group, TIMER_TYPE, Timer, False, options
+                bound, TIMER_TOPIC_PREFIX + self.name, TIMER_TYPE, Timer, False, options
             )
             self._open_plan().add_timer(name, handler)
             return function
@@ -260,7 +260,7 @@ class Service(Generic[State]):
 
         def add(function: _Function) -> _Function:
             schedule = Schedule(name=name or name_of(function), cron=expression, zone=zone)
-            topic = TICK_TOPIC_PREFIX + self.group
+            topic = TICK_TOPIC_PREFIX + self.name
             tick_type = f"tidings.tick.{schedule['name']}.v1"
             bound = bind(function, _TICK_FORMS)
             handler = self._handler(bound, topic, tick_type, Tick, False, options)
@@ -283,7 +283,7 @@ class Service(Generic[State]):
             raise PlanError(f"annotate the first parameter of {name_of(reaction)} with its event")
         if model in self._plan.reactions:
             raise PlanError(
-                f"{self.group} has two reactions to dead letters of {name_of_model(model)}"
+                f"{self.name} has two reactions to dead letters of {name_of_model(model)}"
             )
         bound = bind(reaction, _REACTION_FORMS)
         self._check_fits_database(bound)
@@ -357,7 +357,7 @@ class Service(Generic[State]):
         return lifespan(self)(app)
 
     def ready(self) -> bool:
-        """Whether the service is a working member of its group, for a readiness probe.
+        """Whether this instance of the service is working, for a readiness probe.
 
         A broadcast service is ready only after it has handled the events from before its start.
         """
@@ -367,7 +367,7 @@ class Service(Generic[State]):
     def client(self) -> AsyncClient:
         """The client of the running service. Raises `ServiceError` if it does not run."""
         if self._consumer is None:
-            raise ServiceError(f"{self.group} is not running; start it, or use a tidings.Client")
+            raise ServiceError(f"{self.name} is not running; start it, or use a tidings.Client")
         return self._consumer.process.client
 
     @overload
@@ -405,7 +405,7 @@ class Service(Generic[State]):
 
     def _open_plan(self) -> Plan:
         if self._consumer:
-            raise PlanError(f"{self.group} cannot be changed while it runs")
+            raise PlanError(f"{self.name} cannot be changed while it runs")
         return self._plan
 
     def _add_answers(
@@ -417,7 +417,7 @@ class Service(Generic[State]):
     ) -> None:
         if topic:
             raise PlanError(f"{name_of(function)} takes answers, which have no topic")
-        bound, topic = bind(function, _EVENT_FORMS), TIMER_TOPIC_PREFIX + self.group
+        bound, topic = bind(function, _EVENT_FORMS), TIMER_TOPIC_PREFIX + self.name
         handlers = {
             name: self._handler(bound, topic, ANSWERS_TYPE_PREFIX + name, model, False, options)
             for name in sorted(model.by_type())
@@ -430,7 +430,7 @@ class Service(Generic[State]):
         if (database := self._plan.database) and not database._serves(is_async):
             kind, form = ("blocks", "def") if is_async else ("is asynchronous", "async def")
             raise PlanError(
-                f"the database of {self.group} {kind}, so write `{form} {name_of(function.call)}`"
+                f"the database of {self.name} {kind}, so write `{form} {name_of(function.call)}`"
             )
 
     def _handler(
@@ -463,22 +463,22 @@ def _names(names: Iterable[str]) -> list[str]:
     return [names] if isinstance(names, str) else list(names)
 
 
-def _check_database(group: str, database: object, has_state: bool, is_broadcast: bool) -> None:
+def _check_database(name: str, database: object, has_state: bool, is_broadcast: bool) -> None:
     if not isinstance(database, Postgres):
-        raise PlanError(f"write database=tidings.Postgres(...) for {group}")
+        raise PlanError(f"write database=tidings.Postgres(...) for {name}")
     if has_state:
         raise PlanError(
-            f"{group} cannot have both a database and keyed state, which cannot commit together"
+            f"{name} cannot have both a database and keyed state, which cannot commit together"
         )
     if is_broadcast:
-        raise PlanError(f"{group} cannot broadcast, because each event changes its database once")
+        raise PlanError(f"{name} cannot broadcast, because each event changes its database once")
 
 
-def _check_initial(group: str, state_type: StateType) -> None:
+def _check_initial(name: str, state_type: StateType) -> None:
     try:
         state_type.encode_change(state_type.initial(), state_type.load_initial())
     except Exception as error:
         raise PlanError(
-            f"{group} cannot make the state of a new key, so it needs defaults for all fields, "
+            f"{name} cannot make the state of a new key, so it needs defaults for all fields, "
             f"or `initial=`: {describe(error)}"
         ) from error

@@ -23,7 +23,7 @@ from ._threads import background_loop
 from ._transport import Body
 from ._wire import Delivery, Response, StoredEvent, StoredState
 from .ask import Ask
-from .client import AsyncClient, Group, name_of_group
+from .client import AsyncClient, ServiceRef, name_of_service
 from .cx import Cx, Db, Scope
 from .duration import Duration, millis
 from .errors import AskTimeout, Refused, ServiceError, TidingsError
@@ -44,7 +44,7 @@ _POLL_INTERVAL = 0.005
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """An event that a group has given up. `reason` is a word such as `fatal` or `undecodable`."""
+    """An event that a service has given up. `reason` is a word such as `fatal` or `undecodable`."""
 
     topic: str
     offset: int
@@ -145,7 +145,7 @@ class TestNode(AsyncClient):
 
     async def ask(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request: Request[_Reply],
         *,
         id: str | None = None,
@@ -160,7 +160,7 @@ class TestNode(AsyncClient):
         id = id or str(uuid4())
         self._ids_of_asks.append(id)
         try:
-            return await super().ask(group, request, id=id, headers=headers, timeout=timeout)
+            return await super().ask(service, request, id=id, headers=headers, timeout=timeout)
         except AskTimeout as error:
             reason = error.reason + await self._describe_problems()
             raise AskTimeout(error.event_id, error.offset, reason) from error.__cause__
@@ -214,9 +214,9 @@ class TestNode(AsyncClient):
         events = [event for event in events if not event.is_tombstone()]
         return [model.model_validate_json(event.payload()) for event in events]
 
-    async def dead_letters(self, group: str | Group) -> list[DeadLetter]:
-        """All dead letters of a group."""
-        path = f"/v1/groups/{name_of_group(group)}/dead"
+    async def dead_letters(self, service: str | ServiceRef) -> list[DeadLetter]:
+        """All dead letters of a service."""
+        path = f"/v1/groups/{name_of_service(service)}/dead"
         pages = [await self._get(path, _DeadLetterPage)]
         while after := pages[-1].next:
             pages.append(await self._get(f"{path}?after={after}", _DeadLetterPage))
@@ -279,10 +279,10 @@ class StartNode(Protocol):
 
 @dataclass(slots=True)
 class RecordedAsk:
-    """An ask that a handler has made with a `TestCx`. `groups` has the group of each request."""
+    """An ask that a handler has made with a `TestCx`. `services` says whom each request asks."""
 
     requests: list[Request[Any]] = field(default_factory=list)
-    groups: list[str] = field(default_factory=list)
+    services: list[str] = field(default_factory=list)
     timeout: timedelta = timedelta()
     context: object = None
 
@@ -384,7 +384,7 @@ class TestCx(Cx[State, Db]):
 
     def ask_all(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         requests: Iterable[Request[Any]],
         *,
         timeout: Duration,
@@ -393,7 +393,7 @@ class TestCx(Cx[State, Db]):
         headers: Mapping[str, str] | None = None,
     ) -> Ask:
         """Checks that the requests and the context can be encoded, and records them."""
-        ask = super().ask_all(group, requests, timeout=timeout, context=context, headers=headers)
+        ask = super().ask_all(service, requests, timeout=timeout, context=context, headers=headers)
         recorded = self._asks[ask]
         recorded.timeout, recorded.context = timedelta(milliseconds=millis(timeout)), context
         self.asks.append(recorded)
@@ -418,10 +418,10 @@ class TestCx(Cx[State, Db]):
         """Whether the handler has called `delete_state`."""
         return self._ack.delete_state
 
-    def _note_requests(self, ask: Ask, group: str, requests: list[Request[Any]]) -> None:
+    def _note_requests(self, ask: Ask, service: str, requests: list[Request[Any]]) -> None:
         recorded = self._asks.setdefault(ask, RecordedAsk())
         recorded.requests += requests
-        recorded.groups += [group] * len(requests)
+        recorded.services += [service] * len(requests)
 
 
 def _ms_of(time: datetime) -> int:

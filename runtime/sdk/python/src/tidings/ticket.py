@@ -32,7 +32,7 @@ class Ticket(str, Generic[_Reply]):
             ticket: tidings.Ticket[Receipt]
 
     A ticket is a text, so it also fits into a state or a column. `Ticket[Receipt](text)` reads it
-    back, and raises `BadTicket` for any other text. It is no secret, because only the groups that
+    back, and raises `BadTicket` for any other text. It is no secret, because only the services that
     it was made for can answer it.
     """
 

@@ -12,7 +12,7 @@ import { NAME_BYTES, type Ticket, textOfTicket } from "../ticket.js";
 
 /** A request with its reply, or with another outcome. With several types, `type` says which one it has. */
 export type TestAnswer<R extends RequestType> = R extends RequestType
-  ? { type?: R; group?: string; request: Input<R["data"]> } & (
+  ? { type?: R; service?: string; request: Input<R["data"]> } & (
       | { reply: ReplyOf<R>; outcome?: "replied" }
       | { outcome: "dead_letter"; error?: string }
       | { outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "erased" }
@@ -65,7 +65,7 @@ export function testTicket<Reply>({ deadline }: { deadline?: Date } = {}): Ticke
 }
 
 function itemOf(types: RequestType[], answer: TestAnswer<RequestType>, index: number): AnswerItem {
-  const { group = "test", request, outcome = "replied" } = answer;
+  const { service: group = "test", request, outcome = "replied" } = answer;
   const type = answer.type ?? (types.length === 1 ? types[0] : undefined);
   if (!type) {
     throw new TypeError(

@@ -17,7 +17,7 @@ type Settable =
   | "resources"
   | "client"
   | "signal"
-  | "group"
+  | "service"
   | "eventId"
   | "eventType"
   | "topic"
@@ -39,7 +39,7 @@ export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
 export interface TestAsk {
   timeoutMs: number;
   context: Json | undefined;
-  requests: { group: string; type: string; key: string | undefined; data: Json }[];
+  requests: { service: string; type: string; key: string | undefined; data: Json }[];
 }
 
 /**
@@ -55,7 +55,7 @@ export interface TestCx<State, Resources, Db = unknown>
   readonly asks: TestAsk[];
   ticket<Reply>(within: Duration, options?: TicketOptions): Ticket<Reply>;
   /** The tickets that the handler has made. */
-  readonly tickets: { ticket: string; withinMs: number; groups: string[] }[];
+  readonly tickets: { ticket: string; withinMs: number; services: string[] }[];
   /** The JSON of the first reply to a ticket, or `undefined` if there is none. */
   repliedTo(ticket: Ticket<never>): Json | undefined;
   /** The delay of each set timer in milliseconds, and `null` for each cancelled one. */
@@ -82,14 +82,19 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
     return (this.effects.asks ?? []).map(({ timeout_ms, context, requests }) => ({
       timeoutMs: timeout_ms,
       context,
-      requests: requests.map(({ group, type, key, data = null }) => ({ group, type, key, data })),
+      requests: requests.map(({ group, type, key, data = null }) => ({
+        service: group,
+        type,
+        key,
+        data,
+      })),
     }));
   }
   get tickets() {
     return Array.from(this.deferrals ?? [], ([ticket, { within_ms, groups }]) => ({
       ticket,
       withinMs: within_ms,
-      groups,
+      services: groups,
     }));
   }
   get timers() {
@@ -126,7 +131,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
 ): TestCx<State, Resources, Db> {
   const { now = new Date(), signal = new AbortController().signal } = options;
   const host: Host = {
-    group: options.group ?? "test",
+    group: options.service ?? "test",
     resources: options.resources ?? {},
     get client() {
       if (options.client) return options.client;

@@ -12,7 +12,7 @@ import { type StoredEvent, route } from "../protocol.js";
 import type { Input, Output, Schema } from "../schema.js";
 import type { AnyService } from "../service.js";
 import type { ClientOptions } from "../settings.js";
-import type { Group } from "../ticket.js";
+import type { ServiceRef } from "../ticket.js";
 import { type Duration, endsWithin, millis, sleep } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
 
@@ -36,9 +36,9 @@ export interface TestNodeOptions {
   logger?: Logger;
 }
 
-/** An event that a group has given up. */
+/** An event that a service has given up. */
 export interface DeadLetter {
-  group: string;
+  service: string;
   topic: string;
   /** Such as `fatal`, `attempts_exhausted` or `undecodable`. */
   reason: string;
@@ -87,7 +87,7 @@ export class TestNode extends Client implements AsyncDisposable {
    * keep the promise, call {@link advance}, and then await the promise.
    */
   override async ask<Data extends Schema, Reply extends Schema>(
-    service: Group,
+    service: ServiceRef,
     type: EventType<Data, Reply>,
     data: Input<Data>,
     options: PublishOptions = {},
@@ -148,9 +148,11 @@ export class TestNode extends Client implements AsyncDisposable {
   /** The first 1,000 dead letters of one service, or of all. */
   async deadLetters(service?: string | AnyService): Promise<DeadLetter[]> {
     await this.settle();
-    const group = typeof service === "object" ? service.group : service;
+    const group = typeof service === "object" ? service.name : service;
     const path = "/v1/dead?limit=1000" + (group ? route`&group=${group}` : "");
-    return (await this.#get<{ dead_letters: DeadLetter[] }>(path)).dead_letters;
+    type Stored = Omit<DeadLetter, "service"> & { group: string };
+    const { dead_letters } = await this.#get<{ dead_letters: Stored[] }>(path);
+    return dead_letters.map(({ group, ...letter }) => ({ service: group, ...letter }));
   }
 
   /** Stops the services and the node, which deletes its data. */

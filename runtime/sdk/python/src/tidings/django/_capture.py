@@ -22,7 +22,7 @@ from .._postgres.emitted import Emitter
 from .._postgres.outbox import to_rows
 from .._row import Row
 from .._wire import Delivery, NewEvent, Outcome, StoredState
-from ..client import Group, Published, Scheduled, name_of_group
+from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
 from ..duration import Duration, seconds
 from ..errors import ServiceError
@@ -91,7 +91,7 @@ class CapturedEvents:
             if event.deliver_at or not record.is_kept:
                 continue
             for service in chosen:
-                is_new = service.group not in record.handled_by
+                is_new = service.name not in record.handled_by
                 if is_new and service._plan.find(event.topic, event.type):
                     n_calls += 1
                     if n_calls > _CALLS_MAX:
@@ -141,7 +141,7 @@ class CapturedEvents:
     def _call(self, service: Service[Any], record: _Record) -> Outcome:
         database = service._plan.database
         if database and not isinstance(database, Database):
-            raise ServiceError(f"{service.group} has a database outside Django; use live_node")
+            raise ServiceError(f"{service.name} has a database outside Django; use live_node")
         using = database.using if isinstance(database, Database) else DEFAULT_DB_ALIAS
         delivery = _delivery_of(record.event, len(self._records))
         with (
@@ -154,10 +154,10 @@ class CapturedEvents:
                 db.set_rollback(True)
             elif db:
                 db.validate_no_broken_transaction()
-            emitter = Emitter(service.group, service._plan.propagate)
+            emitter = Emitter(service.name, service._plan.propagate)
             for emitted in emitter.complete(outcome.emit or [], delivery, datetime.now(UTC)):
                 self._add(emitted)
-        record.handled_by.add(service.group)
+        record.handled_by.add(service.name)
         return outcome
 
     async def _call_handler(self, service: Service[Any], delivery: Delivery, db: object) -> Outcome:
@@ -281,18 +281,19 @@ class _Client:
 
     def ask(
         self,
-        group: str | Group,
+        service: str | ServiceRef,
         request: Request[Any],
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> Any:
-        service = group if isinstance(group, Service) else find_services().get(name_of_group(group))
-        if service is None:
-            raise ServiceError(f"{name_of_group(group)} is no service of this project")
+        name = name_of_service(service)
+        asked = service if isinstance(service, Service) else find_services().get(name)
+        if asked is None:
+            raise ServiceError(f"{name} is no service of this project")
         record = self._events._add(encode(request, id or new_id(), headers))
-        return self._events._reply(service, record, type(request))
+        return self._events._reply(asked, record, type(request))
 
     def close(self) -> None:
         pass

@@ -43,7 +43,7 @@ def _check_service(service: Service[Any]) -> Iterator[Any]:
     database = service._plan.database
     if not isinstance(database, Database):
         return
-    subject = f"the service {service.group} uses the database {database.using!r}"
+    subject = f"the service {service.name} uses the database {database.using!r}"
     if database.using not in connections:
         yield checks.Error(f"{subject}, which is not in DATABASES", id="tidings.E003")
     elif connections[database.using].vendor != "postgresql":

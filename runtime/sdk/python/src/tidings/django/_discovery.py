@@ -30,9 +30,9 @@ def find_services() -> dict[str, Service[Any]]:
     services: dict[str, Service[Any]] = {}
     for module in modules:
         for service in _globals(module, Service):
-            if services.setdefault(service.group, service) is not service:
+            if services.setdefault(service.name, service) is not service:
                 raise PlanError(
-                    f"two services have the name {service.group}, one of them in "
+                    f"two services have the name {service.name}, one of them in "
                     f"{module.__name__}; define it once, and import it in the other module"
                 )
     return dict(sorted(services.items()))

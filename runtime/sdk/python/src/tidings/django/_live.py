@@ -11,7 +11,7 @@ from unittest.mock import patch
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from ..blocking import Client
-from ..client import AsyncClient, Group
+from ..client import AsyncClient, ServiceRef
 from ..duration import Duration
 from ..errors import ServiceError
 from ..event import Event
@@ -55,7 +55,7 @@ class LiveNode:
         self.wait_until_settled()
         return _wait(self._node.published(model), self._loop)
 
-    def dead_letters(self, service: str | Group) -> list[DeadLetter]:
+    def dead_letters(self, service: str | ServiceRef) -> list[DeadLetter]:
         """All dead letters of a service, once all events are settled."""
         self.wait_until_settled()
         return _wait(self._node.dead_letters(service), self._loop)

@@ -57,7 +57,7 @@ def _choose(names: list[str]) -> list[Service[Any]]:
 
 def _describe(service: Service[Any]) -> str:
     events = (f"  {it.topic}  {it.event_type or '(all types)'}" for it in service._plan.handlers)
-    return "\n".join([service.group, *events])
+    return "\n".join([service.name, *events])
 
 
 def _run(services: list[Service[Any]], reloads: bool) -> None:
