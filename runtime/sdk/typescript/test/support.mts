@@ -50,7 +50,7 @@ export function folder(t: TestContext): string {
 
 /**
  * Joins the blocks of a page into files. A first line such as `// events.mts` starts a file.
- * Each line keeps its number, so errors point into the page.
+ * Each line keeps its number, so errors point into the page. A block marked `ts,ignore` is left out.
  */
 export function filesOfPage(page: string): Map<string, string> {
   const text = readFileSync(`${root}/docs/${page}`, "utf8");
