@@ -92,7 +92,7 @@ def server() -> Iterator[Server]:
 @pytest.fixture
 async def sources(server: Server, caplog: pytest.LogCaptureFixture) -> AsyncIterator[Sources]:
     # The tracebacks of all intended failures would take most of the time.
-    caplog.set_level("ERROR", "tidings")
+    caplog.set_level("CRITICAL", "tidings")
     server.run("delete from effects")
     async with open_sources(server.url.replace("postgres@", "service@")) as sources:
         yield sources

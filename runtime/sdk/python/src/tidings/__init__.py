@@ -16,10 +16,12 @@ Example:
 from .answers import Answer, AnswerOutcome, AnswerPages, Answers
 from .ask import Ask
 from .blocking import Client
+from .cancellation import Cancelled
 from .client import AsyncClient, Published, Scheduled
 from .cx import Batch, Cx, DbCx, Item, add_event_fields
 from .duration import Duration
 from .errors import (
+    AskCancelled,
     AskedByHandler,
     AskError,
     AskExpired,
@@ -37,7 +39,7 @@ from .errors import (
     UnreadableState,
 )
 from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
-from .failure import Fatal, FinalError, RetryIn, Skip
+from .failure import Fatal, FinalError, Interrupted, RetryIn, Skip, StepFailed
 from .instance import Instance, lifespan, run, serve
 from .key import Key, join_key, split_key
 from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
@@ -57,6 +59,7 @@ __all__ = [
     "Answers",
     "AnyEvent",
     "Ask",
+    "AskCancelled",
     "AskError",
     "AskExpired",
     "AskTimeout",
@@ -67,6 +70,7 @@ __all__ = [
     "Batching",
     "BlockingKeyMap",
     "BlockingMapReader",
+    "Cancelled",
     "Client",
     "Cx",
     "DbCx",
@@ -76,6 +80,7 @@ __all__ = [
     "Fatal",
     "FinalError",
     "Instance",
+    "Interrupted",
     "Item",
     "Key",
     "KeyMap",
@@ -98,6 +103,7 @@ __all__ = [
     "ServiceError",
     "Skip",
     "StateWithEntries",
+    "StepFailed",
     "Tick",
     "Ticket",
     "TidingsError",

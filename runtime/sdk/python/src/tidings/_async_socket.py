@@ -123,6 +123,8 @@ class AsyncSocket(asyncio.BufferedProtocol):
         for id, response in protocol.receive(data).items():
             if (request := self._open.pop(id, None)) and not request.response.done():
                 request.response.set_result(response)
+        while protocol.notices:
+            self._nodes.on_notice(*protocol.notices.popleft())
         if protocol.error:
             return self._end(protocol.error)
         if protocol.is_open and self._opened_at == math.inf:

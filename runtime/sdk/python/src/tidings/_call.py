@@ -17,6 +17,7 @@ from . import _django, _tracing
 from ._answer_reader import AnswerReader, AnswersType
 from ._isolation import isolate
 from ._row import Row
+from ._steps import Fenced, Host, Steps
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
@@ -24,8 +25,8 @@ from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
-from .failure import Fatal, RetryIn, Skip, Unstorable, describe
-from .plan import Function, Handler, Next, Plan
+from .failure import Fatal, RetryIn, Skip, Unstorable, describe, trace_of, unwrap
+from .plan import Function, Handler, Next, Plan, Retry
 from .state import Loaded, StateType
 from .supervision import is_cancelling
 
@@ -37,6 +38,10 @@ _QUICK = 0.0005
 # The seconds for which the event loop waits for such a handler, whose thread must wake up first.
 _QUICK_WAIT = 0.002
 _FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no reply"
+
+# These outcomes use an attempt, and those end the event at once.
+_COUNTED = ("retry", "timeout")
+_FINAL = ("dead_letter", "unstorable", "undecodable")
 
 _Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
@@ -65,15 +70,20 @@ class Caller:
         return handler
 
     async def call(
-        self, handler: Handler, deliveries: list[Delivery], scope: Scope, row: Row | None = None
+        self,
+        handler: Handler,
+        deliveries: list[Delivery],
+        scope: Scope,
+        row: Row | None = None,
+        host: Host | None = None,
     ) -> list[Outcome]:
         """Returns the outcomes in the order of the events. A stateful service needs the `row`."""
         if handler.is_batch and not deliveries[0].given_up:
-            return await self._call_batch(handler, deliveries, scope)
-        return [await self._call_one(handler, deliveries[0], scope, row)]
+            return await self._call_batch(handler, deliveries, scope, host)
+        return [await self._call_one(handler, deliveries[0], scope, row, host)]
 
     async def _call_one(
-        self, handler: Handler, delivery: Delivery, scope: Scope, row: Row | None
+        self, handler: Handler, delivery: Delivery, scope: Scope, row: Row | None, host: Host | None
     ) -> Outcome:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
@@ -82,7 +92,7 @@ class Caller:
             event = handler.decode(delivery)
         except Exception as error:
             return _undecodable(delivery, scope, error)
-        cx: Cx = Cx(delivery, scope)
+        cx: Cx = Cx(delivery, scope, host)
         cx._handler_timeout = handler.timeout
         try:
             if isinstance(event, EndedAsk) and isinstance(handler.model, AnswersType):
@@ -99,20 +109,29 @@ class Caller:
             cx._set_reply(event, reply)
             if cx._is_ticket_forgotten():
                 raise Unstorable(f"{_FORGOTTEN_TICKET}; return the ticket, or a reply")
+            if cx._steps:
+                cx._steps.check_awaited()
+                cx._ack.unreached_steps = cx._steps.unreached() or None
+            elif delivery.has_steps:
+                cx._ack.unreached_steps = []
             if state_type:
                 _store_state(state_type, before, cx)
             return cx._ack
-        except CancelledError as error:
-            return outcome_of(error, delivery, scope)
-        except Exception as error:
+        except (Exception, CancelledError) as error:
+            if cx._steps:
+                _renew_attempts(handler, delivery, cx._steps)
+            if isinstance(error, CancelledError) and is_cancelling():
+                return outcome_of(error, delivery, scope)
             return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
         finally:
             cx._has_ended = True
+            if cx._steps:
+                cx._steps.end()
 
     async def _call_batch(
-        self, handler: Handler, deliveries: list[Delivery], scope: Scope
+        self, handler: Handler, deliveries: list[Delivery], scope: Scope, host: Host | None
     ) -> list[Outcome]:
-        decoded = _decode_batch(handler, deliveries, scope, self.stragglers)
+        decoded = _decode_batch(handler, deliveries, scope, self.stragglers, host)
         items = [item for item in decoded if isinstance(item, Item)]
         failure = None
         try:
@@ -126,8 +145,8 @@ class Caller:
                 item._has_ended = True
 
         def outcome_of_item(item: Item[object]) -> Outcome:
-            if item._failure is not None:
-                return outcome_of(item._failure, item._delivery, scope)
+            if (own := item._failed_read or item._failure) is not None:
+                return outcome_of(own, item._delivery, scope)
             if failure:
                 return replace(failure, topic=item.topic, offset=item.offset)
             if item._is_ticket_forgotten():
@@ -226,40 +245,55 @@ def failed(
     kind: OutcomeKind,
     reason: str,
     crash: BaseException | None = None,
+    is_counted: bool = True,
 ) -> Outcome:
-    """Logs a failure, and returns its outcome."""
-    level = logging.INFO if kind == "skip" else logging.WARNING
+    """Logs a failure, and returns its outcome. Error trackers get only the last failure."""
+    is_last = kind in _FINAL or (kind in _COUNTED and delivery.is_last_attempt and is_counted)
+    level = logging.ERROR if is_last else logging.INFO if kind == "skip" else logging.WARNING
     place = f"{delivery.topic}@{delivery.offset}"
     log.log(level, "%s reports %s for %s: %s", scope.group, kind, place, reason, exc_info=crash)
-    return Outcome(delivery.topic, delivery.offset, kind, reason)
+    trace = trace_of(crash) if crash is not None and is_last else None
+    return Outcome(delivery.topic, delivery.offset, kind, reason, trace=trace)
 
 
-def timed_out(delivery: Delivery, scope: Scope, timeout: float, detail: str = "") -> Outcome:
+def timed_out(
+    delivery: Delivery,
+    scope: Scope,
+    timeout: float,
+    detail: str = "",
+    cancellation: BaseException | None = None,
+) -> Outcome:
+    """The trace of the `cancellation` shows where the handler was waiting."""
     reason = f"the handler has exceeded its timeout of {timeout:g} s{detail}"
-    return failed(delivery, scope, "timeout", reason)
+    crash = None
+    if delivery.is_last_attempt:
+        frames = cancellation.__traceback__ if cancellation else None
+        crash = TimeoutError(reason).with_traceback(frames)
+    return failed(delivery, scope, "timeout", reason, crash)
 
 
 def outcome_of(
     error: BaseException, delivery: Delivery, scope: Scope, is_final: bool = True
 ) -> Outcome:
-    # A `TaskGroup` wraps the exception of its task.
-    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
+    error = unwrap(error)
+    if isinstance(error, Fenced):
+        log.info("%s gives %s@%d back: %s", scope.group, delivery.topic, delivery.offset, error)
+        return released(delivery)
     if scope.on_error:
         scope.on_error(error)
     match error:
         case CancelledError() if is_cancelling():
             raise error
         case Unstorable() if is_final:
-            return failed(delivery, scope, "unstorable", describe(error))
+            return failed(delivery, scope, "unstorable", describe(error), error)
         case Fatal() if is_final:
-            return failed(delivery, scope, "dead_letter", describe(error))
+            return failed(delivery, scope, "dead_letter", describe(error), error)
         case Skip() if is_final:
             return failed(delivery, scope, "skip", describe(error))
         case Unavailable():
             return failed(delivery, scope, "unavailable", describe(error))
         case RetryIn():
-            outcome = failed(delivery, scope, "retry", describe(error))
+            outcome = failed(delivery, scope, "retry", describe(error), is_counted=False)
             outcome.delay_ms = min(error.delay_ms, _RETRY_DELAY_MS_MAX)
             return outcome
         case _:
@@ -276,7 +310,11 @@ def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
 
 
 def _decode_batch(
-    handler: Handler, deliveries: list[Delivery], scope: Scope, stragglers: Stragglers
+    handler: Handler,
+    deliveries: list[Delivery],
+    scope: Scope,
+    stragglers: Stragglers,
+    host: Host | None,
 ) -> list[Item[object] | Outcome]:
     decoded: list[Item[object] | Outcome] = []
     failed_keys = set[str]()
@@ -289,7 +327,7 @@ def _decode_batch(
             failed_keys.add(delivery.key)
             continue
         try:
-            decoded.append(Item(handler.decode(delivery), delivery, scope))
+            decoded.append(Item(handler.decode(delivery), delivery, scope, host))
         except Exception as error:
             decoded.append(_undecodable(delivery, scope, error))
             if not delivery.is_tombstone():
@@ -297,8 +335,14 @@ def _decode_batch(
     return decoded
 
 
+def _renew_attempts(handler: Handler, delivery: Delivery, steps: Steps) -> None:
+    """After a new record, the node counts this attempt as the first."""
+    if steps.has_recorded and handler.options.get("retry", Retry()).attempts > 1:
+        delivery.is_last_attempt = False
+
+
 def _outcome_of_failed_read(cx: Cx) -> Outcome | None:
-    error = cx._failed_read
+    error = cx._failed_read or (cx._steps.problem if cx._steps else None)
     if isinstance(error, UnreadableState):
         return failed(cx._delivery, cx._scope, "unreadable_state", str(error))
     return outcome_of(error, cx._delivery, cx._scope) if error else None

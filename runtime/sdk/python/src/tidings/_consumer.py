@@ -12,7 +12,7 @@ import msgspec
 from . import _tracing
 from ._call import Caller
 from ._heartbeats import Heartbeats
-from ._lease import Lease
+from ._lease import HOLD, Lease
 from ._postgres.emitted import Emitter
 from ._postgres.inbox import Inbox
 from ._process import Process
@@ -40,6 +40,8 @@ _CURRENT_FOR = _WAIT_MS / 1000 + 2
 _READ_MODEL_PAUSE = 0.02
 # The seconds between the requests of a service whose resource does not open.
 _DOWN_INTERVAL = 2.0
+# The seconds between two looks for a hand-over, while the service drains.
+_DRAIN_PAUSE = 0.05
 
 
 class Consumer:
@@ -61,6 +63,7 @@ class Consumer:
         self._cached_request = lru_cache(maxsize=1)(self._encode_request)
         self._instance: str | None = None
         self._is_draining = False
+        self._has_drained = False
         self._is_read_model = bool(plan.options["broadcast"])
         if self._is_read_model:
             process.read_models.set_behind(plan.group)
@@ -88,6 +91,7 @@ class Consumer:
             reporting := [lease.task for lease in self.leases if not lease.task.done()]
         ):
             await asyncio.wait(reporting, timeout=deadline - monotonic())
+        self._has_drained = True
         if handlers := [task for lease in self.leases for task in lease.cancel_handlers()]:
             log.warning("%s cancels %d handlers in order to stop", self.plan.group, len(handlers))
             await asyncio.wait(handlers, timeout=CLEAN_UP)
@@ -149,15 +153,20 @@ class Consumer:
             self.failure.set_result(error)
 
     async def _poll(self) -> None:
-        """Keeps one request waiting. The node grants no more runs than the plan has workers."""
-        while not self._is_draining:
-            if behind := self._awaited_read_model():
-                if self.obstacle:
+        """Keeps one request waiting. The node grants no more runs than the plan has workers.
+
+        A service that takes no new events still asks for those whose calls it holds.
+        """
+        while not self._has_drained:
+            behind = self._awaited_read_model()
+            only_resumed = self._is_draining or behind is not None
+            if only_resumed and not any(lease.awaits_resumption for lease in self.leases):
+                if behind and self.obstacle:
                     self.obstacle = f"it waits for the read model {behind}"
-                await asyncio.sleep(_READ_MODEL_PAUSE)
+                await asyncio.sleep(_READ_MODEL_PAUSE if behind else _DRAIN_PAUSE)
                 continue
             try:
-                grant = await self._lease(self._request(self._wait_ms()))
+                grant = await self._lease(self._request(self._wait_ms(), only_resumed=only_resumed))
                 if grant.instance != self._instance and not self._is_draining:
                     await self._register_schemas(grant.group)
                     self._instance = grant.instance
@@ -192,10 +201,12 @@ class Consumer:
         else:
             self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
 
-    def _request(self, wait_ms: int, is_down: bool = False) -> bytes:
-        return self._cached_request(wait_ms, self._supervisor.crash_reason(), is_down)
+    def _request(self, wait_ms: int, is_down: bool = False, only_resumed: bool = False) -> bytes:
+        return self._cached_request(wait_ms, self._supervisor.crash_reason(), is_down, only_resumed)
 
-    def _encode_request(self, wait_ms: int, crash_reason: str, is_down: bool) -> bytes:
+    def _encode_request(
+        self, wait_ms: int, crash_reason: str, is_down: bool, only_resumed: bool
+    ) -> bytes:
         request = {
             "client": self.process.identity,
             "plan": self._plan_json,
@@ -203,6 +214,8 @@ class Consumer:
             "lease_ms": _LEASE_MS,
             "wait_ms": wait_ms,
         }
+        if only_resumed:
+            request["only_resumed"] = True
         if crash_reason:
             request["crash"] = {"reason": crash_reason, "is_down": is_down}
         return msgspec.json.encode(request)
@@ -218,8 +231,18 @@ class Consumer:
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
             self._caller.is_calm = len(grant.events) == 1
+            if asked_at < self.process.drain_seen_at + HOLD:
+                new = {(it.topic, it.offset) for it in grant.events if not it.is_resumed}
+                for earlier in self.leases:
+                    earlier.give_up(new)
             lease = Lease(
-                grant, asked_at, self._caller, self._inbox, self.process, self.leases.discard
+                grant,
+                asked_at,
+                self._caller,
+                self._inbox,
+                self.process,
+                self.leases.discard,
+                self.leases,
             )
             self.leases.add(lease)
             self._heartbeats.note(lease)

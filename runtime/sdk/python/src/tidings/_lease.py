@@ -1,8 +1,12 @@
-"""A lease starts its runs, reports their outcomes, and cancels them if it is lost."""
+"""A lease starts its runs, reports their outcomes, and cancels them if it is lost.
+
+A node that stops hands its leases over instead. Such a lease sends nothing more, and holds its
+calls and their outcomes until later leases have resumed their events.
+"""
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -15,7 +19,7 @@ from ._postgres.inbox import Inbox
 from ._process import REPORTS_MAX, Process
 from ._run import Run
 from ._transport import PATIENCE, Transport
-from ._wire import Grant, Outcome, OutcomeKind, Receipt, check_size
+from ._wire import Delivery, Grant, Outcome, OutcomeKind, Place, Receipt, Report, check_size
 from .cx import Scope
 from .errors import Refused, Unavailable
 
@@ -23,6 +27,9 @@ log = logging.getLogger("tidings")
 
 # A lease without a report for so many seconds needs a heartbeat.
 HEARTBEAT_AFTER = 0.8
+
+# The nodes reserve the events of a lease that was handed over for a little more than these seconds.
+HOLD = 55.0
 
 _REPORT_BYTES_MAX = 1024 * 1024
 # With these statuses, the content of a report is at fault.
@@ -35,6 +42,13 @@ _kind_of = attrgetter("outcome")
 class Lease:
     """`outcomes` only grows and a repeated report is harmless, so two threads can report."""
 
+    # Few leases need these, so the others do not pay for setting them.
+    _held_until: float | None = None
+    # The events whose calls were interrupted by a cancellation.
+    _cancelled: frozenset[Place] = frozenset()
+    # The events that a later lease has.
+    _passed_on: frozenset[Place] = frozenset()
+
     def __init__(
         self,
         grant: Grant,
@@ -43,7 +57,9 @@ class Lease:
         inbox: Inbox | None,
         process: Process,
         on_end: Callable[["Lease"], None],
+        others: Collection["Lease"],
     ) -> None:
+        self.id = grant.lease
         self.caller = caller
         self.inbox = inbox
         self.process = process
@@ -59,24 +75,41 @@ class Lease:
         # The grant may have lain unread while this process was suspended or blocked.
         self.valid_until = asked_at + (grant.expires_in_ms or 0) / 1000
         self.reported_at = monotonic()
-        self._path = f"/v1/leases/{grant.lease}"
+        self.path = f"/v1/leases/{grant.lease}"
         self._n_events = len(grant.events)
         self._n_reported = 0
-        # The timeouts whose handlers still run, by topic and offset. Their events stay open.
-        self._withheld: dict[tuple[str, int], Outcome] = {}
+        # The outcomes of interrupted handlers that still run. Their events stay open.
+        self._withheld: dict[Place, Outcome] = {}
         # The thread of the heartbeats has called the event loop, which has not answered yet.
         self.is_loop_silent = False
         self._is_lost = False
         self._on_end = on_end
         self._has_news = False
         self._news: asyncio.Future[None] | None = None
-        self._runs = [Run(events, self) for _, events in groupby(grant.events, _run_of)]
+        self._runs: list[Run] = []
+        for _, grouped in groupby(grant.events, _run_of):
+            events = list(grouped)
+            if not (events[0].is_resumed and self._resume(events[0], others)):
+                self._runs.append(Run(events, self))
         # This task starts after the runs, so one report covers all handlers that never wait.
         self.task = asyncio.create_task(self._report_until_closed())
 
     @property
     def is_open(self) -> bool:
-        return not self._is_lost and (self._n_reported < self._n_events or bool(self._withheld))
+        if self._is_lost or self._held_until:
+            return False
+        return self._n_reported < self._n_events or bool(self._withheld)
+
+    @property
+    def is_handed_over(self) -> bool:
+        return self._held_until is not None
+
+    @property
+    def awaits_resumption(self) -> bool:
+        """Whether it was handed over, and has a call or an outcome that no later lease has."""
+        if self._held_until is None or monotonic() >= self._held_until:
+            return False
+        return any(run.running_for(self) for run in self._runs) or bool(self._unreported())
 
     @property
     def is_stuck(self) -> bool:
@@ -99,10 +132,91 @@ class Lease:
 
     def cancel_handlers(self) -> list[asyncio.Task[None]]:
         """Returns the tasks of the handlers, which may still clean up."""
-        running = [run for run in self._runs if not run.task.done()]
+        running = [run for run in self._runs if not (run.task.done() or run.has_left(self))]
         for run in running:
             run.cancel()
         return [run.task for run in running]
+
+    def cancel_event(self, place: Place) -> None:
+        """Follows a cancellation. The event is released once its handler has ended."""
+        for run in self._runs:
+            self._cancelled = self._cancelled.union(run.cancel_event(place))
+        self.report_soon()
+
+    def follow_hand_over(self, hold_ms: int | None) -> None:
+        """Follows the notice of a hand-over."""
+        self._hand_over(monotonic() + (HOLD if hold_ms is None else min(hold_ms / 1000, HOLD)))
+        self.report_soon()
+
+    def give_up(self, places: Collection[Place]) -> None:
+        """Ends the calls of events that have come again without being resumed."""
+        for run in self._runs:
+            if any((it.topic, it.offset) in places for it in run.running_for(self)):
+                run.cancel()
+                self.report_soon()
+        if self.is_handed_over:
+            self._passed_on = self._passed_on.union(self._unreported().keys() & places)
+            self.report_soon()
+
+    async def flush(self, is_forced: bool = False) -> None:
+        """Waits until the node has the outcomes so far, or the lease is no longer open."""
+        n_outcomes = len(self.outcomes)
+        if self.scope.emitted_types:
+            await self._register_schemas()
+        while self.is_open and (is_forced or self._n_reported < n_outcomes):
+            is_forced = False
+            await self._report(self.process.transport)
+        self.report_soon()
+
+    def _resume(self, event: Delivery, others: Collection["Lease"]) -> bool:
+        """Takes the call or the outcome of an event from an earlier lease, if there is one."""
+        place = (event.topic, event.offset)
+        for other in others:
+            if other._is_lost:
+                continue
+            runs = (run for run in other._runs if not run.has_left(other))
+            if run := next((run for run in runs if run.move(place, self)), None):
+                if run not in self._runs:
+                    self._runs.append(run)
+            elif outcome := other._unreported().get(place):
+                self.outcomes.append(outcome)
+                self._has_news = True
+            else:
+                continue
+            self._cancelled |= other._cancelled & {place}
+            other._passed_on |= {place}
+            # This grant may be the first sign of the hand-over.
+            other._hand_over(other.reported_at + HOLD)
+            other.report_soon()
+            return True
+        return False
+
+    def _unreported(self) -> dict[Place, Outcome]:
+        """The outcomes of started events that no node has, and that no later lease has taken."""
+        new = {(it.topic, it.offset): it for it in self.outcomes[self._n_reported :]}
+        return {
+            place: outcome
+            for place, outcome in (self._withheld | new).items()
+            if outcome.outcome != "release" and place not in self._passed_on
+        }
+
+    def _hand_over(self, held_until: float) -> None:
+        if self._is_lost:
+            return
+        if self.is_open:
+            log.info("%s keeps its running handlers while their node stops", self.scope.group)
+        self.process.drain_seen_at = monotonic()
+        self._held_until = max(held_until, self._held_until or held_until)
+        self.release_unstarted()
+
+    async def _hold(self) -> None:
+        while self._held_until and self.awaits_resumption:
+            self._news = self.task.get_loop().create_future()
+            await asyncio.wait([self._news], timeout=self._held_until - monotonic())
+        if self._unreported() or any(run.running_for(self) for run in self._runs):
+            log.warning(
+                "no node has resumed a lease of %s, whose events come again", self.scope.group
+            )
 
     def call_loop(self) -> None:
         """Runs in the thread of the heartbeats, and lets the event loop send one."""
@@ -141,6 +255,8 @@ class Lease:
                 if self.scope.emitted_types:
                     await self._register_schemas()
                 await self._report_in_turn()
+            if self._held_until:
+                await self._hold()
             self.cancel_handlers()
             # The runs refer to the lease, whose payloads should not wait for the garbage collector.
             self._runs = []
@@ -172,7 +288,7 @@ class Lease:
         began, n_outcomes = monotonic(), len(self.outcomes)
         outcomes = self.outcomes[self._n_reported : n_outcomes]
         try:
-            if self._withheld or "timeout" in map(_kind_of, outcomes):
+            if self._withheld or self._cancelled or "timeout" in map(_kind_of, outcomes):
                 await self._send_withholding(outcomes, transport)
             else:
                 await self._send(outcomes, transport, is_lazy)
@@ -186,13 +302,14 @@ class Lease:
                 self._lose(error)
 
     async def _send_withholding(self, outcomes: list[Outcome], transport: Transport) -> None:
-        """Reports a timeout only when its handler has ended, so that no retry runs beside it."""
+        """Reports an interrupted handler only when it has ended, so that its key waits for it."""
         known = self._withheld.copy()
         pending = known | {(outcome.topic, outcome.offset): outcome for outcome in outcomes}
         running = {
             event: outcome
             for event, outcome in pending.items()
-            if outcome.outcome == "timeout" and self.caller.stragglers.is_handling(*event)
+            if (outcome.outcome == "timeout" or event in self._cancelled)
+            and self.caller.stragglers.is_handling(*event)
         }
         ended = [outcome for event, outcome in pending.items() if event not in running]
         overdue = [Outcome(*event, "overdue") for event in running if event not in known]
@@ -205,7 +322,10 @@ class Lease:
         self, outcomes: list[Outcome], transport: Transport, is_lazy: bool = False
     ) -> None:
         """Halves a report that is too large or refused, until the outcome at fault is alone."""
-        body = msgspec.json.encode({"outcomes": outcomes})
+        report = Report(outcomes)
+        if len(self.outcomes) < self._n_events:
+            report.running = [it for run in self._runs for it in run.running_for(self)]
+        body = msgspec.json.encode(report)
         if len(body) <= _REPORT_BYTES_MAX or len(outcomes) == 1:
             try:
                 check_size(body)
@@ -220,7 +340,7 @@ class Lease:
                     is_too_large = refused.status == 413 and refused.code
                     kind: OutcomeKind = "unstorable" if is_too_large else "retry"
                     failure = Outcome(topic, offset, kind, f"the outcome was refused: {refused}")
-                    return await self._post(msgspec.json.encode({"outcomes": [failure]}), transport)
+                    return await self._post(msgspec.json.encode(Report([failure])), transport)
         middle = len(outcomes) // 2
         await self._send(outcomes[:middle], transport)
         await self._send(outcomes[middle:], transport)
@@ -230,10 +350,17 @@ class Lease:
         # `valid_until` is cautious, so even a late report is worth a try.
         deadline = max(self.valid_until, sent_at + 1)
         receipt = await transport.request(
-            "POST", self._path, body, Receipt, deadline=deadline, is_lazy=is_lazy
+            "POST", self.path, body, Receipt, deadline=deadline, is_lazy=is_lazy
         )
         self.reported_at = sent_at
         self.valid_until = max(self.valid_until, sent_at + receipt.expires_in_ms / 1000)
+        if receipt.is_draining:
+            self.process.drain_seen_at = monotonic()
+        for event in receipt.cancelled:
+            # This may be the thread of the heartbeats.
+            with suppress(RuntimeError):
+                place = (event.topic, event.offset)
+                self.task.get_loop().call_soon_threadsafe(self.cancel_event, place)
         # A run is reported only when it has no unstarted events, so none must be released here.
         for refused in receipt.refused:
             self._log_refusal(refused.topic, refused.offset, refused.detail)
@@ -244,9 +371,13 @@ class Lease:
         )
 
     def _lose(self, error: Exception) -> None:
+        status = error.status if isinstance(error, Refused) else None
+        # A node that drains may be gone before it has told of the hand-over.
+        is_promised = self.process.drain_seen_at >= self.reported_at
+        if self.is_handed_over or status == 409 or (is_promised and status in (None, 410)):
+            return self._hand_over(self.reported_at + HOLD)
         # A lease also ends with its last outcome, so a repeat of that report gets 410.
-        is_gone = isinstance(error, Refused) and error.status == 410
-        if is_gone and len(self.outcomes) == self._n_events:
+        if status == 410 and len(self.outcomes) == self._n_events:
             log.debug("a lease of %s had ended before its last report", self.scope.group)
         elif self.is_open:
             log.warning(

@@ -1,11 +1,13 @@
 """The things that all services of an instance share."""
 
 import asyncio
+import math
 from dataclasses import dataclass, field
 
 from ._journal import Journal
 from ._read_models import ReadModels
 from ._schemas import Schemas
+from ._steps import StepProbe
 from ._transport import Transport
 from .blocking import Client
 from .client import AsyncClient
@@ -26,6 +28,9 @@ class Process:
     n_lazy_reports: int = 0
     is_stopping: bool = False
     read_models: ReadModels = field(default_factory=ReadModels)
+    step_probe: StepProbe | None = None
+    # When a node has last shown that it drains. That promises the hand-over of its leases.
+    drain_seen_at: float = -math.inf
 
     @property
     def transport(self) -> Transport:

@@ -2,22 +2,26 @@
 
 import asyncio
 import itertools
+import sys
 import threading
 from collections import deque
-from collections.abc import Iterable
 from functools import partial
 from time import monotonic
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from . import _tracing
-from ._call import Caller, failed, released, timed_out
-from ._postgres.inbox import Inbox, InboxCall
-from ._process import Process
+from ._call import failed, released, timed_out
+from ._postgres.inbox import InboxCall
 from ._row import Row
+from ._step_log import LeasedStepLog
+from ._steps import StepLog
 from ._stragglers import CLEAN_UP
-from ._wire import TIMER_TYPE, Delivery, Outcome
+from ._wire import TIMER_TYPE, Delivery, Outcome, Place, Progress, Running
 from .cx import Scope
 from .plan import Handler
+
+if TYPE_CHECKING:
+    from ._lease import Lease
 
 # After so many seconds, the other events of a run no longer wait for a slow handler.
 _SLOW_AFTER = 0.02
@@ -25,21 +29,10 @@ _SLOW_AFTER = 0.02
 _REACTION_PAUSE = 1.0
 # No event starts if its lease may expire within so many seconds.
 _EXPIRY_MARGIN = 2.0
+# The inbox keeps its own time, and gets so many further seconds for that.
+_INBOX_MARGIN = 3 * CLEAN_UP
 
 _numbers = itertools.count()
-
-
-class Owner(Protocol):
-    """The lease of a run."""
-
-    process: Process
-    caller: Caller
-    inbox: Inbox | None
-    scope: Scope
-    outcomes: list[Outcome]
-    valid_until: float
-
-    def report_soon(self) -> None: ...
 
 
 class Run:
@@ -47,9 +40,19 @@ class Run:
 
     Under the lock, an event moves from `_unstarted` through `_running` to the outcomes of the
     lease. The thread of the heartbeats does that too, if the event loop does not.
+
+    After a hand-over, the running call goes on, and each of its events belongs to the lease that
+    has resumed it.
     """
 
-    def __init__(self, deliveries: Iterable[Delivery], lease: Owner) -> None:
+    # Few runs need these, so the others do not pay for setting them.
+    _resumed_by: "dict[Place, Lease] | None" = None
+    _is_cancelled = False
+
+    def __init__(self, deliveries: list[Delivery], lease: "Lease") -> None:
+        self.has_several_events = len(deliveries) > 1
+        self.progress: Progress | None = None
+        self.step: str | None = None
         self._lease = lease
         self._journal = lease.process.journal
         self._number = next(_numbers)
@@ -60,7 +63,7 @@ class Run:
         self._call_began = 0.0
         self._timeout = 0.0
         self._deadline = 0.0
-        self._has_timed_out = False
+        self._is_interrupted = False
         self._slow_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
@@ -70,9 +73,61 @@ class Run:
         """Whether a call is running that has not been given up."""
         return bool(self._running)
 
+    @property
+    def last_request_at(self) -> float:
+        """A request of the running call that has no response by then leaves it time to end."""
+        deadline = self._deadline - (_INBOX_MARGIN if self._lease.inbox else 0)
+        return deadline - min(self._timeout / 10, CLEAN_UP)
+
+    def step_log(self, delivery: Delivery) -> StepLog:
+        return LeasedStepLog(self, delivery)
+
+    def lease_of(self, event: Delivery) -> "Lease":
+        if self._resumed_by is None:
+            return self._lease
+        return self._resumed_by.get((event.topic, event.offset), self._lease)
+
+    def running_for(self, lease: "Lease") -> list[Running]:
+        """The events of the running call that belong to a lease."""
+        for_ms = int((monotonic() - self._call_began) * 1000)
+        return [
+            Running(event.topic, event.offset, for_ms, self.progress, self.step)
+            for event in self._running
+            if self.lease_of(event) is lease
+        ]
+
+    def has_left(self, lease: "Lease") -> bool:
+        """Whether other leases have resumed all that the run has done for this one."""
+        return self._resumed_by is not None and not self.running_for(lease)
+
+    def is_running(self, place: Place) -> bool:
+        return any((event.topic, event.offset) == place for event in self._running)
+
+    def move(self, place: Place, lease: "Lease") -> bool:
+        """Binds an event to the lease that resumes it. Returns `False` if it is not running."""
+        with self._lock:
+            if is_running := self.is_running(place):
+                self._resumed_by = {**(self._resumed_by or {}), place: lease}
+            return is_running
+
+    def cancel_event(self, place: Place) -> list[Place]:
+        """Keeps an event from starting, or interrupts its call. Returns the events of that call."""
+        with self._lock:
+            is_unstarted = any((it.topic, it.offset) == place for it in self._unstarted)
+        if is_unstarted:
+            self.release_unstarted()
+        if not self.is_running(place):
+            return []
+        self.release_unstarted()
+        if not self._is_interrupted:
+            self._deadline = monotonic()
+            self._interrupt()
+        self._is_interrupted = self._is_cancelled = True
+        return [(event.topic, event.offset) for event in self._running]
+
     def watch(self) -> None:
         """Sets the timer after the first step of the task. Most runs have ended by then."""
-        if not self.task.done():
+        if not self.task.done() and self._timer is None:
             self._timer = self.task.get_loop().call_later(
                 self._slow_at - monotonic(), self._on_slow
             )
@@ -86,7 +141,9 @@ class Run:
         """Fails a call that its timeout could not cancel. No event may be unstarted."""
         if self._running and monotonic() > self._deadline + CLEAN_UP:
             self._lease.caller.stragglers.add(self._running, self.task)
-            self._time_out("; the event loop is blocked, or the handler ignores its cancellation")
+            self._end_interrupted(
+                "; the event loop is blocked, or the handler ignores its cancellation"
+            )
 
     def cancel(self) -> None:
         """Cancels the handler, and gives all open events back."""
@@ -111,13 +168,13 @@ class Run:
                     if handler is None:
                         outcomes = [_without_handler(first, scope)]
                     elif inbox := lease.inbox:
-                        handle = partial(caller.call, handler)
+                        handle = partial(caller.call, handler, host=self)
                         outcomes = await InboxCall(
                             inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
                         ).run()
                     else:
-                        outcomes = await caller.call(handler, deliveries, scope, self._row)
-                    if self._has_timed_out:
+                        outcomes = await caller.call(handler, deliveries, scope, self._row, self)
+                    if self._is_interrupted:
                         return
                 if first.given_up and outcomes[0].outcome == "unavailable":
                     await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline - monotonic()) / 4))
@@ -127,12 +184,15 @@ class Run:
             if self._timer:
                 self._timer.cancel()
             self.release_unstarted()
-            if self._has_timed_out:
-                self._time_out()
+            if self._is_interrupted:
+                self._end_interrupted(cancellation=sys.exception())
             elif self._running:
                 reason = "the task of the handler was cancelled or has crashed"
                 self._finish([failed(event, scope, "retry", reason) for event in self._running])
             lease.report_soon()
+            if self._resumed_by:
+                for other in self._resumed_by.values():
+                    other.report_soon()
 
     def _start_next(self, last_start: float) -> tuple[Handler | None, list[Delivery]] | None:
         with self._lock:
@@ -149,6 +209,7 @@ class Run:
             self._timeout = handler.timeout if handler else 0
             self._call_began, self._deadline = now, now + self._timeout
             self._running = deliveries
+            self.progress = self.step = None
             if self._journal:
                 for delivery in deliveries:
                     self._journal.start(self._lease.scope.group, self._number, delivery)
@@ -175,7 +236,8 @@ class Run:
                     self._journal.end(
                         self._lease.scope.group, self._number, delivery, outcome.outcome
                     )
-                self._lease.outcomes.append(outcome)
+                lease = self.lease_of(delivery) if self._resumed_by else self._lease
+                lease.outcomes.append(outcome)
             while failed_key and self._unstarted and self._unstarted[0].key == failed_key:
                 self._lease.outcomes.append(released(self._unstarted.popleft()))
             if self._row and (state_type := self._lease.caller.plan.state_type):
@@ -190,7 +252,8 @@ class Run:
 
     def _follow_inbox(self, deadline: float) -> None:
         """The inbox keeps its own time, so the run steps in only if the event loop is blocked."""
-        self._deadline = deadline + 3 * CLEAN_UP
+        if not self._is_interrupted:
+            self._deadline = deadline + _INBOX_MARGIN
 
     def _on_slow(self) -> None:
         self.release_unstarted()
@@ -204,17 +267,19 @@ class Run:
     def _on_timeout(self) -> None:
         if monotonic() < self._deadline:
             return self._set_timeout()
-        self._has_timed_out = True
-        self._interrupt()
+        if not self._is_interrupted:
+            self._is_interrupted = True
+            self._interrupt()
 
     def _interrupt(self) -> None:
         self._lease.caller.stragglers.add(self._running, self.task)
         self.task.cancel()
 
-    def _time_out(self, detail: str = "") -> None:
-        self._finish(
-            [timed_out(event, self._lease.scope, self._timeout, detail) for event in self._running]
-        )
+    def _end_interrupted(self, detail: str = "", cancellation: BaseException | None = None) -> None:
+        if self._is_cancelled:
+            return self._finish([released(event) for event in self._running])
+        scope, timeout = self._lease.scope, self._timeout
+        self._finish([timed_out(it, scope, timeout, detail, cancellation) for it in self._running])
 
 
 def _without_handler(delivery: Delivery, scope: Scope) -> Outcome:

@@ -5,6 +5,7 @@ of JSON, which is its head, and then the body.
 """
 
 import logging
+from collections import deque
 from collections.abc import Mapping
 from itertools import count
 from typing import cast
@@ -24,6 +25,8 @@ _SUBPROTOCOL = Subprotocol("tidings.v1")
 _HEAD_BYTES_MAX = 16 * 1024
 # A node that refuses the upgrade with one of these statuses would refuse any other request too.
 _GENERAL_REFUSALS = (401, 421, 429, 503)
+# A lost notice is made up for by the response to the next report.
+_NOTICES_MAX = 4096
 _DATA = (BINARY, TEXT, CONT)
 
 # At the level `DEBUG`, websockets would log the secret and all payloads.
@@ -93,6 +96,8 @@ class SocketProtocol:
         self.is_open = False
         # The node will stop, and wants no further requests.
         self.is_draining = False
+        # The names and bodies of the notices, which the transport takes.
+        self.notices: deque[tuple[str, bytes]] = deque(maxlen=_NOTICES_MAX)
         # The output has the answer to a ping.
         self.is_pinged = False
         # The reason why nothing more will arrive.
@@ -179,8 +184,9 @@ class SocketProtocol:
             return self._end(ConnectionError(f"a message has no valid head: {error}"))
         if head.notice is None:
             responses[head.id] = RawResponse(head.status, body)
-        elif head.notice == "draining":
-            self.is_draining = True
+        else:
+            self.is_draining |= head.notice == "draining"
+            self.notices.append((head.notice, bytes(body)))
 
     def _end(self, error: Exception) -> None:
         self.is_open = False

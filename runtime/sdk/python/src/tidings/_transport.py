@@ -87,10 +87,12 @@ class Transport(ABC):
         wait: float = 0,
         headers: Mapping[str, str] | None = None,
         is_lazy: bool = False,
+        refusal: int | None = None,
     ) -> Body:
         """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer.
 
-        The success of a lazy request arrives with the next other response, or after 100 ms.
+        The success of a lazy request arrives with the next other response, or after 100 ms. The
+        status `refusal` ends the request although a repeat might succeed.
         """
         n_failures, n_nodes = 0, len(self.nodes.urls)
         reason = "too many other requests were waiting"
@@ -111,10 +113,10 @@ class Transport(ABC):
                 return answer
             if status == 401 and self.nodes.access(max_age=0) is not access:
                 continue
-            if status < 500 and answer.retry in ("never", "after_refresh"):
-                refusal = _refusal(status, answer)
-                refusal.follows_unknown_outcome = unknown_since is not None
-                raise refusal
+            if status == refusal or (status < 500 and answer.retry in ("never", "after_refresh")):
+                refused = _refusal(status, answer)
+                refused.follows_unknown_outcome = unknown_since is not None
+                raise refused
             if answer.code == _IDS_FORGOTTEN:
                 raise Unavailable(f"the request may have been carried out: {answer.detail}", True)
             log.debug("%s %s%s has failed: %s", method, node, route, answer.detail)

@@ -15,6 +15,9 @@ TICK_TOPIC_PREFIX = "tidings.schedules."
 
 ABSENT = Raw()
 
+# The topic and the offset of an event.
+Place: TypeAlias = tuple[str, int]
+
 # The most bytes of one event, of a batch, and of the events that one handler call emits.
 EVENTS_BYTES_MAX = 1024 * 1024
 # A node reads no larger body. The rest is room for the encoding of its events.
@@ -226,6 +229,9 @@ class Delivery(StoredEvent, kw_only=True, gc=False):
     ticket: str | None = None
     asked_ms: int = 0
     answers: AnswersPage | None = None
+    has_steps: bool = False
+    is_last_attempt: bool = False
+    is_resumed: bool = False
 
 
 class Grant(Response):
@@ -255,6 +261,77 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     delete_state: bool = False
     timers: dict[str, int | None] | None = None
     expire_in_ms: int | UnsetType | None = UNSET
+    trace: str | None = None
+    # An empty list says that the handler has never opened its steps.
+    unreached_steps: list[str] | None = None
+
+
+class Progress(Struct, omit_defaults=True, gc=False):
+    done: float
+    total: float | None = None
+    message: str | None = None
+
+
+class Running(Struct, omit_defaults=True, gc=False):
+    topic: str
+    offset: int
+    for_ms: int
+    progress: Progress | None = None
+    step: str | None = None
+
+
+class Report(Struct, omit_defaults=True, gc=False):
+    outcomes: list[Outcome]
+    running: list[Running] | None = None
+
+
+class Step(Struct, omit_defaults=True, gc=False):
+    name: str
+    started_ms: int
+    duration_ms: int
+    input_hash: str | None = None
+    result: Raw = ABSENT
+    error: str | None = None
+    # Only the node sets it.
+    attempt: int = 0
+
+
+class OpenSteps(Response):
+    key_prefix: str
+    steps: list[Step] = []
+
+
+class RecordedStep(Response):
+    step: Step | None = None
+
+
+class TopicOffset(Struct, frozen=True):
+    topic: str
+    offset: int
+
+
+class Cancellation(Struct, omit_defaults=True):
+    topic: str | None = None
+    offset: int | None = None
+    id: str | None = None
+    key: str | None = None
+    spared: TopicOffset | None = field(name="except", default=None)
+
+
+class CancellationResult(Response):
+    outcome: Literal["cancelled", "too_late"]
+    cancelled: int = 0
+    was_running: bool = False
+    refused: int = 0
+
+
+class LeaseNotice(Struct):
+    """The body of the notices `cancel` and `handed_over`."""
+
+    lease: str
+    topic: str = ""
+    offset: int = 0
+    hold_ms: int | None = None
 
 
 class RefusedAck(Struct):
@@ -266,6 +343,8 @@ class RefusedAck(Struct):
 class Receipt(Response):
     expires_in_ms: int
     refused: tuple[RefusedAck, ...] = ()
+    cancelled: tuple[TopicOffset, ...] = ()
+    is_draining: bool = False
 
 
 def check_size(body: bytes) -> None:

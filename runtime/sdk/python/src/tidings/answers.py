@@ -14,7 +14,14 @@ _Chosen = TypeVar("_Chosen", bound=Request[Any])
 _Context = TypeVar("_Context")
 
 AnswerOutcome: TypeAlias = Literal[
-    "replied", "no_reply", "dead_letter", "timeout", "expired", "unavailable", "undecodable"
+    "replied",
+    "no_reply",
+    "dead_letter",
+    "timeout",
+    "expired",
+    "unavailable",
+    "undecodable",
+    "cancelled",
 ]
 
 
@@ -33,6 +40,7 @@ class Answer(Generic[_Request]):
             `expired`: The handler has taken a ticket, which nobody has answered in time.
             `unavailable`: The answer is unknown, for example because the service has unsubscribed.
             `undecodable`: The handler has replied, but not with the type of the request's reply.
+            `cancelled`: The request was cancelled before its handler had finished.
         error: The text of a dead letter, or the fault of an undecodable reply.
         service: The service that was asked.
         index: The place of the request in its ask, from 0.

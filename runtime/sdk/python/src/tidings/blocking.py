@@ -10,7 +10,8 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
-from ._wire import EntryPage, EntryQuery
+from ._wire import Cancellation, EntryPage, EntryQuery
+from .cancellation import Cancelled, EventRef
 from .client import AsyncClient, Published, Scheduled, ServiceRef, _Listing
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
@@ -116,6 +117,21 @@ class Client:
     def cancel(self, id: str, *, topic: str | None = None) -> bool:
         """Deletes a scheduled event; see `AsyncClient.cancel`."""
         return self._call(lambda client: client.cancel(id, topic=topic))
+
+    def cancel_event(
+        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+    ) -> Cancelled:
+        """Cancels an event for one service; see `AsyncClient.cancel_event`."""
+        return self._call(lambda client: client.cancel_event(service, event, topic=topic))
+
+    def cancel_key(
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+    ) -> Cancelled:
+        """Cancels the unsettled events of a key; see `AsyncClient.cancel_key`."""
+        return self._call(lambda client: client.cancel_key(service, key, topic=topic))
+
+    def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        return self._call(lambda client: client._cancel(service, request))
 
     def ask(
         self,

@@ -13,13 +13,15 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from . import _tracing, _wire
+from . import _tracing, _wire, cancellation
 from ._async_io import AsyncTransport
 from ._postgres.outbox import Publication
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
+from .cancellation import Cancelled, EventRef
 from .duration import Duration, millis, seconds
 from .errors import (
+    AskCancelled,
     AskedByHandler,
     AskError,
     AskExpired,
@@ -258,6 +260,37 @@ class AsyncClient:
                 return False
         return True
 
+    async def cancel_event(
+        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+    ) -> Cancelled:
+        """Settles an event for one service without its handler, which is interrupted if it runs.
+
+        Example:
+            export = await client.publish(ExportRequested(user_id="7"))
+            if await client.cancel_event(exports, export):
+                print("it will not finish")
+
+        `event` is the result of `publish`, or an id with its `topic`. Whichever commits first
+        counts, the ack or the cancellation. Raises `Refused` for an unknown event, and if the
+        handler is not `cancellable` and the caller is no operator of the service.
+        """
+        return await self._cancel(service, cancellation.of_event(event, topic))
+
+    async def cancel_key(
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+    ) -> Cancelled:
+        """Cancels all events of a key that are stored and not settled; see `cancel_event`."""
+        return await self._cancel(service, cancellation.of_key(key, topic))
+
+    async def _cancel(self, service: str | ServiceRef, request: _wire.Cancellation) -> Cancelled:
+        path = f"{_path_of(name_of_service(service))}/cancellations"
+        body, deadline = _encoder.encode(request), time.monotonic() + self._timeout
+        with await self._requests.take(deadline):
+            result = await self._transport.request(
+                "POST", path, body, _wire.CancellationResult, deadline=deadline, wait=_WAIT_MAX
+            )
+        return Cancelled(result.outcome, result.cancelled, result.was_running, result.refused)
+
     async def ask(
         self,
         service: str | ServiceRef,
@@ -273,7 +306,7 @@ class AsyncClient:
         gets the same reply, and is not handled again, until ten minutes after that reply. The
         default `timeout` is the timeout of the client.
 
-        After an `AskError`, such as `AskTimeout`, `NoReply`, `AskExpired` or `DeadLettered`, the
+        After an `AskError`, such as `AskTimeout`, `NoReply`, `AskCancelled` or `DeadLettered`, the
         event is stored. `TooManyRequests` means that this caller has too many open requests. In a
         handler it raises `AskedByHandler`, because waiting handlers could take all workers.
         """
@@ -606,5 +639,7 @@ def _reply_of(
             raise AskExpired(id, offset, f"nobody has answered the ticket of {service} in time")
         case "dead_letter":
             raise DeadLettered(id, offset, f"it is a dead letter of {service}: {answer.error}")
+        case "cancelled":
+            raise AskCancelled(id, offset, f"it was cancelled for {service}")
         case other:
             raise AskError(id, offset, f"its reply is unavailable: {answer.error or other}")

@@ -2,7 +2,8 @@
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -12,33 +13,40 @@ from typing import Any, Generic, TypeAlias, overload
 import msgspec
 from typing_extensions import TypeVar
 
-from . import _tracing
+from . import _tracing, cancellation
 from ._entries import Entries, Fetch
 from ._row import MapDraft, Row
+from ._steps import Host, MemoryHost, Steps
 from ._values import dump_as
 from ._wire import (
     REPLY_BYTES_MAX,
+    Cancellation,
     Delivery,
     EntryPage,
     EntryQuery,
     NewAsk,
     Outcome,
+    Progress,
     ReplyLater,
     TicketReply,
+    TopicOffset,
 )
 from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
+from .cancellation import Cancelled, EventRef
 from .client import AsyncClient, ServiceRef, name_of_service
 from .duration import Duration, millis
 from .errors import Refused, ServiceError, Unavailable, UnreadableState
 from .event import Event, RawEvent, Request, encode, reply_type_of
-from .failure import UnlistedRequest, Unstorable
+from .failure import Interrupted, UnlistedRequest, Unstorable
+from .key import Key
 from .maps import BlockingKeyMap, KeyMap, Map, Name, Value
 from .state import State
 from .ticket import VOID, Ticket, typed_ticket
 
 _Event = TypeVar("_Event")
 _Reply = TypeVar("_Reply")
+_Result = TypeVar("_Result")
 Db = TypeVar("Db", default=Any, covariant=True)
 
 SERVICE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
@@ -48,6 +56,10 @@ _TICKET_SERVICES_MAX = 8
 _SERVICE_NAME_BYTES_MAX = 128
 # The least seconds that a read of a handler gets.
 _READ_TIMEOUT_MIN = 1.0
+_PROGRESS_MESSAGE_BYTES_MAX = 256
+
+# Several threads of a handler may begin its first steps at once.
+_first_step_lock = threading.Lock()
 
 
 @dataclass(slots=True)
@@ -87,16 +99,20 @@ class Cx(Generic[State, Db]):
         "_failed_read",
         "_handler_timeout",
         "_has_ended",
+        "_host",
         "_row",
         "_scope",
         "_state",
+        "_steps",
         "_tickets",
     )
 
     _state: State
     _row: Row
 
-    def __init__(self, delivery: Delivery, scope: Scope) -> None:
+    def __init__(self, delivery: Delivery, scope: Scope, host: Host | None = None) -> None:
+        self._host = host
+        self._steps: Steps | None = None
         self._delivery = delivery
         self._scope = scope
         self._ack = Outcome(delivery.topic, delivery.offset, "ack")
@@ -191,6 +207,134 @@ class Cx(Generic[State, Db]):
     def is_cancelled(self) -> bool:
         """Whether the call is over. A thread cannot be interrupted, so `def` handlers ask this."""
         return self._has_ended
+
+    def raise_if_cancelled(self) -> None:
+        """Raises `Interrupted` if the call is over, as `step` and `progress` do."""
+        if self._has_ended:
+            raise Interrupted(f"the call for {self.topic}@{self.offset} is over")
+
+    def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
+        """Shows operators how far the call has come: `cx.progress(n, len(rows), "copying")`.
+
+        It is cheap enough for each turn of a loop. The latest values travel with the next
+        heartbeat, and are not stored. The message is cut at 256 bytes.
+
+        Raises `Interrupted` if the call is over, which ends a `def` handler that was cancelled.
+        """
+        self.raise_if_cancelled()
+        if message is not None:
+            encoded = str(message).encode(errors="replace")
+            message = encoded[:_PROGRESS_MESSAGE_BYTES_MAX].decode(errors="ignore")
+        if self._host:
+            total = None if total is None else _plain_number(total)
+            self._host.progress = Progress(_plain_number(done), total, message)
+
+    # A type checker tells the two kinds of handlers apart by the kind of the call.
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], Awaitable[object]],
+        *,
+        returns: type[_Result],
+        input: object = ...,
+    ) -> Coroutine[Any, Any, _Result]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], Awaitable[_Result]],
+        *,
+        returns: object = ...,
+        input: object = ...,
+    ) -> Coroutine[Any, Any, _Result]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: type[_Result],
+        input: object = ...,
+    ) -> _Result: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], _Result],
+        *,
+        returns: object = ...,
+        input: object = ...,
+    ) -> _Result: ...
+
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: object = ...,
+        input: object = ...,
+    ) -> Any:
+        """Runs a call and commits its result, which later attempts of the event get without a call.
+
+        Example:
+            charge = await cx.step("charge", lambda key: bank.charge(cents, key), returns=Charge)
+
+        A `def` handler writes the same without `await`. In an `async def`, give blocking code to
+        `asyncio.to_thread`. Steps can run concurrently, and can contain steps.
+
+        Only the result is kept, so change the state and emit events after the step. An exception
+        records nothing, except for `Fatal`: then this attempt and all later ones get `StepFailed`.
+        A recorded step renews the attempts of its event. The timeout of the handler covers all
+        steps of one attempt. Batches and reactions to dead letters have no steps.
+
+        A bad or repeated name, another input, more than 1,000 steps, and a result that cannot be
+        recorded make the event a dead letter, even if the handler catches the error.
+
+        Args:
+            name: Finds the result, so a deploy can add, remove and reorder steps. It has 1 to 128
+                bytes, and is unique within the event, such as `f"page-{n}"` in a loop.
+            call: Gets an idempotency key, which is the same at each attempt. Pass it on, because a
+                crash before the commit repeats the call.
+            returns: The type of the result, which can be any type that Pydantic knows. The default
+                is the annotation of `call`, or else plain JSON, as for a lambda. Even the first
+                attempt gets the copy that was read from JSON. A result can have 256 KiB, and all
+                results of an event 1 MiB.
+            input: What the result depends on. Its hash is recorded, so that a later attempt with
+                another input never gets this result.
+        """
+        self.raise_if_cancelled()
+        return (self._steps or self._begin_steps()).run(name, call, returns, input)
+
+    async def cancel_event(
+        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+    ) -> Cancelled:
+        """Cancels an event at once, whatever the result of this call is.
+
+        The handled event itself is spared. See `AsyncClient.cancel_event`.
+        """
+        return await self._cancel(service, self._sparing(cancellation.of_event(event, topic)))
+
+    async def cancel_key(
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+    ) -> Cancelled:
+        """Cancels the unsettled events of a key at once, except for the handled event."""
+        return await self._cancel(service, self._sparing(cancellation.of_key(key, topic)))
+
+    def blocking_cancel_event(
+        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+    ) -> Cancelled:
+        """The `cancel_event` for `def` handlers."""
+        return self._cancel_blocking(service, self._sparing(cancellation.of_event(event, topic)))
+
+    def blocking_cancel_key(
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+    ) -> Cancelled:
+        """The `cancel_key` for `def` handlers."""
+        return self._cancel_blocking(service, self._sparing(cancellation.of_key(key, topic)))
 
     def now(self) -> datetime:
         """The time on which the nodes agree. In a test, `advance` moves it."""
@@ -378,6 +522,29 @@ class Cx(Generic[State, Db]):
         """Undoes `expire_in`."""
         self._stateful_ack().expire_in_ms = None
 
+    def _begin_steps(self) -> Steps:
+        if isinstance(self, Item) or self._delivery.given_up:
+            reason = "handlers of batches and reactions to dead letters have no steps"
+            self._failed_read = Unstorable(reason)
+            raise self._failed_read
+        with _first_step_lock:
+            if self._steps is None:
+                host = self._host or MemoryHost(self.event_id)
+                self._steps = Steps(host, self._delivery, self._scope.clock_offset)
+        # The call may have ended in another thread, which has not seen these steps.
+        self.raise_if_cancelled()
+        return self._steps
+
+    def _sparing(self, request: Cancellation) -> Cancellation:
+        request.spared = TopicOffset(self.topic, self.offset)
+        return request
+
+    async def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        return await self.client._cancel(service, request)
+
+    def _cancel_blocking(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        return self.blocking_client._cancel(service, request)
+
     def _edit_timer(self, name: str, delay_ms: int | None) -> None:
         ack = self._stateful_ack()
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
@@ -469,6 +636,11 @@ class Cx(Generic[State, Db]):
         return self._ack
 
 
+def _plain_number(number: float) -> float:
+    """The numbers of other libraries, such as NumPy, have no JSON."""
+    return number if type(number) is int else float(number)
+
+
 def _encode_reply(reply_type: Any, reply: object) -> msgspec.Raw:
     try:
         encoded = dump_as(reply_type, reply, "reply")
@@ -501,8 +673,10 @@ class Item(Cx[None, Db], Generic[_Event, Db]):
 
     __slots__ = ("_failure", "event")
 
-    def __init__(self, event: _Event, delivery: Delivery, scope: Scope) -> None:
-        super().__init__(delivery, scope)
+    def __init__(
+        self, event: _Event, delivery: Delivery, scope: Scope, host: Host | None = None
+    ) -> None:
+        super().__init__(delivery, scope, host)
         self.event = event
         self._failure: Exception | None = None
 

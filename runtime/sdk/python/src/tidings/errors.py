@@ -112,3 +112,7 @@ class AskExpired(AskError):
 
 class DeadLettered(AskError):
     """The event has become a dead letter."""
+
+
+class AskCancelled(AskError):
+    """The event was cancelled before its handler had finished."""

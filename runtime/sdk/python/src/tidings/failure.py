@@ -3,6 +3,8 @@
 Any other exception retries the event with back-off, until its attempts are used up.
 """
 
+import traceback
+from asyncio import CancelledError
 from dataclasses import dataclass
 
 from pydantic import ValidationError
@@ -12,6 +14,8 @@ from .errors import Unavailable
 
 _MESSAGE_CHARS_MAX = 2000
 _CAUSES_MAX = 5
+_TRACE_BYTES_MAX = 16 * 1024
+_TRACE_GAP = "\n[the middle of this trace was cut]\n"
 
 
 class Fatal(Exception):
@@ -22,6 +26,33 @@ class Unstorable(Fatal):
     """The library refuses a state, an entry, an emitted event, a reply, an ask or its answers.
 
     The author has not chosen a dead letter, so with `pause_key` the key is paused instead.
+    """
+
+
+class StepFailed(Fatal):
+    """The call of a step has raised `Fatal`, in this attempt or in an earlier one.
+
+    Catch it to go on, for example to undo earlier steps. Otherwise the event becomes a dead letter.
+
+    Attributes:
+        name: The name of the step.
+        text: The recorded text of the failure.
+    """
+
+    def __init__(self, name: str, text: str) -> None:
+        super().__init__(name, text)
+        self.name = name
+        self.text = text
+
+    def __str__(self) -> str:
+        return f"the step {self.name!r} has failed: {self.text}"
+
+
+class Interrupted(CancelledError):
+    """The call is over: its event was cancelled, its time has run out, or its lease was lost.
+
+    Nothing can interrupt the thread of a `def` handler, so `cx.step`, `cx.progress` and
+    `cx.raise_if_cancelled` raise this. Like any `CancelledError`, it passes `except Exception`.
     """
 
 
@@ -65,6 +96,22 @@ def describe(error: BaseException) -> str:
     parts = map(_describe_one, causes(error))
     # A file name can bring half of a surrogate pair into a message, which JSON cannot hold.
     return ": ".join(parts)[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+
+
+def trace_of(error: BaseException) -> str:
+    """The stack trace with all causes, as a dead letter keeps it."""
+    trace = "".join(traceback.format_exception(error)).encode(errors="replace")
+    if len(trace) <= _TRACE_BYTES_MAX:
+        return trace.decode()
+    half = (_TRACE_BYTES_MAX - len(_TRACE_GAP)) // 2
+    return _TRACE_GAP.join(part.decode(errors="ignore") for part in (trace[:half], trace[-half:]))
+
+
+def unwrap(error: BaseException) -> BaseException:
+    """The only exception of a group. A `TaskGroup` wraps the exception of its task."""
+    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
 
 
 def causes(error: BaseException) -> list[BaseException]:

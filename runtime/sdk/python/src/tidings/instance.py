@@ -25,16 +25,17 @@ from ._heartbeats import Heartbeats
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
+from ._steps import StepProbe
 from ._stop import on_stop, register_hooks
 from ._threads import require_real_threads
-from ._wire import Response
+from ._wire import LeaseNotice, Response
 from .blocking import Client
 from .client import AsyncClient
 from .cx import add_event_fields
-from .duration import Duration, seconds
+from .duration import Duration, millis, seconds
 from .errors import PlanError, Refused, ServiceError, Unavailable
 from .plan import Plan
-from .settings import Settings, program_name
+from .settings import Settings, drain_timeout_of_environment, program_name
 
 log = logging.getLogger("tidings")
 
@@ -44,6 +45,8 @@ _ANNOUNCE_TIMEOUT = 1.5
 _LIFESPAN_WAIT = 5.0
 # Beyond the drain timeout, an exit waits so many seconds for services in another thread.
 _EXIT_MARGIN = 10.0
+# The longest drain timeout of which the nodes are told, in seconds. JSON has no infinity.
+_TOLD_DRAIN_MAX = 24 * 3600
 
 
 class InstanceSettings(Settings, total=False):
@@ -52,7 +55,8 @@ class InstanceSettings(Settings, total=False):
     Attributes:
         version: The version of your program, which operators see. The default is
             `TIDINGS_PROGRAM_VERSION`.
-        drain_timeout: How long a stop waits for running handlers. The default is 10 s.
+        drain_timeout: How long a stop waits for running handlers. The default is
+            `TIDINGS_NODE__DRAIN_TIMEOUT`, or else 10 s.
     """
 
     version: str
@@ -79,12 +83,13 @@ class Instance:
 
     _repeats_every_event = False
     _owns_process = False
+    _step_probe: StepProbe | None = None
 
     def __init__(
         self,
         *services: Runnable,
         version: str = "",
-        drain_timeout: Duration = 10,
+        drain_timeout: Duration | None = None,
         **settings: Unpack[Settings],
     ) -> None:
         self._names = [service._plan.group for service in services]
@@ -92,6 +97,8 @@ class Instance:
             raise PlanError(f"an instance needs services with different names, not {self._names}")
         self._services = services
         self._version = version or os.getenv("TIDINGS_PROGRAM_VERSION", "")
+        if drain_timeout is None:
+            drain_timeout = drain_timeout_of_environment()
         self._drain_timeout = seconds(drain_timeout)
         self._settings = settings
         self._consumers: list[Consumer] = []
@@ -109,6 +116,8 @@ class Instance:
                 Consumer(service._plan, process, heartbeats) for service in self._services
             ]
             stack.enter_context(heartbeats.running())
+            self._loop = asyncio.get_running_loop()
+            process.transport.nodes.on_notice = self._pass_notice
             for service, consumer in zip(self._services, self._consumers, strict=True):
                 service._consumer = consumer
                 stack.callback(setattr, service, "_consumer", None)
@@ -163,10 +172,30 @@ class Instance:
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "groups": self._names,
+            "drain_timeout_ms": millis(min(self._drain_timeout, _TOLD_DRAIN_MAX)),
         }
         client = await stack.enter_async_context(AsyncClient(**self._settings))
         blocking_client = stack.enter_context(Client(**self._settings))
-        return Process(identity, client, blocking_client, journal, self._repeats_every_event)
+        process = Process(identity, client, blocking_client, journal, self._repeats_every_event)
+        process.step_probe = self._step_probe
+        return process
+
+    def _pass_notice(self, name: str, body: bytes) -> None:
+        """Runs in any thread. A grant that came before the notice becomes a lease first."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._follow_notice, name, body)
+
+    def _follow_notice(self, name: str, body: bytes) -> None:
+        if name == "draining":
+            self._process.drain_seen_at = monotonic()
+        elif name in ("cancel", "handed_over"):
+            notice = msgspec.json.decode(body, type=LeaseNotice)
+            leases = (it for consumer in self._consumers for it in consumer.leases)
+            if lease := next((it for it in leases if it.id == notice.lease), None):
+                if name == "cancel":
+                    lease.cancel_event((notice.topic, notice.offset))
+                else:
+                    lease.follow_hand_over(notice.hold_ms)
 
     async def _drain(self) -> None:
         if await is_exiting_abruptly():

@@ -38,10 +38,25 @@ class Retry:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """The most handlers that run at once and that start in a second, across all processes."""
+    """The most handlers that run at once and that start in a period, across all instances.
+
+    It has at most one of the three rates. Each number is a positive integer.
+    """
 
     concurrency: int | None = None
     per_second: int | None = None
+    per_minute: int | None = None
+    per_hour: int | None = None
+
+    def __post_init__(self) -> None:
+        rates = [it for it in (self.per_second, self.per_minute, self.per_hour) if it is not None]
+        if len(rates) > 1:
+            raise PlanError("a Limit takes only one of per_second, per_minute and per_hour")
+        if rates and not (isinstance(rates[0], int) and rates[0] > 0):
+            raise PlanError(
+                f"the rate of a Limit is {rates[0]!r}, but it must be a positive integer; "
+                "for a slow rate, use per_minute or per_hour"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +77,17 @@ class HandlerOptions(TypedDict, total=False):
         on_max_attempts: The fate of an event after its last attempt or its wait limit, and
             of an event that is undecodable or whose result cannot be stored. With `pause_key`, its
             key waits for an operator. The default is `dead_letter`.
+        priority: While workers are scarce, the keys of a higher priority get most of them, but
+            never all. The order within a key stays. The default is `normal`.
+        cancellable: Lets those who may publish an event cancel it. Operators always can.
     """
 
     timeout: Duration
     retry: Retry
     wait_limit: Duration
     on_max_attempts: Literal["dead_letter", "pause_key"]
+    priority: Literal["low", "normal", "high"]
+    cancellable: bool
 
 
 class Schedule(TypedDict):
@@ -132,6 +152,8 @@ class Handler:
             },
             "wait_limit_ms": _optional_millis(self.options.get("wait_limit")),
             "on_max_attempts": self.options.get("on_max_attempts"),
+            "priority": self.options.get("priority", "normal"),
+            "cancellable": self.options.get("cancellable", False),
         }
 
 

@@ -28,9 +28,16 @@ async def tidings_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNo
     async with AsyncExitStack() as nodes:
 
         async def start(
-            *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+            *services: Runnable,
+            repeat_every_event: bool = False,
+            crash_after_each_step: bool = False,
+            outbox: str | None = None,
         ) -> TestNode:
-            node = await TestNode.start(repeat_every_event=repeat_every_event, outbox=outbox)
+            node = await TestNode.start(
+                repeat_every_event=repeat_every_event,
+                crash_after_each_step=crash_after_each_step,
+                outbox=outbox,
+            )
             nodes.push_async_callback(node.close)
             monkeypatch.setenv("TIDINGS_CLIENT__SERVER", node.url)
             for name in ("TIDINGS_CLIENT__TOKEN", "TIDINGS_CREDENTIAL", "TIDINGS_CREDENTIAL_FILE"):

@@ -23,6 +23,9 @@ VERSION = version("tidings")
 _SERVER_DEFAULT = "http://127.0.0.1:7270"
 # A file with a secret or with authorities is read again after so many seconds.
 _REREAD_AFTER = 1.0
+_DRAIN_TIMEOUT_DEFAULT = 10.0
+_SECONDS_OF_UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
+_DURATION_PART = r"(\d+(?:\.\d+)?) ?(ms|[smhdw]) *"
 
 _Value = TypeVar("_Value")
 
@@ -95,6 +98,8 @@ class Nodes:
             raise ValueError(f"the transport is {transport!r}, but it must be 'auto' or 'http'")
         # The time until which a URL gets plain HTTP instead of a socket.
         self.http_until = dict.fromkeys(self.urls, math.inf if transport == "http" else -math.inf)
+        # Gets the name and the body of each notice, in the thread of its socket.
+        self.on_notice: Callable[[str, bytes], None] = lambda _name, _body: None
 
     def access(self, max_age: float = _REREAD_AFTER) -> Access:
         """The same object until a file changes. The files were read at most `max_age` ago."""
@@ -147,6 +152,18 @@ def program_name() -> str:
     if not script.is_file():
         return "python"
     return script.parent.name if script.stem in ("__main__", "main") else script.stem
+
+
+def drain_timeout_of_environment() -> float:
+    """The seconds of the setting that all languages and the nodes share, such as `1h 30m`."""
+    text = os.getenv("TIDINGS_NODE__DRAIN_TIMEOUT", "").strip()
+    if not text:
+        return _DRAIN_TIMEOUT_DEFAULT
+    if not re.fullmatch(f"(?:{_DURATION_PART})+", text):
+        raise ValueError(
+            f"TIDINGS_NODE__DRAIN_TIMEOUT is {text!r}, but it must be a duration such as 30s or 20m"
+        )
+    return sum(float(n) * _SECONDS_OF_UNITS[unit] for n, unit in re.findall(_DURATION_PART, text))
 
 
 def _parse_urls(server: str | Sequence[str]) -> list[str]:

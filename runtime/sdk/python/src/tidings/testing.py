@@ -19,21 +19,33 @@ import aiohttp
 import msgspec
 
 from ._row import Row
+from ._step_values import decode_result, encode_result
+from ._steps import MemoryHost, StepProbe
 from ._threads import background_loop
 from ._transport import Body
-from ._wire import Delivery, Response, StoredEvent, StoredState
+from ._wire import Cancellation, Delivery, Response, Step, StoredEvent, StoredState
 from .ask import Ask
+from .cancellation import Cancelled
 from .client import AsyncClient, ServiceRef, name_of_service
 from .cx import Cx, Db, Scope
 from .duration import Duration, millis
 from .errors import AskTimeout, Refused, ServiceError, TidingsError
 from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_type_of
+from .failure import Fatal, StepFailed, describe
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
 from .state import State
 from .ticket import Ticket, made_up_text, typed_ticket
 
-__all__ = ["DeadLetter", "RecordedAsk", "StartNode", "TestCx", "TestNode", "make_ticket"]
+__all__ = [
+    "DeadLetter",
+    "RecordedAsk",
+    "RecordedCancellation",
+    "StartNode",
+    "TestCx",
+    "TestNode",
+    "make_ticket",
+]
 
 _Event = TypeVar("_Event", bound=Event)
 _Reply = TypeVar("_Reply")
@@ -55,6 +67,7 @@ class DeadLetter:
     reason: str
     error: str
     attempts: int
+    trace: str | None = None
 
 
 class _EventPage(Response):
@@ -68,6 +81,7 @@ class _StoredDeadLetter(msgspec.Struct):
     message: str
     attempts: int
     event: StoredEvent
+    trace: str | None = None
 
 
 class _DeadLetterPage(Response):
@@ -101,6 +115,7 @@ class TestNode(AsyncClient):
         super().__init__(server=url, token="", ca_file="")
         self.url = url
         self._repeats_every_event = repeats_every_event
+        self._step_probe = StepProbe()
         self._has_outbox = False
         self._ids_of_asks: list[str] = []
         self._node = AsyncExitStack()
@@ -108,18 +123,26 @@ class TestNode(AsyncClient):
 
     @classmethod
     async def start(
-        cls, *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+        cls,
+        *services: Runnable,
+        repeat_every_event: bool = False,
+        crash_after_each_step: bool = False,
+        outbox: str | None = None,
     ) -> Self:
         """Starts a node and the services, and waits until they are ready.
 
         With `repeat_every_event`, each handler is called twice and its first outcome is
         discarded, as after a crash. That reveals handlers that are not idempotent.
 
+        With `crash_after_each_step`, a handler ends whenever it has recorded a step, and its event
+        comes again without using an attempt. That reveals effects outside of steps.
+
         `outbox` is the URL of a database for tests, with the tables of `tidings bridge outbox-sql`.
         The node relays its outbox, after it has emptied those tables of the rows of earlier tests.
         """
         async with AsyncExitStack() as stack:
             node = cls(await stack.enter_async_context(_serve(outbox)), repeat_every_event)
+            node._step_probe.must_crash = crash_after_each_step
             node._has_outbox = outbox is not None
             stack.push_async_callback(node.stop_services)
             if services:
@@ -131,6 +154,7 @@ class TestNode(AsyncClient):
         """Starts a further instance with these services, and waits until it is ready."""
         instance = Instance(*services, server=self.url, token="", ca_file="", drain_timeout=1)
         instance._repeats_every_event = self._repeats_every_event
+        instance._step_probe = self._step_probe
         await self._instances.enter_async_context(instance)
         await instance.wait_until_ready()
 
@@ -231,10 +255,15 @@ class TestNode(AsyncClient):
                 reason=dead.reason,
                 error=dead.message,
                 attempts=dead.attempts,
+                trace=dead.trace,
             )
             for page in pages
             for dead in page.dead_letters
         ]
+
+    def step_calls(self, name: str) -> int:
+        """How often the calls of the steps with this name have started. A replay does not count."""
+        return self._step_probe.calls[name]
 
     async def _wait_until_asks_are_stored(self) -> None:
         await asyncio.sleep(0)  # A task that the test has just created begins its ask.
@@ -272,7 +301,11 @@ class StartNode(Protocol):
     """The type of the fixture `tidings_node`."""
 
     async def __call__(
-        self, *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+        self,
+        *services: Runnable,
+        repeat_every_event: bool = False,
+        crash_after_each_step: bool = False,
+        outbox: str | None = None,
     ) -> TestNode:
         """Starts a node that ends with the test; see `TestNode.start`."""
 
@@ -285,6 +318,17 @@ class RecordedAsk:
     services: list[str] = field(default_factory=list)
     timeout: timedelta = timedelta()
     context: object = None
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedCancellation:
+    """A cancellation that a handler has made with a `TestCx`, of a key or of one event."""
+
+    service: str
+    key: str | None = None
+    topic: str | None = None
+    offset: int | None = None
+    id: str | None = None
 
 
 def make_ticket(
@@ -306,7 +350,12 @@ class TestCx(Cx[State, Db]):
     The maps are in memory, and `maps` fills them, as in `{OPEN: {"7": OpenOrder()}}`. For a handler
     of answers, make its argument with `Answers([Answer(request, reply)], context=...)`.
 
+    `steps` has the results that earlier attempts have recorded, and a `Fatal` for a step that has
+    failed. So `TestCx(steps=cx.steps)` makes the context of the attempt after that of `cx`. Call a
+    `def` handler with steps from a `def` test, because in an event loop a step must be awaited.
+
     Attributes:
+        cancellations: The cancellations that the handler has made. Each has succeeded.
         asks: The asks that the handler has made.
         replies: The first reply to each ticket that has not expired.
         emitted: The events that were emitted without a delay.
@@ -328,6 +377,7 @@ class TestCx(Cx[State, Db]):
         attempt: int = 1,
         headers: Mapping[str, str] | None = None,
         now: datetime | None = None,
+        steps: Mapping[str, object] | None = None,
     ) -> None:
         self._now = now or datetime.now(UTC)
         delivery = Delivery(
@@ -345,7 +395,11 @@ class TestCx(Cx[State, Db]):
             ticket=made_up_text(),
             asked_ms=_ms_of(self._now),
         )
-        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, None, set(), db))
+        records = {name: _record_of(name, result) for name, result in (steps or {}).items()}
+        self._memory = MemoryHost(delivery.id, records=records)
+        scope = Scope("test", None, 0, lambda _name: True, None, set(), db)
+        super().__init__(delivery, scope, self._memory)
+        self.cancellations: list[RecordedCancellation] = []
         if state is not None:
             self._state, self._row = state, Row(key, StoredState(1))
         for map, entries in (maps or {}).items():
@@ -418,10 +472,54 @@ class TestCx(Cx[State, Db]):
         """Whether the handler has called `delete_state`."""
         return self._ack.delete_state
 
+    @property
+    def steps(self) -> dict[str, Any]:
+        """The result of each recorded step as plain JSON, or its `StepFailed`."""
+        return {name: _result_of(step) for name, step in self._memory.records.items()}
+
+    def step_calls(self, name: str) -> int:
+        """1 if the call of this step has started, and 0 if it was replayed or not reached."""
+        return self._memory.probe.calls[name]
+
+    @property
+    def last_progress(self) -> tuple[float, float | None, str | None] | None:
+        """The latest arguments of `progress`."""
+        progress = self._memory.progress
+        return (progress.done, progress.total, progress.message) if progress else None
+
+    def interrupt(self) -> None:
+        """Ends the call as a cancellation does, so that `step` and `progress` raise."""
+        self._has_ended = True
+        if self._steps:
+            self._steps.end()
+
+    async def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        return self._cancel_blocking(service, request)
+
+    def _cancel_blocking(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        name = name_of_service(service)
+        self.cancellations.append(
+            RecordedCancellation(name, request.key, request.topic, request.offset, request.id)
+        )
+        return Cancelled("cancelled", 1)
+
     def _note_requests(self, ask: Ask, service: str, requests: list[Request[Any]]) -> None:
         recorded = self._asks.setdefault(ask, RecordedAsk())
         recorded.requests += requests
         recorded.services += [service] * len(requests)
+
+
+def _record_of(name: str, result: object) -> Step:
+    if isinstance(result, Fatal):
+        text = result.text if isinstance(result, StepFailed) else describe(result)
+        return Step(name, 0, 0, error=text)
+    return Step(name, 0, 0, result=msgspec.Raw(encode_result(None, result)))
+
+
+def _result_of(step: Step) -> Any:
+    if step.error is not None:
+        return StepFailed(step.name, step.error)
+    return decode_result(None, bytes(step.result))
 
 
 def _ms_of(time: datetime) -> int:

@@ -5,7 +5,7 @@ from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from time import monotonic, time
@@ -15,19 +15,22 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.test import TestCase
 
-from .. import _django
+from .. import _django, cancellation
 from .._call import Caller
 from .._postgres import with_django
 from .._postgres.emitted import Emitter
 from .._postgres.outbox import to_rows
 from .._row import Row
-from .._wire import Delivery, NewEvent, Outcome, StoredState
+from .._steps import MemoryHost, StepProbe
+from .._wire import Cancellation, Delivery, NewEvent, Outcome, StoredState, TopicOffset
+from ..cancellation import Cancelled, EventRef
 from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
 from ..duration import Duration, seconds
-from ..errors import ServiceError
+from ..errors import Refused, ServiceError
 from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
 from ..failure import Skip
+from ..key import Key
 from ..service import Service
 from ..ticket import made_up_text
 from . import _clients
@@ -41,12 +44,20 @@ _Reply = TypeVar("_Reply")
 _CALLS_MAX = 10_000
 
 
+class _Released(Exception):
+    """The handler has crashed after a step, which rolls its transaction back."""
+
+
 @dataclass(slots=True, eq=False)
 class _Record:
     event: NewEvent
+    offset: int
     # The connection, until its transaction has committed.
     db: Any = None
     handled_by: set[str] = field(default_factory=set)
+    cancelled_for: set[str] = field(default_factory=set)
+    # The steps of each service, which outlast a call that has failed.
+    hosts: dict[str, MemoryHost] = field(default_factory=dict)
 
     def note_commit(self) -> None:
         self.db = None
@@ -63,7 +74,8 @@ class CapturedEvents:
     An event of a transaction counts unless that transaction or its savepoint was rolled back.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, crash_after_each_step: bool = False) -> None:
+        self._step_probe = StepProbe(crash_after_each_step)
         self._records: list[_Record] = []
         self._rows: dict[str, dict[str, Row]] = defaultdict(dict)
         self._client = _Client(self)
@@ -77,11 +89,16 @@ class CapturedEvents:
         """The events of a type that were scheduled, or emitted with a delay, and not cancelled."""
         return self._decode(model, is_scheduled=True)
 
+    def step_calls(self, name: str) -> int:
+        """How often the calls of the steps with this name have started. A replay does not count."""
+        return self._step_probe.calls[name]
+
     def deliver(self, *services: Service[Any]) -> None:
         """Calls the handlers of the published events, and then those of the events that they emit.
 
         The default is all services of the project. Each service gets each event once, as with
-        `handle`.
+        `handle`. After an exception, the next `deliver` tries that event again, with the steps that
+        it has recorded.
         """
         chosen = services or find_services().values()
         index = n_calls = 0
@@ -91,7 +108,7 @@ class CapturedEvents:
             if event.deliver_at or not record.is_kept:
                 continue
             for service in chosen:
-                is_new = service.name not in record.handled_by
+                is_new = service.name not in record.handled_by | record.cancelled_for
                 if is_new and service._plan.find(event.topic, event.type):
                     n_calls += 1
                     if n_calls > _CALLS_MAX:
@@ -112,7 +129,8 @@ class CapturedEvents:
         hooks run. The states of keys last until the end of the test. Timers, the answers to
         `cx.ask`, resources and retries need a `live_node`.
         """
-        return self._reply(service, _Record(encode(event, new_id(), None)), type(event))
+        record = _Record(encode(event, new_id(), None), len(self._records))
+        return self._reply(service, record, type(event))
 
     def _decode(self, model: type[_Event], is_scheduled: bool) -> list[_Event]:
         declared = declaration_of(model)
@@ -126,7 +144,7 @@ class CapturedEvents:
     def _add(self, event: NewEvent) -> _Record:
         """Raises `ValueError` for an event that a node would refuse."""
         to_rows([event])
-        self._records.append(_Record(event))
+        self._records.append(_Record(event, len(self._records)))
         return self._records[-1]
 
     def _find(self, event: NewEvent) -> _Record | None:
@@ -138,18 +156,46 @@ class CapturedEvents:
         reply = self._call(service, record).reply
         return decode_reply(model, bytes(reply)) if reply else None
 
+    def _cancel(self, service: Service[Any], request: Cancellation) -> Cancelled:
+        """Acts as for a publisher, who can cancel only the events of `cancellable` handlers."""
+        chosen = [it for it in self._records if it.is_kept and _is_meant(it, request)]
+        is_single = request.key is None
+        if is_single and not chosen:
+            raise Refused(f"{request.topic} has no such event", 404)
+        n_cancelled = n_refused = 0
+        for record in chosen:
+            handler = service._plan.find(record.event.topic, record.event.type)
+            is_spared = request.spared == TopicOffset(record.event.topic, record.offset)
+            if handler is None or is_spared or service.name in record.handled_by:
+                continue
+            if not handler.options.get("cancellable"):
+                n_refused += 1
+            elif is_single or service.name not in record.cancelled_for:
+                record.cancelled_for.add(service.name)
+                n_cancelled += 1
+        if is_single and n_refused:
+            raise Refused(f"this handler of {service.name} is not cancellable", 403)
+        return Cancelled("cancelled" if n_cancelled else "too_late", n_cancelled, False, n_refused)
+
     def _call(self, service: Service[Any], record: _Record) -> Outcome:
+        new_host = MemoryHost(f"{service.name}\n{record.event.id}", self._step_probe)
+        host = record.hosts.setdefault(service.name, new_host)
+        while True:
+            with suppress(_Released):
+                return self._attempt(service, record, host)
+
+    def _attempt(self, service: Service[Any], record: _Record, host: MemoryHost) -> Outcome:
         database = service._plan.database
         if database and not isinstance(database, Database):
             raise ServiceError(f"{service.name} has a database outside Django; use live_node")
         using = database.using if isinstance(database, Database) else DEFAULT_DB_ALIAS
-        delivery = _delivery_of(record.event, len(self._records))
+        delivery = _delivery_of(record.event, record.offset)
         with (
             TestCase.captureOnCommitCallbacks(using=using, execute=True),
             transaction.atomic(using) if database else nullcontext(),
         ):
             db = connections[using] if database else None
-            outcome = async_to_sync(self._call_handler)(service, delivery, db)
+            outcome = async_to_sync(self._call_handler)(service, delivery, db, host)
             if db and outcome.outcome == "skip":
                 db.set_rollback(True)
             elif db:
@@ -160,7 +206,9 @@ class CapturedEvents:
         record.handled_by.add(service.name)
         return outcome
 
-    async def _call_handler(self, service: Service[Any], delivery: Delivery, db: object) -> Outcome:
+    async def _call_handler(
+        self, service: Service[Any], delivery: Delivery, db: object, host: MemoryHost
+    ) -> Outcome:
         plan, caller = service._plan, Caller(service._plan)
         handler = caller.handler_of(delivery)
         if handler is None:
@@ -175,9 +223,11 @@ class CapturedEvents:
             row = self._rows[plan.group].setdefault(delivery.key, empty)
         token = _django.current_thread.set(_ThreadOfTest())
         try:
-            [outcome] = await caller.call(handler, [delivery], scope, row)
+            [outcome] = await caller.call(handler, [delivery], scope, row, host)
         finally:
             _django.current_thread.reset(token)
+        if outcome.outcome == "release":
+            raise _Released
         if outcome.outcome not in ("ack", "skip"):
             raise ServiceError(f"{plan.group} reports {outcome.outcome}: {outcome.error}")
         if row and plan.state_type:
@@ -186,7 +236,7 @@ class CapturedEvents:
 
 
 @contextmanager
-def capture_events() -> Iterator[CapturedEvents]:
+def capture_events(*, crash_after_each_step: bool = False) -> Iterator[CapturedEvents]:
     """Within the block, the shared clients need no node, and the outbox needs no PostgreSQL.
 
     Example:
@@ -199,8 +249,11 @@ def capture_events() -> Iterator[CapturedEvents]:
                 self.assertEqual(Invoice.objects.count(), 1)
 
     `client.ask` calls the handler at once. Reading a state through a client needs a `live_node`.
+
+    Steps are kept in memory. With `crash_after_each_step`, a handler ends whenever it has recorded
+    one, and is called again. That reveals effects outside of steps.
     """
-    events = CapturedEvents()
+    events = CapturedEvents(crash_after_each_step)
     with _clients.replaced(events._client, events._async_client):
         yield events
 
@@ -279,6 +332,19 @@ class _Client:
                 return True
         return False
 
+    def cancel_event(
+        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+    ) -> Cancelled:
+        return self._cancel(service, cancellation.of_event(event, topic))
+
+    def cancel_key(
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+    ) -> Cancelled:
+        return self._cancel(service, cancellation.of_key(key, topic))
+
+    def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
+        return self._events._cancel(_find_service(service), request)
+
     def ask(
         self,
         service: str | ServiceRef,
@@ -288,10 +354,7 @@ class _Client:
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> Any:
-        name = name_of_service(service)
-        asked = service if isinstance(service, Service) else find_services().get(name)
-        if asked is None:
-            raise ServiceError(f"{name} is no service of this project")
+        asked = _find_service(service)
         record = self._events._add(encode(request, id or new_id(), headers))
         return self._events._reply(asked, record, type(request))
 
@@ -313,6 +376,23 @@ class _ThreadOfTest(_django.PinnedThread):
     def call(self, handler: Callable[..., object], *arguments: object) -> Future[object]:
         running = sync_to_async(lambda: handler(*arguments))()
         return asyncio.run_coroutine_threadsafe(running, asyncio.get_running_loop())
+
+
+def _find_service(service: str | ServiceRef) -> Service[Any]:
+    name = name_of_service(service)
+    found = service if isinstance(service, Service) else find_services().get(name)
+    if found is None:
+        raise ServiceError(f"{name} is no service of this project")
+    return found
+
+
+def _is_meant(record: _Record, request: Cancellation) -> bool:
+    event = record.event
+    if event.deliver_at or request.topic not in (None, event.topic):
+        return False
+    if request.key is None:
+        return record.offset == request.offset or event.id == request.id
+    return event.key == request.key
 
 
 def _delivery_of(event: NewEvent, offset: int) -> Delivery:

@@ -60,10 +60,18 @@ class LiveNode:
         self.wait_until_settled()
         return _wait(self._node.dead_letters(service), self._loop)
 
+    def step_calls(self, name: str) -> int:
+        """How often the calls of the steps with this name have started, once all is settled."""
+        self.wait_until_settled()
+        return self._node.step_calls(name)
+
 
 @contextmanager
 def live_node(
-    *services: Service[Any], using: str = DEFAULT_DB_ALIAS, repeat_every_event: bool = False
+    *services: Service[Any],
+    using: str = DEFAULT_DB_ALIAS,
+    repeat_every_event: bool = False,
+    crash_after_each_step: bool = False,
 ) -> Iterator[LiveNode]:
     """Runs an empty node and services, by default all. The shared clients use that node.
 
@@ -76,8 +84,9 @@ def live_node(
                 self.assertEqual(Invoice.objects.count(), 1)
 
     The node relays the outbox of the database `using`, if that is PostgreSQL. With
-    `repeat_every_event`, each event comes twice, as after a crash. Raises `ServiceError` in a
-    `TestCase`, whose changes neither the node nor the handlers could see.
+    `repeat_every_event`, each event comes twice, as after a crash. With `crash_after_each_step`, it
+    comes again whenever its handler has recorded a step. Raises `ServiceError` in a `TestCase`,
+    whose changes neither the node nor the handlers could see.
     """
     if connections[using].in_atomic_block:
         raise ServiceError(
@@ -91,7 +100,12 @@ def live_node(
         for alias in connections:
             stack.enter_context(patch.dict(connections.settings[alias], CONN_MAX_AGE=0))
         loop = stack.enter_context(_loop_in_thread())
-        start = TestNode.start(*chosen, repeat_every_event=repeat_every_event, outbox=outbox)
+        start = TestNode.start(
+            *chosen,
+            repeat_every_event=repeat_every_event,
+            crash_after_each_step=crash_after_each_step,
+            outbox=outbox,
+        )
         node = _wait(start, loop)
         stack.callback(lambda: _wait(node.close(), loop))
         client = stack.enter_context(Client(server=node.url, token="", ca_file=""))

@@ -1,0 +1,100 @@
+"""The keys, inputs and results of steps. Keys and hashes are the same in all languages."""
+
+import inspect
+import json
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from decimal import Decimal
+from functools import partial
+from hashlib import sha256
+from types import SimpleNamespace
+from typing import Any, get_args, get_origin, get_type_hints
+
+from pydantic import TypeAdapter
+
+from ._values import adapter_of, check_same, dump_typed, dump_untyped
+
+ResultType = TypeAdapter[Any] | None
+
+_RESULT_BYTES_MAX = 256 * 1024
+
+
+def step_key(prefix: str, name: str) -> str:
+    return sha256(f"{prefix}\n{name}".encode()).hexdigest()[:32]
+
+
+def input_hash(value: object) -> str:
+    """Raises `ValueError` if JSON cannot hold the value."""
+    plain, original = json.loads(dump_untyped(value, "input")), None
+    if isinstance(plain, list | dict):
+        # A set of models has no such form.
+        with suppress(TypeError):
+            original = adapter_of(Any).dump_python(value)
+    return sha256(_canonical(plain, original).encode()).hexdigest()[:16]
+
+
+def _canonical(value: object, original: object) -> str:
+    """The `original` shows which lists were sets, whose order differs between processes."""
+    if isinstance(value, list):
+        items = list(map(_canonical, value, _children(original, len(value))))
+        return f"[{','.join(sorted(items) if isinstance(original, set | frozenset) else items)}]"
+    if isinstance(value, dict):
+        texts = map(_canonical, value.values(), _children(original, len(value)))
+        fields = sorted(zip(value, texts, strict=True))
+        return "{" + ",".join(f"{_canonical(key, None)}:{text}" for key, text in fields) + "}"
+    if isinstance(value, float):
+        return _as_in_javascript(value)
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _children(original: object, length: int) -> list[object]:
+    if isinstance(original, dict | list | tuple) and len(original) == length:
+        return list(original.values() if isinstance(original, dict) else original)
+    return [None] * length
+
+
+def _as_in_javascript(number: float) -> str:
+    if number == 0:
+        return "0"
+    if 1e-6 <= abs(number) < 1e21:
+        return format(Decimal(repr(number)), "f").removesuffix(".0")
+    return repr(number).replace("e-0", "e-")
+
+
+def result_type(call: Callable[..., object], returns: object) -> ResultType:
+    """`None` stands for plain JSON. Raises an exception if Pydantic does not know the type."""
+    annotation = _return_annotation(call) if returns is ... else returns
+    return None if annotation is Any else adapter_of(annotation)
+
+
+def _return_annotation(call: Callable[..., object]) -> object:
+    while isinstance(call, partial):
+        call = call.func
+    annotations = getattr(call, "__annotations__", {})
+    if "return" not in annotations:
+        return Any
+    # The other annotations may name types that are imported only for type checkers.
+    only_result = SimpleNamespace(__annotations__={"return": annotations["return"]})
+    names = getattr(inspect.unwrap(call), "__globals__", {})
+    annotation = get_type_hints(only_result, names, include_extras=True)["return"]
+    is_wrapped = get_origin(annotation) in (Awaitable, Coroutine)
+    return get_args(annotation)[-1] if is_wrapped else annotation
+
+
+def encode_result(adapter: ResultType, value: object) -> bytes:
+    """Raises `ValueError`. JSON may change the value, because each attempt gets the same copy."""
+    if adapter is None:
+        encoded = dump_untyped(value, "result")
+    else:
+        value = adapter.validate_python(value)
+        encoded = dump_typed(adapter.serializer, value, "result")
+        if b"**********" in encoded:
+            # Pydantic writes a secret like this, which would be lost.
+            check_same(value, adapter.validate_json(encoded), "result")
+    if len(encoded) > _RESULT_BYTES_MAX:
+        raise ValueError(f"it has {len(encoded)} bytes; the limit is {_RESULT_BYTES_MAX}")
+    return encoded
+
+
+def decode_result(adapter: ResultType, encoded: bytes) -> Any:
+    return json.loads(encoded) if adapter is None else adapter.validate_json(encoded)

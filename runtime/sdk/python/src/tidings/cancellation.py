@@ -1,0 +1,54 @@
+"""The result of a cancellation, and the requests for one."""
+
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+from ._wire import Cancellation
+from .key import Key, text_of_key
+
+
+@dataclass(frozen=True, slots=True)
+class Cancelled:
+    """What a cancellation has achieved. It is true if its outcome is `cancelled`.
+
+    Attributes:
+        outcome: `too_late` if there was nothing to cancel, because the events were settled.
+        count: The number of cancelled events.
+        was_running: A handler was running, and is being interrupted. It may have had effects.
+        refused: The number of events of the key that stay, since their handlers are not
+            `cancellable`.
+    """
+
+    outcome: Literal["cancelled", "too_late"]
+    count: int = 0
+    was_running: bool = False
+    refused: int = 0
+
+    def __bool__(self) -> bool:
+        return self.outcome == "cancelled"
+
+
+class EventRef(Protocol):
+    """The place of a stored event, such as a `Published` or a `Cx`."""
+
+    @property
+    def topic(self) -> str:
+        """The topic of the event."""
+
+    @property
+    def offset(self) -> int:
+        """The position of the event in its topic."""
+
+
+def of_event(event: EventRef | str, topic: str | None) -> Cancellation:
+    """The request that cancels one event."""
+    if not isinstance(event, str):
+        return Cancellation(event.topic, offset=event.offset)
+    if not topic:
+        raise ValueError(f"an id is unique only within its topic, so {event!r} needs `topic=`")
+    return Cancellation(topic, id=event)
+
+
+def of_key(key: Key, topic: str | None) -> Cancellation:
+    """The request that cancels the unsettled events of a key."""
+    return Cancellation(topic, key=text_of_key(key))

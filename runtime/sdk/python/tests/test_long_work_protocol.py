@@ -1,0 +1,424 @@
+"""Steps, progress, cancellations, traces and hand-overs, as a fake node sees them."""
+
+import asyncio
+import json
+import logging
+import threading
+import time
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any
+
+import pytest
+from fake_leases import Leases, fake_leases, leasing_to, problem
+from fake_node import Call, fake_node
+from support import Add, Job, python, until
+
+import tidings
+from tidings import Batch, Cancelled, Cx, Fatal, Instance, Limit, Service
+from tidings._step_values import input_hash, step_key
+from tidings.testing import RecordedCancellation, TestCx
+
+CAPTURED = """
+import django, django.conf, tidings
+from django.db import connection
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+django.conf.settings.configure(DATABASES={"default": database})
+django.setup()
+from tidings.django import client
+from tidings.django.testing import capture_events
+
+class Job(tidings.Event, topic="jobs", type="job.v1", key="key"):
+    key: str
+
+class Task(tidings.Event, topic="jobs", type="task.v1", key="key"):
+    key: str
+
+service, runs = tidings.Service("worker"), []
+
+@service.on(cancellable=True)
+def work(job: Job, cx: tidings.Cx):
+    runs.append(job.key)
+    cx.progress(1)
+    assert [cx.step(name, lambda key: name) for name in "xy"] == ["x", "y"]
+
+@service.on
+async def work_async(task: Task, cx: tidings.Cx):
+    runs.append(task.key)
+    assert await cx.step("z", lambda key: 1) == 1
+    assert (await cx.cancel_key(service, "c")).count == 1
+
+with capture_events(crash_after_each_step=True) as events:
+    _, b, *_ = client.publish_all([Job(key="a"), Job(key="b"), Task(key="c"), Job(key="c")])
+    assert client.cancel_event(service, b)
+    events.deliver(service)
+print("".join(runs), [events.step_calls(name) for name in "xyz"])
+"""
+
+
+@pytest.fixture(autouse=True)
+def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_lease.HEARTBEAT_AFTER", "_heartbeats.HEARTBEAT_AFTER", "_heartbeats._TICK"):
+        monkeypatch.setattr(f"tidings.{name}", 0.05)
+
+
+class LongJob:
+    """A service whose handler has one step before it waits, and one afterwards."""
+
+    def __init__(self) -> None:
+        self.service = Service("worker")
+        self.may_go_on = asyncio.Event()
+        self.trail: list[str] = []
+        self.service.on(self.work)
+
+    async def work(self, job: Job, cx: Cx) -> None:
+        await cx.step("first", lambda key: asyncio.sleep(0))
+        self.trail.append("waits")
+        try:
+            await self.may_go_on.wait()
+        except asyncio.CancelledError:
+            self.trail.append("cancelled")
+            raise
+        if job.action != "no more steps":
+            await cx.step("second", lambda key: asyncio.sleep(0))
+        self.trail.append("ends")
+
+    async def start(self, leases: Leases, *jobs: Job) -> None:
+        leases.grant(*jobs or [Job()])
+        await until(lambda: self.trail)
+
+    async def until_handed_over(self) -> None:
+        consumer = self.service._consumer
+        assert consumer
+        await until(lambda: any(lease.is_handed_over for lease in consumer.leases))
+
+
+def test_keys_and_hashes_are_those_of_the_other_languages() -> None:
+    assert step_key("prefix", "charge") == "4ca0304f5f9bfb308209069eafc58a7b"
+    assert input_hash({"a": 1}) == "015abd7f5cc57a2d"
+    value = {"b": [1.0, -0.0, 2.5e3, 1e21, 1.2e-7, 0.5, 1e-5, 1e20], "a": "é\n"}
+    text = '{"a":"é\\n","b":[1,0,2500,1e+21,1.2e-7,0.5,0.00001,100000000000000000000]}'
+    assert input_hash(value) == sha256(text.encode()).hexdigest()[:16]
+    assert input_hash({"tags": set("abcdefgh")}) == input_hash({"tags": list("abcdefgh")})
+
+
+async def test_the_earlier_and_later_events_of_a_run_are_reported_before_the_opening() -> None:
+    service = Service("worker")
+
+    @service.on
+    async def work(add: Add, cx: Cx) -> None:
+        if add.by == 1:
+            await cx.step("pay", lambda key: asyncio.sleep(0))
+
+    async with leasing_to(service) as leases:
+        leases.grant(Add(by=0), Add(by=1), Add(by=2))
+        await until(lambda: leases.steps[1])
+    calls = [call for call in leases.node.calls if "/leases/" in call.path]
+    first = [(it["offset"], it["outcome"]) for it in json.loads(calls[0].body)["outcomes"]]
+    assert first == [(0, "ack"), (2, "release")]
+
+
+@pytest.mark.parametrize(
+    ("status", "retry", "kind"),
+    [
+        (409, "never", "release"),
+        (507, "same", "unavailable"),
+        (503, "same", "unavailable"),
+        (413, "never", "unstorable"),
+    ],
+)
+async def test_a_refused_step_decides_the_outcome(status: int, retry: str, kind: str) -> None:
+    service, calls = Service("worker", timeout=1), list[str]()
+
+    @service.on
+    def work(job: Job, cx: Cx) -> None:
+        for name in ("a", "b"):
+            with suppress(Exception):
+                cx.step(name, calls.append)
+
+    async with leasing_to(service) as leases:
+        leases.faults["L1/steps"] = problem(status, retry)
+        assert ((await leases.handle(Job()))["outcome"], calls) == (kind, [])
+
+
+async def test_the_first_record_counts_and_a_running_step_ends_with_its_handler() -> None:
+    service, tasks = Service("worker"), []
+
+    @service.on
+    async def work(add: Add, cx: Cx) -> int:
+        async def overtaken(key: str) -> int:
+            leases.steps[0]["a"] = {"name": "a", "result": 7, "started_ms": 0, "duration_ms": 0}
+            return 8
+
+        tasks.append(asyncio.create_task(cx.step("stray", lambda key: asyncio.sleep(60))))
+        return await cx.step("a", overtaken)
+
+    async with leasing_to(service) as leases:
+        assert (await leases.handle(Add(), wants_reply=True))["reply"] == 7
+        assert tasks[0].cancelled() and list(leases.steps[0]) == ["a"]
+
+
+async def test_a_batch_has_no_steps() -> None:
+    service = Service("worker")
+
+    @service.on
+    def work(batch: Batch[Job]) -> None:
+        with suppress(Exception):
+            batch[0].step("a", str)
+
+    async with leasing_to(service) as leases:
+        assert "batches" in (await leases.handle(Job()))["error"]
+
+
+async def test_heartbeats_have_the_progress_and_the_step() -> None:
+    service = Service("worker")
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        cx.progress(3, 10, "é" * 200)
+        await cx.step("copy", lambda key: until(lambda: any(map(step_of, leases.reports))))
+
+    def step_of(report: Any) -> object:
+        return any(it.get("step") for it in report.get("running", ()))
+
+    async with leasing_to(service) as leases:
+        await leases.handle(Job())
+    [running] = next(filter(step_of, leases.reports))["running"]
+    assert running["progress"] == {"done": 3, "total": 10, "message": "é" * 128}
+    assert running["step"] == "copy" and running["for_ms"] > 0
+    assert "running" not in leases.reports[-1]
+
+
+@pytest.mark.parametrize("way", ["notice", "receipt"])
+async def test_a_cancellation_interrupts_the_handler(way: str) -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        if way == "notice":
+            await leases.notify("cancel", lease="L1", topic="jobs", offset=0)
+        else:
+            leases.receipt["cancelled"] = [{"topic": "jobs", "offset": 0}]
+        assert await leases.kinds(1) == [("L1", 0, "release")]
+        assert job.trail == ["waits", "cancelled"]
+
+
+async def test_a_cancelled_thread_keeps_its_key_until_it_notices() -> None:
+    service, trail, may_look = Service("worker"), list[str](), threading.Event()
+
+    @service.on
+    def work(job: Job, cx: Cx) -> None:
+        trail.append("starts")
+        may_look.wait(60)
+        with pytest.raises(tidings.Interrupted):
+            cx.progress(1)
+        with pytest.raises(tidings.Interrupted):
+            cx.step("a", trail.append)
+        trail.append("interrupted")
+
+    async with leasing_to(service) as leases:
+        leases.grant(Job())
+        await until(lambda: trail)
+        await leases.notify("cancel", lease="L1", topic="jobs", offset=0)
+        assert await leases.kinds(1) == [("L1", 0, "overdue")]
+        may_look.set()
+        assert (await leases.kinds(2))[1] == ("L1", 0, "release")
+        assert trail == ["starts", "interrupted"]
+
+
+async def test_the_clients_cancel_and_learn_of_cancellations() -> None:
+    async def answer(call: Call) -> tuple[int, Any]:
+        return 200, {"outcome": "cancelled", "cancelled": 2, "was_running": True, "offset": 0}
+
+    async with fake_node(answer) as node, tidings.AsyncClient(server=node.url) as client:
+        published = tidings.Published("7", "jobs", 0, False)
+        assert await client.cancel_event("worker", published) == Cancelled("cancelled", 2, True)
+        await client.cancel_event("worker", "7", topic="jobs")
+        with tidings.Client(server=node.url) as blocking:
+            await asyncio.to_thread(blocking.cancel_key, "worker", "a")
+        assert {call.path for call in node.calls} == {"/v1/groups/worker/cancellations"}
+        bodies = [{"topic": "jobs", "offset": 0}, {"topic": "jobs", "id": "7"}, {"key": "a"}]
+        assert [json.loads(call.body) for call in node.calls] == bodies
+        with pytest.raises(tidings.AskCancelled):
+            await client.ask("worker", Add())
+
+
+async def test_only_the_last_failure_is_an_error_with_a_trace(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    service = Service("worker", timeout=0.3)
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        if job.action == "hang":
+            await asyncio.sleep(60)
+        if job.action == "step":
+            await cx.step("renews", lambda key: asyncio.sleep(0))
+        errors = {"fatal": Fatal("no"), "wait": tidings.RetryIn(1)}
+        raise errors.get(job.action, ValueError("é" * 20_000))
+
+    async def fail(action: str, is_last: bool) -> tuple[int, str]:
+        outcome = await leases.handle(Job(action=action), is_last_attempt=is_last)
+        record = caplog.records[-1]
+        assert record.exc_info or record.levelno < logging.ERROR
+        return record.levelno, outcome.get("trace", "")
+
+    async with leasing_to(service) as leases:
+        for action, is_last in [("", False), ("wait", True), ("step", True)]:
+            assert await fail(action, is_last) == (logging.WARNING, "")
+        for action, is_last in [("fatal", False), ("hang", True), ("", True)]:
+            level, trace = await fail(action, is_last)
+            assert level == logging.ERROR and ", in work\n" in trace
+        assert "was cut" in trace and len(trace.encode()) <= 16 * 1024
+
+
+@pytest.mark.parametrize("sign", ["notice", "error", "draining", "is_draining", "grant"])
+async def test_a_call_goes_on_in_the_lease_that_resumes_it(sign: str) -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        if sign == "notice":
+            await leases.notify("handed_over", lease="L1", hold_ms=55_000)
+        elif sign == "error":
+            leases.faults["L1"] = problem(409)
+        elif sign == "draining":
+            leases.faults["L1"] = problem(503, "same")
+            await leases.notify("draining")
+            await until(lambda: len(leases.node.sockets) > 1)
+            leases.faults["L1"] = problem(410)
+        elif sign == "is_draining":
+            leases.receipt["is_draining"], n_reports = True, len(leases.reports)
+            await until(lambda: len(leases.reports) > n_reports)
+            leases.faults["L1"] = problem(410)
+        if sign != "grant":
+            await job.until_handed_over()
+        leases.faults["L1"] = problem(409)
+        job.may_go_on.set()
+        leases.grant(Job(), is_resumed=True)
+        assert await leases.kinds(1) == [("L2", 0, "ack")]
+    assert job.trail == ["waits", "ends"]
+    paths = [call.path for call in leases.node.calls]
+    assert "/v1/leases/L2/steps" in paths and "/v1/leases/L2/steps/open" not in paths
+
+
+async def test_an_outcome_waits_for_its_next_lease_however_often_it_is_handed_over() -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases, Job(action="no more steps"))
+        leases.faults = {"L1": problem(409), "L2": problem(409)}
+        job.may_go_on.set()
+        await job.until_handed_over()
+        leases.grant(Job(), is_resumed=True)
+        await until(lambda: any(call.path.endswith("L2") for call in leases.node.calls))
+        leases.grant(Job(), is_resumed=True)
+        assert await leases.kinds(1) == [("L3", 0, "ack")]
+    assert job.trail == ["waits", "ends"]
+
+
+async def test_the_events_of_a_batch_are_resumed_by_different_leases() -> None:
+    service, sizes, may_end = Service("worker"), list[int](), asyncio.Event()
+
+    @service.on
+    async def work(batch: Batch[Job]) -> None:
+        sizes.append(len(batch))
+        await may_end.wait()
+
+    async with leasing_to(service) as leases:
+        leases.grant(Job(key="a"), Job(key="b"))
+        await until(lambda: sizes)
+        leases.faults["L1"] = problem(409)
+        leases.grant(Job(key="a"), is_resumed=True)
+        leases.grant(Job(key="b"), offset=1, is_resumed=True)
+        await until(lambda: any(call.path.endswith("L3") for call in leases.node.calls))
+        may_end.set()
+        assert sorted(await leases.kinds(2)) == [("L2", 0, "ack"), ("L3", 1, "ack")]
+    assert sizes == [2]
+
+
+@pytest.mark.parametrize("reason", ["not resumed", "too late", "lost"])
+async def test_a_call_that_is_not_resumed_is_cancelled(reason: str) -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        if reason == "lost":
+            leases.faults["L1"] = problem(410)
+        else:
+            hold_ms = 50 if reason == "too late" else 55_000
+            await leases.notify("handed_over", lease="L1", hold_ms=hold_ms)
+        if reason == "not resumed":
+            await job.until_handed_over()
+        else:
+            await until(lambda: "cancelled" in job.trail)
+        leases.grant(Job(), is_resumed=reason != "not resumed")
+        await until(lambda: len(job.trail) == 3)
+        assert job.trail == ["waits", "cancelled", "waits"]
+
+
+async def test_a_stopping_instance_asks_only_for_its_own_events(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("TIDINGS_NODE__DRAIN_TIMEOUT", "1m 30s")
+    job = LongJob()
+    async with fake_leases() as leases:
+        instance = await Instance(job.service, server=leases.node.url).__aenter__()
+        await job.start(leases)
+        stop = asyncio.create_task(instance.__aexit__())
+        await leases.notify("handed_over", lease="L1", hold_ms=55_000)
+        await until(lambda: leases.requests[-1].get("only_resumed"))
+        leases.grant(Job(), offset=9, is_resumed=True)
+        assert await leases.kinds(1) == [("L2", 9, "release")]
+        leases.grant(Job(), is_resumed=True)
+        job.may_go_on.set()
+        began = time.monotonic()
+        await stop
+        assert (await leases.kinds(2))[1] == ("L3", 0, "ack") and time.monotonic() < began + 30
+    assert leases.requests[0]["client"]["drain_timeout_ms"] == 90_000
+    assert Instance(job.service, drain_timeout=2)._drain_timeout == 2
+    monkeypatch.setenv("TIDINGS_NODE__DRAIN_TIMEOUT", "soon")
+    with pytest.raises(ValueError, match="TIDINGS_NODE__DRAIN_TIMEOUT"):
+        Instance(job.service)
+
+
+def test_the_plan_has_priorities_and_rates() -> None:
+    service = Service("worker", limit=Limit(per_hour=5))
+
+    @service.on(priority="high", cancellable=True)
+    def work(job: Job) -> None: ...
+
+    plan: Any = service._plan.to_json()
+    assert plan["limit"]["per_hour"] == 5
+    assert plan["handlers"][0]["priority"] == "high" and plan["handlers"][0]["cancellable"]
+    with pytest.raises(tidings.PlanError, match="only one"):
+        Limit(per_second=1, per_minute=1)
+    with pytest.raises(tidings.PlanError, match="positive integer"):
+        Limit(per_second=0)
+
+
+async def test_a_test_context_has_steps_progress_and_cancellations() -> None:
+    cx: TestCx = TestCx(steps={"old": 1, "declined": Fatal("no funds")})
+    assert [await cx.step(name, lambda key: asyncio.sleep(0, 2)) for name in ("old", "new")] == [
+        1,
+        2,
+    ]
+    with pytest.raises(tidings.StepFailed, match="no funds"):
+        await cx.step("declined", lambda key: asyncio.sleep(0))
+    assert (cx.steps["new"], cx.step_calls("old"), cx.step_calls("new")) == (2, 0, 1)
+    cx.progress(1, 2)
+    assert await cx.cancel_key("exports", "7")
+    assert cx.last_progress == (1, 2, None)
+    assert cx.cancellations == [RecordedCancellation("exports", "7")]
+    cx.interrupt()
+    with pytest.raises(tidings.Interrupted):
+        cx.progress(2, 2)
+
+
+def test_too_many_steps_are_refused_before_the_call() -> None:
+    cx: TestCx = TestCx(steps={str(n): n for n in range(1000)})
+    with pytest.raises(Fatal, match="only 1000 steps"):
+        cx.step("more", str)
+    assert cx.step_calls("more") == 0
+
+
+async def test_captured_events_run_steps_and_can_be_cancelled() -> None:
+    async with python("-c", CAPTURED) as process:
+        output, _ = await process.communicate()
+    assert output == b"aaacc [1, 1, 1]\n"
