@@ -72,7 +72,7 @@ async def test_a_test_context_makes_tickets_and_records_their_first_replies() ->
     assert cx.reply_to(ticket, Receipt(cents=1)) and cx.reply_to(ticket, Receipt(cents=2))
     assert not cx.reply_to(make_ticket(Checkout, deadline=now), Receipt(cents=3))
     assert cx.replies == {ticket: Receipt(cents=1)}
-    with pytest.raises(Unstorable, match="9 groups; the limit is 8"):
+    with pytest.raises(Unstorable, match="9 services; the limit is 8"):
         cx.ticket(Checkout(cart="a"), 1, services=list("abcdefgh"))
     # A reply that nobody gets is not encoded.
     assert cx.reply_to(Ticket("t1.void"), float("nan"))
