@@ -19,9 +19,10 @@ export type AnswerOutcome<Reply> =
   | {
       /**
        * After `timeout`, the request may still be handled, and its answer then comes as a late one. With `expired`,
-       * nobody has replied to its ticket in time. With `unavailable`, its answer is not known.
+       * nobody has replied to its ticket in time. With `unavailable`, its answer is not known. With
+       * `cancelled`, somebody has cancelled the request.
        */
-      readonly outcome: "timeout" | "no_reply" | "expired" | "unavailable";
+      readonly outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "cancelled";
       readonly reply?: undefined;
       readonly error?: undefined;
     };
@@ -76,6 +77,7 @@ const OUTCOMES = new Set([
   "timeout",
   "expired",
   "unavailable",
+  "cancelled",
 ]);
 
 export class PagedAnswers implements Answers<RequestType> {

@@ -3,18 +3,22 @@
 import { PagedAnswers } from "./answers.js";
 import { asHandler, inOwnContext } from "./context.js";
 import { type CallView, Delivery, type Host, logOf, warnOfKeptFields } from "./delivery.js";
-import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe } from "./errors.js";
+import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe, traceOf } from "./errors.js";
 import { dataOf, isTombstone } from "./payload.js";
 import type { Handler, Plan } from "./plan.js";
-import type { EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
+import type { Activity, EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
 import type { Handover, Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
+import type { StepLog } from "./steps.js";
 import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
 
 export const RELEASE: Outcome = { outcome: "release" };
+
+/** The outcomes that give an event up at once. */
+const FATAL: readonly Outcome["outcome"][] = ["dead_letter", "undecodable", "unstorable"];
 
 export interface CallHost extends Host {
   readonly plan: Plan;
@@ -24,7 +28,7 @@ export interface CallHost extends Host {
 /** A call with or without a transaction, as its run sees it. */
 export type Work = Pick<
   Call,
-  "handler" | "events" | "startedAt" | "deadline" | "start" | "cancel" | "timeOut"
+  "handler" | "events" | "startedAt" | "deadline" | "start" | "cancel" | "timeOut" | "activity"
 > & { readonly handover?: Handover | undefined };
 
 /** The transaction around a call. */
@@ -37,6 +41,7 @@ interface TransactionView {
 export class Call implements CallView {
   readonly startedAt = monotonicMs();
   hasReturned = false;
+  cancellation: DOMException | undefined;
   /** Set once a handler with a state has succeeded. */
   handover: Handover | undefined;
   /** The events that the handler gets. */
@@ -53,6 +58,7 @@ export class Call implements CallView {
     private readonly host: CallHost,
     readonly handler: Handler,
     readonly events: readonly LeasedEvent[],
+    readonly stepLog: StepLog,
     private readonly transaction?: TransactionView,
   ) {}
 
@@ -67,6 +73,14 @@ export class Call implements CallView {
 
   get nEvents(): number {
     return this.#deliveries.length;
+  }
+
+  get isBatch(): boolean {
+    return this.handler.isBatch ?? false;
+  }
+
+  get activity(): Activity | undefined {
+    return this.#deliveries[0]?.activity;
   }
 
   get replySchema(): Schema | undefined {
@@ -93,18 +107,19 @@ export class Call implements CallView {
         isTracing() ? inSpan(this.host.group, first.event, invoke) : invoke(),
       );
     } catch (error) {
-      return this.#finish({ error });
+      return this.#finishAfterSteps({ error });
     }
-    if (!isPromiseLike(pending)) return this.#finish();
+    if (!isPromiseLike(pending)) return this.#finishAfterSteps();
     this.#result = Promise.resolve(pending).then(
-      () => this.#finish(),
-      (error: unknown) => this.#finish({ error }),
+      () => this.#finishAfterSteps(),
+      (error: unknown) => this.#finishAfterSteps({ error }),
     );
     return this.#result;
   }
 
   /** Tells the handler to end. Its result no longer counts. */
   cancel(reason: DOMException): void {
+    this.cancellation ??= reason;
     (this.#controller ??= new AbortController()).abort(reason);
     this.host.stragglers.add(
       this.#deliveries.map(({ event }) => event),
@@ -114,10 +129,15 @@ export class Call implements CallView {
 
   /** Cancels the handler, and gives the outcomes in its place. */
   timeOut(): Outcome[] {
-    const error = `the handler has exceeded its timeout of ${this.handler.timeoutMs} ms`;
+    const steps = this.#deliveries[0]?.usedSteps;
+    const place = steps?.current === undefined ? "" : ` in the step "${steps.current}"`;
+    const outcome = steps?.isStalled ? "unavailable" : "timeout";
+    const error = steps?.isStalled
+      ? `the cluster has taken no step within the handler's timeout of ${this.timeoutMs} ms`
+      : `the handler has exceeded its timeout of ${this.timeoutMs} ms${place}`;
     this.cancel(new DOMException(error, "TimeoutError"));
     return this.#parts.map((part) =>
-      part instanceof Delivery ? failed(this.host, part.event, "timeout", error) : part,
+      part instanceof Delivery ? failed(this.host, part.event, outcome, error) : part,
     );
   }
 
@@ -197,8 +217,16 @@ export class Call implements CallView {
     return running;
   }
 
+  /** No step may be recorded after the outcome, and no retry may run beside its call. */
+  #finishAfterSteps(thrown?: { error: unknown }): Outcome[] | Promise<Outcome[]> {
+    const ending = this.#deliveries[0]!.usedSteps?.ending;
+    if (!ending) return this.#finish(thrown);
+    this.hasReturned = true;
+    return (this.#result = ending.then(() => this.#finish(thrown)));
+  }
+
   #finish(thrown?: { error: unknown }): Outcome[] {
-    if (this.#controller?.signal.aborted) return [];
+    if (this.cancellation) return [];
     if (this.#inner?.size) {
       const reason = "a hook has ended before its handler; it must await next()";
       this.cancel(new DOMException(reason, "AbortError"));
@@ -207,8 +235,9 @@ export class Call implements CallView {
     this.hasReturned = true;
     return this.#parts.map((part) => {
       if (!(part instanceof Delivery)) return part;
-      const { readFailure } = part;
-      if (readFailure) return failed(this.host, part.event, readFailure.outcome, readFailure.error);
+      const forced = part.forcedFailure;
+      if (forced?.outcome === "release") return RELEASE;
+      if (forced) return failed(this.host, part.event, forced.outcome, forced.error);
       if (part.failure) return this.#outcomeOf(part.event, part.failure.error, true);
       return thrown
         ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
@@ -216,8 +245,12 @@ export class Call implements CallView {
     });
   }
 
-  #ack({ event, effects, state, writes }: Delivery): Outcome {
+  #ack({ event, effects, state, writes, usedSteps }: Delivery): Outcome {
     const outcome: Outcome = { outcome: "ack", ...effects };
+    if (event.has_steps && !event.given_up) {
+      const unreached = usedSteps ? usedSteps.unreached : [];
+      if (unreached) outcome.unreached_steps = unreached;
+    }
     if (!this.#stateBefore) return outcome;
     const maps = writes?.encode();
     if (maps) outcome.maps = maps;
@@ -254,7 +287,7 @@ export function outcomeOf(
   return failed(host, event, error instanceof Fatal && isToBlame ? "dead_letter" : "retry", error);
 }
 
-/** Logs a failure, and returns its outcome. */
+/** Logs a failure, and returns its outcome. Only a failure that no retry follows is an error, and has a trace. */
 export function failed(
   host: Host,
   event: LeasedEvent,
@@ -262,9 +295,24 @@ export function failed(
   thrown: unknown,
 ): Outcome {
   const error = describe(thrown);
-  const stack = thrown instanceof Error ? thrown.stack : undefined;
-  logOf(host, event).warn("the attempt has failed", { outcome, error, stack });
-  return { outcome, error };
+  const err = thrown instanceof Error ? thrown : undefined;
+  const log = logOf(host, event);
+  const isLast = FATAL.includes(outcome) || (event.is_last_attempt && outcome !== "unavailable");
+  if (!isLast) {
+    log.warn("the attempt has failed", { outcome, error, err });
+    return { outcome, error };
+  }
+  log.error("the last attempt has failed", { outcome, error, err });
+  tellOfError(host, event, err ?? new Error(error)).catch((cause: unknown) =>
+    log.warn("onError has failed", { error: describe(cause) }),
+  );
+  return err ? { outcome, error, trace: traceOf(err) } : { outcome, error };
+}
+
+async function tellOfError(host: Host, event: LeasedEvent, error: Error): Promise<void> {
+  const { topic, offset, id: eventId, type: eventType, key = "", attempt } = event;
+  const service = host.group;
+  await host.onError?.(error, { service, topic, offset, eventId, eventType, key, attempt });
 }
 
 /** The queries of many database libraries are no promises, and run only when they are awaited. */

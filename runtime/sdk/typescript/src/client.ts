@@ -19,6 +19,7 @@ import type { MapType } from "./map.js";
 import { Permits } from "./permits.js";
 import * as outbox from "./postgres/outbox.js";
 import {
+  type CancelResponse,
   type KeyPage,
   type KeyState,
   type NewEvent,
@@ -84,6 +85,25 @@ export interface Scheduled {
   time: Date;
   /** An event with this id was scheduled already. `time` belongs to that event. */
   isDuplicate: boolean;
+}
+
+/** The result of a cancellation. */
+export interface Cancelled {
+  /** With `too_late`, nothing was cancelled, for example because the handler had finished. */
+  outcome: "cancelled" | "too_late";
+  /** The number of cancelled events. */
+  count: number;
+  /** Whether a handler was interrupted. It may have had some of its effects. */
+  wasRunning: boolean;
+  /** The number of events of the key that stay, because their handlers are not `cancellable`. */
+  refused: number;
+}
+
+export interface CancelOptions extends CallOptions {
+  /** The topic of an id. With a key, only the events of this topic are cancelled. */
+  topic?: string | undefined;
+  /** Spares one event, such as the newer job that replaces the others. */
+  except?: Pick<Published, "topic" | "offset"> | undefined;
 }
 
 /** A request that is in the log. An {@link AskError} has these fields. */
@@ -241,10 +261,50 @@ export class Client {
   }
 
   /**
+   * Cancels a published event for one service, which then settles it without a handler and without a dead letter. If
+   * its handler runs, `cx.signal` is aborted and its result does not count. A repeat is harmless.
+   *
+   * ```ts
+   * const job = await client.publish(Export, { user: "ann" });
+   * const { outcome } = await client.cancelEvent(exports, job);
+   * ```
+   *
+   * @throws {RequestError} with the status 403 if the handler is not `cancellable` and the caller is no operator, and
+   * with 404 if there is no such event.
+   */
+  cancelEvent(
+    service: ServiceRef,
+    event: Pick<Published, "topic" | "offset">,
+    options?: Omit<CancelOptions, "topic">,
+  ): Promise<Cancelled>;
+  /** Cancels the event that has this id in a topic. */
+  cancelEvent(
+    service: ServiceRef,
+    id: string,
+    options: CancelOptions & { topic: string },
+  ): Promise<Cancelled>;
+  cancelEvent(
+    service: ServiceRef,
+    event: string | Pick<Published, "topic" | "offset">,
+    options: CancelOptions = {},
+  ): Promise<Cancelled> {
+    const target =
+      typeof event === "string"
+        ? { topic: options.topic, id: event }
+        : { topic: event.topic, offset: event.offset };
+    return this.#cancel(service, target, options);
+  }
+
+  /** Cancels all events of a key that are stored and that the service has not settled, as {@link cancelEvent} does. */
+  async cancelKey(service: ServiceRef, key: Key, options: CancelOptions = {}): Promise<Cancelled> {
+    return this.#cancel(service, { key: keyText(key), topic: options.topic }, options);
+  }
+
+  /**
    * Publishes an event, and returns the reply of one service once that is committed. The event is published once,
    * however long the wait takes. A repeat with the same `id` gets the same reply, until ten minutes after that reply.
    *
-   * @throws {AskError} if the event is stored, but became a dead letter, has expired, or has no reply within the timeout.
+   * @throws {AskError} if the event is stored, but became a dead letter, was cancelled, has expired, or has no reply within the timeout.
    * @throws {RequestError} with the status 429 if this caller has too many open requests until the timeout. The
    * message names the limit.
    * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. A handler uses `cx.ask`.
@@ -390,6 +450,16 @@ export class Client {
     return monotonicMs() + (optionalMillis(timeout) ?? this.transport.settings.timeoutMs);
   }
 
+  async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
+    const except = options.except && { topic: options.except.topic, offset: options.except.offset };
+    const path = route`/v1/groups/${nameOf(service)}/cancellations`;
+    const { outcome, cancelled, was_running, refused } = await this.#send<CancelResponse>(
+      { method: "POST", path, body: stringify({ ...target, except }), signal: options.signal },
+      this.#deadline(options),
+    );
+    return { outcome, count: cancelled, wasRunning: was_running ?? false, refused: refused ?? 0 };
+  }
+
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
     if ("within" in options) throw new TypeError("only publish takes the option within");
     const ids: string[] = [];
@@ -512,6 +582,7 @@ function replyOf<Reply extends Schema>(
     pending: "has not replied in time; waitForReply waits longer",
     no_reply: "has settled it without a reply",
     expired: "has taken a ticket for it, and nobody has replied to that in time",
+    cancelled: "will not reply, because it was cancelled",
     dead_letter: `has made it a dead letter: ${error}`,
   };
   const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;

@@ -2,11 +2,13 @@
 
 import type { Ask } from "./ask.js";
 import type { KeyMap } from "./call-maps.js";
-import type { Client } from "./client.js";
+import type { Cancelled, Client, Published } from "./client.js";
 import type { EventFields, EventType, RawEvent, ReplyValue, RequestType } from "./event.js";
+import type { Key } from "./key.js";
 import type { Log } from "./log.js";
 import type { MapType } from "./map.js";
 import type { Input, Schema } from "./schema.js";
+import type { HasSteps } from "./step-types.js";
 import type { ServiceRef, HasTicket, Ticket } from "./ticket.js";
 import type { Duration } from "./time.js";
 
@@ -19,8 +21,9 @@ export interface ServiceCx<Resources = {}> {
   /** Publishes at once, whatever the result of a handler. */
   readonly client: Client;
   /**
-   * Aborted when the work should end: in a handler at its timeout or when it has lost its event, and in a
-   * task when the service stops. JavaScript cannot stop a function, so pass it to `fetch` and to queries.
+   * Aborted when the work should end: in a handler at its timeout (a `TimeoutError`), or when its event is
+   * cancelled or lost (an `AbortError`), and in a task when the service stops.
+   * JavaScript cannot stop a function, so pass it to `fetch` and to queries.
    */
   readonly signal: AbortSignal;
   readonly log: Log;
@@ -39,6 +42,8 @@ export interface Metadata {
   readonly key: string;
   /** The number of this call for the event, from 1. */
   readonly attempt: number;
+  /** Whether an ordinary failure of this call would make the event a dead letter, or pause its key. */
+  readonly isLastAttempt: boolean;
   /** A fencing token, which grows whenever an instance joins or leaves the service. */
   readonly fence: number;
   /** When the event was published. */
@@ -56,7 +61,10 @@ export interface EmitOptions extends EventFields {
 }
 
 /** The context of one handler call. */
-export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
+export interface Cx<Resources = {}> extends ReactionCx<Resources>, HasSteps {}
+
+/** The context of a reaction to a dead letter: that of a handler, without steps. */
+export interface ReactionCx<Resources = {}> extends ServiceCx<Resources>, Metadata {
   /**
    * Publishes an event if, and only if, this call succeeds. It is committed together with the ack.
    * The events of one call may take 1 MiB. With more, the handled event becomes a dead letter at once, or pauses its
@@ -83,6 +91,16 @@ export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
     schema: Reply,
     reply: NoInfer<ReplyValue<Reply>>,
   ): "sent" | "expired";
+  /**
+   * Shows operators how far this call has come. It is cheap enough for each turn of a loop: the latest values leave
+   * with the next heartbeat, and are not stored. The message is cut at 256 bytes.
+   */
+  progress(done: number, total?: number, message?: string): void;
+  /** As `Client.cancelEvent`. It acts at once, whatever the result of this call, and spares the event of this call. */
+  cancelEvent(service: ServiceRef, event: Pick<Published, "topic" | "offset">): Promise<Cancelled>;
+  cancelEvent(service: ServiceRef, id: string, options: { topic: string }): Promise<Cancelled>;
+  /** As `Client.cancelKey`. It acts at once, whatever the result of this call, and spares the event of this call. */
+  cancelKey(service: ServiceRef, key: Key, options?: { topic?: string }): Promise<Cancelled>;
 }
 
 /** The part of a context that the option `database` adds. */

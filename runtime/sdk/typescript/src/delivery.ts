@@ -3,19 +3,30 @@
 import { utf8Length } from "#platform";
 import { type Ask, AskBuilder } from "./ask.js";
 import { CallMap, type KeyMap } from "./call-maps.js";
-import type { Client } from "./client.js";
+import type { Cancelled, Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Unstorable } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
+import type { Key } from "./key.js";
 import { type Log, type Logger, logWith } from "./log.js";
 import type { MapType } from "./map.js";
 import { bytesOf } from "./payload.js";
 import { checkName } from "./postgres/outbox.js";
-import type { Effects, LeasedEvent, NewAsk, NewEvent, ReplyLater } from "./protocol.js";
+import {
+  type Activity,
+  type Effects,
+  type LeasedEvent,
+  type NewAsk,
+  type NewEvent,
+  type Place,
+  type Progress,
+  type ReplyLater,
+} from "./protocol.js";
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
+import { type AnyStepOptions, type StepHost, type SteppingCall, Steps } from "./steps.js";
 import {
   type ServiceRef,
   type Ticket,
@@ -32,12 +43,26 @@ import { Writes } from "./writes.js";
 
 const TIMER_NAME_BYTES_MAX = 128;
 const TICKET_SERVICES_MAX = 8;
+/** The node cuts a message at this many bytes, so it needs no more characters. */
+const PROGRESS_CHARS_MAX = 256;
+
+/** An event whose last attempt has failed, or whose failure is fatal. */
+export type FailedEvent = {
+  readonly service: string;
+  readonly topic: string;
+  readonly offset: number;
+  readonly eventId: string;
+  readonly eventType: string;
+  readonly key: string;
+  readonly attempt: number;
+};
 
 /** The running service, as its deliveries see it. */
-export interface Host extends ReadHost {
+export interface Host extends ReadHost, StepHost {
   readonly resources: object;
   readonly client: Client;
   readonly logger: Logger;
+  readonly onError?: ((error: Error, event: FailedEvent) => unknown) | undefined;
   now(): Date;
   hasTimer(name: string): boolean;
   /** Identifies the handler of the answers to a type of request, if there is one. */
@@ -48,12 +73,11 @@ export interface Host extends ReadHost {
 }
 
 /** The handler call, as its deliveries see it. */
-export interface CallView {
+export interface CallView extends SteppingCall {
   readonly signal: AbortSignal;
   readonly timeoutMs: number;
   readonly db: unknown;
   readonly nEvents: number;
-  readonly hasReturned: boolean;
   readonly replySchema: Schema | undefined;
 }
 
@@ -71,6 +95,8 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   #ticketServices: string[] | undefined;
   #maps: Map<MapType, CallMap<unknown, unknown>> | undefined;
   #reader: CallReader | undefined;
+  #steps: Steps | undefined;
+  #progress: Progress | undefined;
   readonly #host: Host;
   readonly #call: CallView;
 
@@ -119,6 +145,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get attempt() {
     return this.event.attempt;
   }
+  get isLastAttempt() {
+    return this.event.is_last_attempt ?? false;
+  }
   get fence() {
     return this.event.fence;
   }
@@ -137,8 +166,23 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get reader() {
     return (this.#reader ??= new CallReader(this.#host, this.#call));
   }
-  get readFailure() {
-    return this.#reader?.failure;
+  /** The failure of a read or a step that decides the outcome, whatever the handler has made of it. */
+  get forcedFailure() {
+    return this.#steps?.failure ?? this.#reader?.failure;
+  }
+  /** Set once the handler has used a step. */
+  get usedSteps() {
+    return this.#steps;
+  }
+  get activity(): Activity {
+    const step = this.#steps?.current;
+    if (!this.#progress) return { progress: undefined, step };
+    const { done, total, message } = this.#progress;
+    const text = message === undefined ? undefined : String(message).slice(0, PROGRESS_CHARS_MAX);
+    return {
+      progress: { done: finite(done), total: finite(total), message: text?.toWellFormed() },
+      step,
+    };
   }
 
   header(name: string): string | undefined {
@@ -147,6 +191,30 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   now(): Date {
     return this.#host.now();
+  }
+
+  step(name: string, call: (key: string) => unknown, options?: AnyStepOptions): Promise<never> {
+    this.#steps ??= new Steps(this.#host, this.#call, this);
+    return this.#steps.run(name, call, options) as Promise<never>;
+  }
+
+  progress(done: number, total?: number, message?: string): void {
+    this.#progress = { done, total, message };
+  }
+
+  cancelEvent(
+    service: ServiceRef,
+    event: string | Place,
+    options?: { topic: string },
+  ): Promise<Cancelled> {
+    const except = this.event;
+    return typeof event === "string"
+      ? this.client.cancelEvent(service, event, { ...options!, except })
+      : this.client.cancelEvent(service, event, { except });
+  }
+
+  cancelKey(service: ServiceRef, key: Key, options?: { topic?: string }): Promise<Cancelled> {
+    return this.client.cancelKey(service, key, { topic: options?.topic, except: this.event });
   }
 
   emit(type: EventType, data: unknown, options: EmitOptions = {}): void {
@@ -353,6 +421,11 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     );
     return false;
   }
+}
+
+/** A wrong number must not make the node refuse the heartbeat. */
+function finite(value: unknown): number | undefined {
+  return Number.isFinite(value) ? (value as number) : undefined;
 }
 
 export function warnOfKeptFields(

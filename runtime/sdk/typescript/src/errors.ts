@@ -1,14 +1,31 @@
 // The errors that handlers throw, and the errors that the library throws.
 
-import { inspect } from "#platform";
+import { inspect, utf8Length } from "#platform";
 import { type Duration, millis } from "./time.js";
 
 /** Thrown by a handler: the event becomes a dead letter at once. Any other error retries it. */
 export class Fatal extends Error {
-  override readonly name = "Fatal";
+  override readonly name: string = "Fatal";
 }
 
-/** The library refuses an emitted event, a timer, a reply, an ask or an entry. With `pause_key`, that pauses the key. */
+/**
+ * The call of a step has thrown `Fatal`. Each attempt gets this same error from that step, so a handler can catch it and
+ * take another branch. Otherwise the event becomes a dead letter.
+ */
+export class StepFailed extends Fatal {
+  override readonly name = "StepFailed";
+
+  constructor(
+    /** The name of the step. */
+    readonly step: string,
+    /** The recorded text of the failure. */
+    readonly text: string,
+  ) {
+    super(`the step "${step}" has failed: ${text}`);
+  }
+}
+
+/** The library refuses an emitted event, a timer, a reply, an ask, an entry or a step. With `pause_key`, that pauses the key. */
 export class Unstorable extends Fatal {}
 
 /** Thrown by a handler: the event is settled without a retry or a dead letter, and changes nothing. */
@@ -111,10 +128,16 @@ export class AskError extends Error {
     message: string,
     /**
      * With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. With `expired`, the handler
-     * has taken a ticket, and nobody has replied to that in time.
+     * has taken a ticket, and nobody has replied to that in time. With `cancelled`, somebody has cancelled the event.
      */
     readonly outcome:
-      "pending" | "no_reply" | "dead_letter" | "expired" | "unavailable" | (string & {}),
+      | "pending"
+      | "no_reply"
+      | "dead_letter"
+      | "expired"
+      | "cancelled"
+      | "unavailable"
+      | (string & {}),
     readonly eventId: string,
     /** The offset of the stored event. */
     readonly offset: number,
@@ -126,6 +149,8 @@ export class AskError extends Error {
 
 const ERROR_CHARS_MAX = 2_000;
 const CAUSES_MAX = 8;
+const TRACE_BYTES_MAX = 16 << 10;
+const TRACE_GAP = "\n[the middle of this trace is left out]\n";
 
 /** The text that operators see for anything thrown: its message, followed by its causes. */
 export function describe(thrown: unknown): string {
@@ -134,6 +159,25 @@ export function describe(thrown: unknown): string {
     if (!text.includes(message)) text += `: ${message}`;
   }
   return text.slice(0, ERROR_CHARS_MAX).toWellFormed();
+}
+
+/** The stack of an error and those of its causes, in at most 16 KiB. */
+export function traceOf(error: Error): string {
+  const trace = causes(error).map(stackOf).join("\nCaused by: ").toWellFormed();
+  let cut = trace;
+  for (let nKept = TRACE_BYTES_MAX / 2; utf8Length(cut) > TRACE_BYTES_MAX;) {
+    nKept = Math.floor(Math.min(nKept, trace.length / 2) * 0.95);
+    cut = (trace.slice(0, nKept) + TRACE_GAP + trace.slice(-nKept)).toWellFormed();
+  }
+  return cut;
+}
+
+/** A stack lacks a message that was set later, and in some runtimes any message. */
+function stackOf(thrown: unknown): string {
+  const message = messageOf(thrown);
+  if (!(thrown instanceof Error)) return message;
+  const stack = String(thrown.stack ?? "");
+  return stack.includes(message) ? stack : `${thrown.name}: ${message}\n${stack}`.trimEnd();
 }
 
 /** Anything thrown, and its first few causes. */

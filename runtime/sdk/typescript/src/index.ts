@@ -8,6 +8,8 @@ export type { KeyMap } from "./call-maps.js";
 export { Client } from "./client.js";
 export type {
   CallOptions,
+  Cancelled,
+  CancelOptions,
   Published,
   PublishOptions,
   Scheduled,
@@ -24,11 +26,13 @@ export type {
   HookCx,
   Item,
   Metadata,
+  ReactionCx,
   ServiceCx,
   StateCx,
   Tick,
   Timer,
 } from "./cx.js";
+export type { FailedEvent } from "./delivery.js";
 export type { MapReader } from "./entries.js";
 export {
   AskedByHandler,
@@ -39,6 +43,7 @@ export {
   RequestError,
   RetryIn,
   Skip,
+  StepFailed,
   TransactionError,
   Unavailable,
 } from "./errors.js";
@@ -63,6 +68,7 @@ export type { MapOptions, MapType, Range } from "./map.js";
 export type {
   Limit,
   Policy,
+  Priority,
   Retry,
   ServiceOptions,
   StatelessOptions,
@@ -75,6 +81,7 @@ export { service } from "./service.js";
 export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";
 export type { ClientOptions } from "./settings.js";
 export type { StateOptions } from "./state.js";
+export type { AsJson, HasSteps, StepOptions } from "./step-types.js";
 export { isTicket } from "./ticket.js";
 export type { ServiceRef, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";

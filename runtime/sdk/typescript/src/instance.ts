@@ -1,7 +1,8 @@
 // Starts and stops the services of a process, which operators see as one instance.
 
-import { builtin, env, randomUUID, setTimeout } from "#platform";
+import { builtin, env, randomUUID, setImmediate, setTimeout } from "#platform";
 import { Client } from "./client.js";
+import type { FailedEvent } from "./delivery.js";
 import { PlanError, describe } from "./errors.js";
 import { Journal } from "./journal.js";
 import { stringify } from "./json.js";
@@ -11,6 +12,7 @@ import { ReadModels } from "./read-models.js";
 import { Registry } from "./registry.js";
 import type { AnyService } from "./service.js";
 import { type ClientOptions, Settings } from "./settings.js";
+import type { StepProbe } from "./steps.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 import { Transport } from "./transport.js";
 import { Watchdog } from "./watchdog.js";
@@ -24,8 +26,26 @@ const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 export interface InstanceOptions extends ClientOptions {
   /** The version of this program for operators. Default: `TIDINGS_PROGRAM_VERSION`, or under `npm start` its package version. */
   version?: string | undefined;
-  /** How long a stop waits for running handlers. Default: `TIDINGS_NODE__DRAIN_TIMEOUT`, or 10 s. */
+  /**
+   * How long a stop waits for running handlers. `tidings restart`, `scale` and `down` wait as long. Default:
+   * `TIDINGS_NODE__DRAIN_TIMEOUT`, or 10 s.
+   */
   drainTimeout?: Duration | undefined;
+  /**
+   * Gets each failure that no retry follows, with the error that the handler has thrown. It is for error trackers:
+   *
+   * ```ts
+   * await run(shop, { onError: (error, event) => Sentry.captureException(error, { extra: event }) });
+   * ```
+   */
+  onError?: ((error: Error, event: FailedEvent) => unknown) | undefined;
+}
+
+/** The options that only the library sets. */
+interface Internals {
+  isRepeating?: boolean;
+  ownsProcess?: boolean;
+  probe?: StepProbe;
 }
 
 /** Services, and optionally options after them. */
@@ -57,7 +77,7 @@ export class Instance implements AsyncDisposable {
   constructor(
     services: readonly AnyService[],
     options: InstanceOptions,
-    { isRepeating = false, ownsProcess = false } = {},
+    { isRepeating = false, ownsProcess = false, probe }: Internals = {},
   ) {
     const host = builtin("node:os").hostname();
     const names = services.map((service) => service.name);
@@ -70,7 +90,10 @@ export class Instance implements AsyncDisposable {
     const nWorkers = services.reduce((sum, { plan }) => sum + plan.workers, 0);
     this.client = new Client(options);
     this.#drainMs = drainMs(options);
-    this.#transport = new Transport(settings);
+    // A notice can arrive together with its lease, which exists only after the promises of this turn.
+    this.#transport = new Transport(settings, (notice) =>
+      setImmediate(() => this.#members.forEach((member) => member.notice(notice))),
+    );
     this.#watchdog = new Watchdog(settings, nWorkers);
     builtin("node:events").setMaxListeners(0, this.#draining.signal);
     const shared: Shared = {
@@ -81,6 +104,7 @@ export class Instance implements AsyncDisposable {
         host,
         pid: process.pid,
         groups: names,
+        drain_timeout_ms: this.#drainMs,
       },
       client: this.client,
       transport: this.#transport,
@@ -88,6 +112,8 @@ export class Instance implements AsyncDisposable {
       watchdog: this.#watchdog,
       readModels: new ReadModels(),
       isRepeating,
+      probe,
+      onError: options.onError,
       draining: this.#draining.signal,
       onReady: () => this.ready() && this.#firstReady.resolve(),
     };

@@ -1,13 +1,17 @@
 // Log lines, on standard error or in the logger of the program.
 
 import { env } from "#platform";
+import { traceOf } from "./errors.js";
 
 const LEVELS = ["trace", "debug", "info", "warn", "error", "off"];
 
 type Level = "debug" | "info" | "warn" | "error";
 type Fields = Record<string, unknown>;
 
-/** Takes the log lines of the library. A logger of pino or Fastify fits, and so does `console`. */
+/**
+ * Takes the log lines of the library. A logger of pino or Fastify fits, and so does `console`. The line of a failure
+ * has the thrown error in its field `err`.
+ */
 export type Logger = Record<Level, (fields: Fields, message: string) => void>;
 
 /** Writes lines that name the service and, in a handler, the event. */
@@ -47,7 +51,7 @@ function textLine(timestamp: string, level: string, message: string, fields: Fie
 function show(value: unknown): string {
   try {
     return JSON.stringify(value, (_, part: unknown) => {
-      if (part instanceof Error) return part.stack;
+      if (part instanceof Error) return traceOf(part);
       return typeof part === "bigint" ? String(part) : part;
     });
   } catch (error) {

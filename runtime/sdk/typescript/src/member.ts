@@ -1,6 +1,7 @@
 // A service as it runs in this instance: it keeps one lease request waiting, and looks after its leases.
 
 import type { Client } from "./client.js";
+import type { Host } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Journal } from "./journal.js";
@@ -10,9 +11,11 @@ import { PATIENCE_MS, type Request } from "./link.js";
 import type { Logger } from "./log.js";
 import { Permits } from "./permits.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
-import { type LeaseResponse, route } from "./protocol.js";
+import { type LeaseResponse, type Notice, route } from "./protocol.js";
 import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
+import { Reservations } from "./reservations.js";
+import type { StepProbe } from "./steps.js";
 import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
 import { Alarm, endsWithin, monotonicMs, sleep } from "./time.js";
@@ -31,6 +34,8 @@ const READ_MODEL_PAUSE_MS = 20;
 const PULSE_MS = 250;
 /** How long a stop waits for the answer to the last lease request. */
 const LAST_ANSWER_MS = 1_000;
+/** The pause between two requests for resumed events, which a node may answer at once. */
+const RESUME_PAUSE_MS = 50;
 /** Over plain HTTP, each read of a handler takes a connection, and a node has only so many for one client. */
 const READS_MAX = 64;
 
@@ -43,6 +48,8 @@ export interface Shared {
   readonly watchdog: Watchdog;
   readonly readModels: ReadModels;
   readonly isRepeating: boolean;
+  readonly probe: StepProbe | undefined;
+  readonly onError: Host["onError"];
   readonly draining: AbortSignal;
   onReady(): void;
 }
@@ -59,6 +66,9 @@ export class Member implements LeaseHost {
   readonly isRepeating: boolean;
   readonly supervisor: Supervisor;
   readonly stragglers: Stragglers;
+  readonly reservations = new Reservations(this);
+  readonly probe: StepProbe | undefined;
+  readonly onError: Host["onError"];
   readonly #declared: ReturnType<Plan["seal"]>;
   readonly #leases = new Set<Lease>();
   readonly #reads = new Permits(READS_MAX);
@@ -72,6 +82,7 @@ export class Member implements LeaseHost {
   /** The latest request for a lease, whose text rarely changes. */
   #lastRequest: { waitMs: number; request: Request } | undefined;
   #polling: Promise<void> | undefined;
+  #isResuming = false;
   #onIdle: (() => void) | undefined;
 
   constructor(
@@ -85,6 +96,8 @@ export class Member implements LeaseHost {
     this.watchdog = shared.watchdog;
     this.logger = shared.transport.settings.logger;
     this.isRepeating = shared.isRepeating;
+    this.probe = shared.probe;
+    this.onError = shared.onError;
     this.supervisor = new Supervisor(plan, this);
     this.stragglers = new Stragglers(plan.workers);
     this.#declared = plan.seal();
@@ -129,7 +142,15 @@ export class Member implements LeaseHost {
 
   remove(lease: Lease): void {
     this.#leases.delete(lease);
-    if (this.#leases.size === 0) this.#onIdle?.();
+    this.noteIdle();
+  }
+
+  noteIdle(): void {
+    if (this.#isIdle) this.#onIdle?.();
+  }
+
+  notice(notice: Notice): void {
+    for (const lease of this.#leases) if (lease.id === notice.lease) lease.notice(notice);
   }
 
   /** Works until the instance drains. Rejects if the service cannot go on. */
@@ -156,14 +177,19 @@ export class Member implements LeaseHost {
   async drain(deadline: number): Promise<void> {
     for (const lease of this.#leases) lease.drain();
     await endsWithin(LAST_ANSWER_MS, Promise.allSettled([this.#polling]));
-    if (this.#leases.size > 0) {
+    if (!this.#isIdle) {
       await endsWithin(
         deadline - monotonicMs(),
         new Promise<void>((resolve) => (this.#onIdle = resolve)),
       );
     }
-    for (const lease of this.#leases)
-      lease.cancel("the process stops, and its drain timeout has passed");
+    const reason = "the process stops, and its drain timeout has passed";
+    for (const lease of this.#leases) lease.cancel(reason);
+    this.reservations.cancel(undefined, reason);
+  }
+
+  get #isIdle(): boolean {
+    return this.#leases.size === 0 && this.reservations.isEmpty;
   }
 
   /** Shows operators why a resource does not open. These requests get no events. */
@@ -171,7 +197,7 @@ export class Member implements LeaseHost {
     while (!signal.aborted && !this.shared.draining.aborted) {
       const reason = this.supervisor.crashReason;
       if (reason) {
-        const request = { ...this.#newRequest(0, { reason, is_down: true }), signal };
+        const request = { ...this.#newRequest(0, { crash: { reason, is_down: true } }), signal };
         // The first request for events deals with any error.
         await this.transport.sendOnce(request, PATIENCE_MS).catch(() => {});
       }
@@ -202,8 +228,34 @@ export class Member implements LeaseHost {
       const isTimely = monotonicMs() - requestedAt < CURRENT_FOR_MS;
       this.#followReadModel(isTimely && !response.is_catching_up);
       if (!draining.aborted) this.#noteAnswer(response);
-      if (response.lease) this.#open(new Lease(this, response, requestedAt));
+      if (response.lease) this.#open(response, requestedAt);
     }
+  }
+
+  /** Whether events wait to be resumed while no ordinary request for a lease is sent. */
+  get #mustResume(): boolean {
+    return (this.isDraining || this.#awaitsReadModel) && this.reservations.areWaiting;
+  }
+
+  async #pollResumed(): Promise<void> {
+    this.#isResuming = true;
+    const request = this.#newRequest(WAIT_MS, { only_resumed: true });
+    let nFailures = 0;
+    while (this.#mustResume) {
+      const requestedAt = monotonicMs();
+      try {
+        const response = await this.transport.sendOnce<LeaseResponse>(
+          request,
+          WAIT_MS + PATIENCE_MS,
+        );
+        nFailures = 0;
+        if (response.lease) this.#open(response, requestedAt);
+        else await sleep(RESUME_PAUSE_MS);
+      } catch (error) {
+        if (this.#mustResume) await sleep(this.transport.pauseMs(error, ++nFailures));
+      }
+    }
+    this.#isResuming = false;
   }
 
   get #awaitsReadModel(): boolean {
@@ -221,20 +273,23 @@ export class Member implements LeaseHost {
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
     const waitMs = WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
     const reason = this.supervisor.crashReason;
-    if (reason) return this.#newRequest(waitMs, { reason, is_down: false });
+    if (reason) return this.#newRequest(waitMs, { crash: { reason, is_down: false } });
     if (this.#lastRequest?.waitMs !== waitMs)
       this.#lastRequest = { waitMs, request: this.#newRequest(waitMs) };
     return this.#lastRequest.request;
   }
 
-  #newRequest(waitMs: number, crash?: { reason: string; is_down: boolean }): Request {
+  #newRequest(
+    waitMs: number,
+    fields?: { crash: { reason: string; is_down: boolean } } | { only_resumed: true },
+  ): Request {
     const body = stringify({
       client: this.shared.identity,
       plan: this.#declared,
       max_events: LEASE_EVENTS_MAX,
       wait_ms: waitMs,
       lease_ms: LEASE_MS,
-      crash,
+      ...fields,
     });
     return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body };
   }
@@ -279,17 +334,28 @@ export class Member implements LeaseHost {
     this.shared.onReady();
   }
 
-  #open(lease: Lease): void {
+  #open(response: LeaseResponse, requestedAt: number): void {
+    const { events } = response;
+    const hasResumed = events.some((event) => event.is_resumed);
+    for (const older of this.#leases) {
+      if ((hasResumed || older.isPromised) && events.some((event) => older.isReplacedBy(event)))
+        older.handOver();
+    }
+    const lease = new Lease(this, response, requestedAt);
     this.#leases.add(lease);
+    lease.take(events);
     this.wakeBy(monotonicMs() + PULSE_MS);
     if (this.shared.draining.aborted || this.#awaitsReadModel) lease.drain();
     else lease.start();
   }
 
   #tick(now: number): void {
-    if (this.#leases.size === 0) return;
+    if (this.#isIdle) return;
     this.watchdog.pulse(now);
     this.wakeBy(now + PULSE_MS);
     for (const lease of this.#leases) lease.tick(now);
+    if (this.reservations.isEmpty) return;
+    this.reservations.tick(now);
+    if (this.#mustResume && !this.#isResuming) void this.#pollResumed();
   }
 }

@@ -12,13 +12,17 @@ export interface Retry {
   attempts?: number;
 }
 
-/** A limit on the handlers of a whole service, across all its instances. */
-export interface Limit {
-  concurrency?: number;
-  perSecond?: number;
-}
+/** A limit on the handlers of a whole service, across all its instances. It has at most one rate, a positive integer. */
+export type Limit = { concurrency?: number } & (
+  | { perSecond?: number; perMinute?: never; perHour?: never }
+  | { perSecond?: never; perMinute?: number; perHour?: never }
+  | { perSecond?: never; perMinute?: never; perHour?: number }
+);
 
-/** The rules for failures. The rules of a service are the defaults of its handlers. */
+/** Ready keys of a higher priority get most workers, but never all. The order within a key stays. */
+export type Priority = "low" | "normal" | "high";
+
+/** The rules for the events of a handler. The rules of a service are the defaults of its handlers. */
 export interface Policy {
   /** After this time, the attempt has failed and `cx.signal` is aborted. Default: 30 s. */
   timeout?: Duration;
@@ -30,6 +34,10 @@ export interface Policy {
    * stored. Default: `dead_letter`.
    */
   onMaxAttempts?: "dead_letter" | "pause_key";
+  /** Default: `normal`. */
+  priority?: Priority;
+  /** Lets all who may publish an event cancel it; see `Client.cancelEvent`. Operators always can. Default: `false`. */
+  cancellable?: boolean;
 }
 
 export interface ServiceOptions extends Policy {

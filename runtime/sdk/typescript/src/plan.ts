@@ -200,19 +200,26 @@ export class Plan {
       on_dead_letter,
     }));
     if (new Set(rules.map((rule) => JSON.stringify(rule))).size > 1) {
-      throw this.#error("all its timers need the same retry, waitLimit and onMaxAttempts");
+      throw this.#error(
+        "all its timers need the same retry, waitLimit, onMaxAttempts, priority and cancellable",
+      );
     }
     return rules.slice(0, 1);
   }
 
   #rulesOf({ policy, isBatch, onDeadLetter }: Handler) {
-    const { retry, waitLimit, onMaxAttempts } = { ...this.options, ...policy };
+    const { retry, waitLimit, onMaxAttempts, priority, cancellable } = {
+      ...this.options,
+      ...policy,
+    };
     return {
       retry: retry && retryJson({ ...this.options.retry, ...retry }),
       wait_limit_ms: optionalMillis(waitLimit),
       on_max_attempts: onMaxAttempts,
       on_dead_letter: onDeadLetter && true,
       batch: isBatch,
+      priority,
+      cancellable: cancellable || undefined,
     };
   }
 
@@ -264,6 +271,6 @@ function retryJson({ first, last, attempts = 20 }: Retry) {
   return { first_ms, last_ms: optionalMillis(last) ?? Math.max(first_ms, 30_000), attempts };
 }
 
-function limitJson({ concurrency, perSecond }: Limit) {
-  return { concurrency, per_second: perSecond };
+function limitJson({ concurrency, perSecond, perMinute, perHour }: Limit) {
+  return { concurrency, per_second: perSecond, per_minute: perMinute, per_hour: perHour };
 }

@@ -9,6 +9,16 @@ export const ANSWERS_PREFIX = "tidings.answers.";
 /** The most entries or keys in one page. */
 export const PAGE_ITEMS_MAX = 1_000;
 
+/** The position of an event. */
+export interface Place {
+  topic: string;
+  offset: number;
+}
+
+export function isAt(event: Place, { topic, offset }: Place): boolean {
+  return event.offset === offset && event.topic === topic;
+}
+
 export interface NewEvent {
   topic: string;
   type: string;
@@ -55,6 +65,10 @@ export interface LeasedEvent extends StoredEvent {
   asked_ms?: number;
   /** The first page of an event with answers, if the node has read it. */
   answers?: AnswersPage;
+  has_steps?: boolean;
+  is_last_attempt?: boolean;
+  /** The event was reserved for this instance when its earlier lease was handed over. */
+  is_resumed?: boolean;
   /** The library adds this: the text of `data`, as the node has sent it. */
   dataText?: () => string;
 }
@@ -125,6 +139,56 @@ export interface LeaseResponse {
   lease?: string;
   expires_in_ms?: number;
   events: LeasedEvent[];
+  /** The library adds this: the socket on which the lease has come. */
+  origin?: { readonly isDraining: boolean };
+}
+
+/** A step has either a `result` or an `error`. */
+export interface NewStep {
+  name: string;
+  input_hash?: string | undefined;
+  result?: Json;
+  error?: string;
+  started_ms: number;
+  duration_ms: number;
+}
+
+export interface StoredStep extends NewStep {
+  attempt: number;
+}
+
+export interface OpenedSteps {
+  key_prefix: string;
+  steps: StoredStep[];
+}
+
+/** How far a handler has come. */
+export interface Progress {
+  done?: number | undefined;
+  total?: number | undefined;
+  message?: string | undefined;
+}
+
+/** What a running handler is doing. */
+export interface Activity {
+  progress: Progress | undefined;
+  step: string | undefined;
+}
+
+export interface RunningEvent extends Place, Partial<Activity> {
+  for_ms: number;
+}
+
+/** A message about a lease that the node pushes on the socket. */
+export type Notice =
+  | ({ notice: "cancel"; lease: string } & Place)
+  | { notice: "handed_over"; lease: string; hold_ms?: number };
+
+export interface CancelResponse {
+  outcome: "cancelled" | "too_late";
+  cancelled: number;
+  was_running?: boolean;
+  refused?: number;
 }
 
 export interface NewAsk {
@@ -177,11 +241,17 @@ export interface Outcome extends Effects {
     | "overdue";
   error?: string;
   delay_ms?: number;
+  trace?: string;
+  /** An empty list says that the handler has never opened its steps. */
+  unreached_steps?: string[];
 }
 
 export interface ReportResponse {
   warnings?: string[];
   refused?: { topic: string; offset: number; detail: string }[];
+  cancelled?: Place[];
+  /** The node will stop, and promises to hand the lease over. */
+  is_draining?: boolean;
 }
 
 export interface PublishResponse {

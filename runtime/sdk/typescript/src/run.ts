@@ -5,13 +5,27 @@ import { logOf } from "./delivery.js";
 import type { Journal } from "./journal.js";
 import type { Handler } from "./plan.js";
 import { InboxCall } from "./postgres/inbox.js";
-import { type LeasedEvent, type Outcome, TIMER_TYPE, type TimerData } from "./protocol.js";
+import {
+  type LeasedEvent,
+  type OpenedSteps,
+  type Outcome,
+  type Place,
+  type RunningEvent,
+  type StoredStep,
+  TIMER_TYPE,
+  type TimerData,
+  isAt,
+} from "./protocol.js";
 import type { Registry } from "./registry.js";
 import { Row } from "./row.js";
+import type { StepLog } from "./steps.js";
 import { monotonicMs } from "./time.js";
 
 /** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
 export const RUN_MS_MAX = 20;
+
+/** The outcome of an event whose handler was told to end. It is reported when that handler has ended. */
+export const INTERRUPTED: Outcome = { outcome: "release" };
 
 export interface RunHost extends CallHost {
   readonly registry: Registry;
@@ -25,18 +39,24 @@ export interface Finished {
   durationUs?: number;
 }
 
-/** The lease, as its runs see it. */
+/** The lease, as its runs see it. After a hand-over, the reservations take its place. */
 export interface RunOwner {
   /** Announces a handler that may block the event loop until this deadline. */
   holdUntil(deadline: number): void;
   /** Asks for a `tick` at this time, or earlier. */
   wakeBy(time: number): void;
   report(finished: Finished[]): void;
+  /** Expects no outcome for this many events, which the node has taken back. */
+  forget(nEvents: number): void;
+  /** Resolves when the node has the reported outcomes of these events. */
+  whenReported(events: readonly LeasedEvent[]): Promise<void>;
+  /** Sends a request about the steps of an event once. `route` follows the path of the lease. */
+  sendStep<T>(event: LeasedEvent, route: string, body: string): Promise<T>;
 }
 
 let nRuns = 0;
 
-export class Run {
+export class Run implements StepLog {
   readonly #worker = nRuns++;
   #startedAt = Infinity;
   /** The index of the first unstarted event. */
@@ -49,9 +69,25 @@ export class Run {
 
   constructor(
     private readonly host: RunHost,
-    private readonly owner: RunOwner,
+    private owner: RunOwner,
     private readonly events: readonly LeasedEvent[],
   ) {}
+
+  /** The deadline of the running handler. */
+  get deadline(): number {
+    return this.#call?.deadline ?? 0;
+  }
+
+  /** The events of the running handler. */
+  get runningEvents(): readonly LeasedEvent[] {
+    return this.#call?.events ?? [];
+  }
+
+  /** Describes one of the {@link runningEvents} for a heartbeat. */
+  describe({ topic, offset }: Place, now: number): RunningEvent {
+    const { startedAt, activity } = this.#call!;
+    return { topic, offset, for_ms: Math.max(Math.floor(now - startedAt), 0), ...activity };
+  }
 
   start(): void {
     this.#startedAt = monotonicMs();
@@ -72,24 +108,88 @@ export class Run {
     while (this.#next < this.events.length) {
       this.#finished.push({ event: this.events[this.#next++]!, outcome: RELEASE });
     }
+    this.#reportFinished();
+  }
+
+  /** Lets the running handler report to another owner. The run must have no other events left. */
+  moveTo(owner: RunOwner): void {
+    this.owner = owner;
+  }
+
+  /** Ends the work on an event that was cancelled, if this run has it, and on the later events of its key. */
+  cancelEvent(place: Place): void {
+    const index = this.events.findIndex((event) => isAt(event, place));
+    const cancelled = this.events[index];
+    if (!cancelled) return;
+    const isAffected = (event: LeasedEvent) =>
+      event === cancelled ||
+      (event.key && event.key === cancelled.key && this.events.indexOf(event) > index);
+    if (this.runningEvents.some(isAffected)) {
+      logOf(this.host, cancelled).info("the event was cancelled, so its handler is told to end");
+      this.#interrupt("the event was cancelled");
+    }
+    this.releaseRest();
+  }
+
+  /** Ends the handler of an event that another instance may get. */
+  giveUp(event: LeasedEvent, reason: string): void {
+    logOf(this.host, event).warn("the handler has lost its event, which will come again", {
+      reason,
+    });
+    this.#interrupt(reason);
+    this.releaseRest();
+  }
+
+  holdUntil(deadline: number): void {
+    this.owner.holdUntil(deadline);
+  }
+
+  /** A handler with steps may take long, so it is the last of its run. */
+  async openSteps(event: LeasedEvent): Promise<OpenedSteps> {
+    const { owner } = this;
+    const later = this.events.slice(this.#next);
+    this.#next = this.events.length;
+    this.#reportFinished();
+    try {
+      if (event !== this.events[0])
+        await owner.whenReported(this.events.slice(0, this.events.indexOf(event)));
+      const body = `{${placeFields(event)}}`;
+      const opened = await this.owner.sendStep<OpenedSteps>(event, "/steps/open", body);
+      if (later.length > 0) owner.forget(later.length);
+      return opened;
+    } catch (error) {
+      // The node may not have taken them back.
+      if (later.length > 0) owner.report(later.map((event) => ({ event, outcome: RELEASE })));
+      throw error;
+    }
+  }
+
+  recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }> {
+    return this.owner.sendStep(event, "/steps", `{${placeFields(event)},"step":${step}}`);
+  }
+
+  /** Ends the run without any further report. */
+  cancel(reason: string): void {
+    this.#interrupt(reason);
+    this.#next = this.events.length;
+    this.#finished = [];
+  }
+
+  #interrupt(reason: string): void {
+    const call = this.#call;
+    if (!call) return;
+    this.#end(
+      call,
+      call.events.map(() => INTERRUPTED),
+    );
+    call.cancel(new DOMException(reason, "AbortError"));
+  }
+
+  #reportFinished(): void {
     const finished = this.#finished;
     if (finished.length === 0) return;
     this.#finished = [];
     this.owner.report(finished);
-  }
-
-  /** Ends the run without any further report. */
-  cancel(reason: DOMException): void {
-    const call = this.#call;
-    if (call) {
-      this.#end(
-        call,
-        call.events.map(() => RELEASE),
-      );
-      call.cancel(reason);
-    }
-    this.#next = this.events.length;
-    this.#finished = [];
   }
 
   /** Handles events until a handler has to wait or the run ends. */
@@ -128,8 +228,8 @@ export class Run {
   #begin(handler: Handler, events: readonly LeasedEvent[], isDiscarded: boolean): void {
     const { database } = this.host.plan;
     const call: Work = database
-      ? new InboxCall(this.host, handler, events, database, this.owner)
-      : new Call(this.host, handler, events);
+      ? new InboxCall(this.host, handler, events, database, this)
+      : new Call(this.host, handler, events, this);
     this.#call = call;
     this.owner.holdUntil(call.deadline);
     const result = call.start(this.#row);
@@ -187,4 +287,8 @@ export class Run {
     logOf(this.host, event).warn(error);
     return { outcome: "retry", error };
   }
+}
+
+function placeFields({ topic, offset }: Place): string {
+  return `"topic":${JSON.stringify(topic)},"offset":${offset}`;
 }

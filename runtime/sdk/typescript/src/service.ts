@@ -1,7 +1,18 @@
 // The typed builder of a service.
 
 import type { Answers } from "./answers.js";
-import type { Cx, GivenUp, HasDb, HookCx, Item, ServiceCx, StateCx, Tick, Timer } from "./cx.js";
+import type {
+  Cx,
+  GivenUp,
+  HasDb,
+  HookCx,
+  Item,
+  ReactionCx,
+  ServiceCx,
+  StateCx,
+  Tick,
+  Timer,
+} from "./cx.js";
 import { PlanError } from "./errors.js";
 import type { EventType, ReplyValue, RequestType } from "./event.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
@@ -41,9 +52,9 @@ export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy
   /**
    * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
    * and its replies to tickets are stored with the dead letter. If it fails, the dead letter is stored alone. It gets
-   * no state.
+   * no state, and has no steps.
    */
-  onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<Cx<Resources>, Db>) => unknown;
+  onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<ReactionCx<Resources>, Db>) => unknown;
 }
 
 export interface CronOptions<Resources = {}, Db = never> extends HandlerOptions<
@@ -128,7 +139,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 
   /**
    * Adds the handler of the timers with this name, or with `*` of all other timers. The timers of a service
-   * must agree on `retry`, `waitLimit` and `onMaxAttempts`.
+   * must agree on `retry`, `waitLimit`, `onMaxAttempts`, `priority` and `cancellable`.
    */
   onTimer(
     name: string,

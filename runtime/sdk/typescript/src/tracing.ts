@@ -49,8 +49,9 @@ export function inSpan(group: string, event: LeasedEvent, handle: () => unknown)
     try {
       await handle();
     } catch (error) {
-      if (!(error instanceof Skip))
-        span.setStatus({ code: api.SpanStatusCode.ERROR, message: describe(error) });
+      if (error instanceof Skip) throw error;
+      span.setStatus({ code: api.SpanStatusCode.ERROR, message: describe(error) });
+      if (error instanceof Error) span.recordException(error);
       throw error;
     } finally {
       span.end();

@@ -4,6 +4,7 @@ import { openLink } from "#link";
 import { utf8Length } from "#platform";
 import { RequestError } from "./errors.js";
 import { type Link, PATIENCE_MS, type Request } from "./link.js";
+import type { Notice } from "./protocol.js";
 import type { Settings } from "./settings.js";
 import { backoffMs, monotonicMs, sleep } from "./time.js";
 
@@ -26,8 +27,12 @@ export class Transport {
   readonly #warnings = new Set<string>();
   readonly #cursor: Cursor = { index: 0, since: 0 };
 
-  constructor(readonly settings: Settings) {
-    this.#links = settings.urls.map((url) => openLink(url, settings, (text) => this.warn([text])));
+  constructor(
+    readonly settings: Settings,
+    onNotice: (notice: Notice) => void = () => {},
+  ) {
+    const warn = (text: string) => this.warn([text]);
+    this.#links = settings.urls.map((url) => openLink(url, settings, warn, onNotice));
   }
 
   /** Repeats an idempotent request until it succeeds, is refused, or reaches its deadline. */

@@ -20,6 +20,8 @@ interface Board {
   confirmedAt: Float64Array;
   /** The latest deadline of the handlers of the lease. */
   deadlines: Float64Array;
+  /** 1 once the thread has learned that the node of the lease stops. */
+  promises: Uint8Array;
   /** 0 for a free slot. */
   pathLengths: Float64Array;
   paths: Uint8Array;
@@ -32,6 +34,7 @@ function newBoard(nSlots: number): Board {
     isAwake: new Int32Array(new SharedArrayBuffer(4)),
     confirmedAt: numbers(nSlots),
     deadlines: numbers(nSlots),
+    promises: new Uint8Array(new SharedArrayBuffer(nSlots)),
     pathLengths: numbers(nSlots),
     paths: new Uint8Array(new SharedArrayBuffer(PATH_BYTES_MAX * nSlots)),
   };
@@ -46,6 +49,7 @@ export class Slot {
     confirmedAt: number,
   ) {
     board.confirmedAt[index] = confirmedAt;
+    board.promises[index] = 0;
     // A path is short and has only ASCII, so this loop is cheaper than a call of the encoder.
     const length = Math.min(path.length, PATH_BYTES_MAX);
     for (let at = 0; at < length; at++)
@@ -55,6 +59,10 @@ export class Slot {
 
   get confirmedAt(): number {
     return this.board.confirmedAt[this.index]!;
+  }
+
+  get isPromised(): boolean {
+    return this.board.promises[this.index] === 1;
   }
 
   confirm(sentAt: number): void {
@@ -197,7 +205,14 @@ function threadMain(): void {
         request(url + sentPath, options)
           .on("error", () => (current = Math.max(current, turn + 1)))
           .on("response", (response) => {
-            const { statusCode = 0 } = response.resume();
+            const { statusCode = 0 } = response;
+            let body = "";
+            response
+              .on("data", (chunk) => (body += chunk))
+              .on("end", () => {
+                const isPromised = statusCode === 409 || body.includes('"is_draining":true');
+                if (isPromised && path.toString() === sentPath) board.promises[index] = 1;
+              });
             if (statusCode >= 500) current = Math.max(current, turn + 1);
             if (statusCode !== 200 || path.toString() !== sentPath) return;
             board.confirmedAt[index] = Math.max(board.confirmedAt[index]!, now);

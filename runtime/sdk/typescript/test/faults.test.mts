@@ -301,6 +301,25 @@ suite("faults", { concurrency: true }, () => {
     assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));
   });
 
+  test("a handler that blocks the event loop outlasts the hand-over of its lease", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.leaseMs = 4_000;
+    const child = startBlocking(t, node);
+    await until(() => node.requests.length > 1);
+    node.grant(add("a", 1));
+    const lease = () => `/v1/leases/${node.leaseOf[0]}`;
+    const requestsTo = (path: string) => node.requests.filter((it) => it.path === path);
+    await until(() => node.leaseOf[0]);
+    const old = lease();
+    // Only the thread of the watchdog learns of it, and the lease expires meanwhile.
+    node.intercept = ({ path }) => path === old && problem(409, "handed over", "T0319");
+    await until(() => requestsTo(old).length >= 5);
+    node.grantAgain(0, add("a", 1, { is_resumed: true }));
+    child.stdin.end();
+    assert.deepEqual(await node.settled(), ["ack"]);
+    assert.ok(node.outcomes[0].duration_us > 4e6);
+  });
+
   test("the watchdog wakes again after an idle time", async (t) => {
     const node = await ScriptedNode.listen(t);
     const heartbeats = () => node.requests.filter(({ body, socket }) => body.outcomes && !socket);

@@ -43,10 +43,10 @@ function runOf(stored: Map<string, number>, queries: any[] = []) {
       read,
       group: "counter",
       stragglers: { postpone() {} },
-      logger: { warn() {} },
+      logger: { warn() {}, error() {} },
     };
     const event: any = add("a", 1);
-    const call = new Call(host, plan.handlerOf(event)!, [event]);
+    const call = new Call(host, plan.handlerOf(event)!, [event], host);
     const [outcome] = await call.start(row);
     if (outcome!.outcome === "ack") row.apply(plan.state!, outcome!, call.handover);
     return outcome!;

@@ -19,8 +19,8 @@ type Request = {
 };
 type Response = [status: number, body: unknown];
 
-export function problem(status: number, detail: string): Response {
-  return [status, { code: "T0000", retry: status < 500 ? "never" : "same", detail }];
+export function problem(status: number, detail: string, code = "T0000"): Response {
+  return [status, { code, retry: status < 500 ? "never" : "same", detail }];
 }
 
 /** An event of the type `Add`. */
@@ -44,7 +44,11 @@ export class ScriptedNode {
   /** All sockets that were opened. */
   readonly sockets: WebSocket[] = [];
   readonly cancelled: Request[] = [];
-  readonly #leases: object[][] = [];
+  /** The recorded steps, by offset. */
+  readonly steps: any[][] = [];
+  /** The id of the latest lease of each event, by offset. */
+  readonly leaseOf: string[] = [];
+  readonly #leases: { offset: number; [field: string]: unknown }[][] = [];
   readonly #instances: { stop(): Promise<void> }[] = [];
   #nEvents = 0;
   #isDraining = false;
@@ -96,6 +100,16 @@ export class ScriptedNode {
     this.#leases.push(events.map(complete));
   }
 
+  /** Grants an earlier event again, and forgets its outcome. */
+  grantAgain(offset: number, event: object): void {
+    delete this.outcomes[offset];
+    this.#leases.push([{ offset, id: `e${offset}`, attempt: 1, fence: 1, run: 0, ...event }]);
+  }
+
+  notify(notice: string, body: object = {}): void {
+    this.sockets.at(-1)!.send(`${JSON.stringify({ notice })}\n${JSON.stringify(body)}`);
+  }
+
   /** Gives each event a run of its own, so that no slow event gives another one back. */
   grantApart(...events: object[]): void {
     this.grant(...events.map((event, run) => ({ ...event, run })));
@@ -145,6 +159,14 @@ export class ScriptedNode {
       else this.outcomes[outcome.offset] = outcome;
     }
     this.#isDraining ||= body.state === "draining";
+    if (path.endsWith("/steps/open"))
+      return { key_prefix: `p${body.offset}`, steps: this.steps[body.offset] ?? [] };
+    if (path.endsWith("/steps")) {
+      const steps = (this.steps[body.offset] ??= []);
+      const step = steps.find(({ name }) => name === body.step.name);
+      if (!step) steps.push({ ...body.step, attempt: 1 });
+      return { step };
+    }
     if (!path.endsWith("/lease")) return { offset: 0 };
     const end = Date.now() + Math.min(body.wait_ms, 50);
     await until(() => this.#leases.length > 0 || this.#isDraining || Date.now() >= end);
@@ -153,6 +175,7 @@ export class ScriptedNode {
       lease: `l${this.requests.length}`,
       expires_in_ms: this.leaseMs,
     };
+    if (lease) for (const { offset } of events) this.leaseOf[offset] = lease.lease;
     return { instance: "i1", group: "counter", now_ms: Date.now(), events, ...lease };
   }
 }

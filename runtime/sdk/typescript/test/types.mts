@@ -8,6 +8,7 @@ import {
   type Cx,
   type DataOf,
   type HasTicket,
+  type Json,
   type ReplyOf,
   type StateCx,
   type Ticket,
@@ -213,3 +214,53 @@ await client.schedule(Noted, "a", {});
 await run(plain, orders, { drainTimeout: "5s" });
 // @ts-expect-error: the option is misspelled.
 await run(plain, { drainTimout: "5s" });
+
+type Same<A, B> = [A, B] extends [B, A] ? (0 extends 1 & A ? false : true) : false;
+declare function typeOf<A>(value: A): {
+  is<B>(...proof: Same<A, B> extends true ? [] : [never]): void;
+};
+declare const cx: Cx;
+declare class Money {
+  cents: bigint;
+  note: string | null;
+  format(): string;
+}
+interface Tree {
+  at: Date;
+  children: Tree[];
+  tag?: "a" | "b";
+}
+
+typeOf(await cx.step("a", async (key) => key.length)).is<number>();
+typeOf(await cx.step("a", async () => {})).is<null>();
+typeOf(await cx.step("a", () => [1].find(Boolean), { input: 1 })).is<number | null>();
+typeOf(await cx.step("a", () => [new Date(), true] as const)).is<[string, true]>();
+typeOf(await cx.step("a", () => new Money())).is<{ cents: number | bigint; note: string | null }>();
+typeOf((await cx.step("a", () => ({}) as Tree)).children[0]!.at).is<string>();
+typeOf((await cx.step("a", () => ({}) as Tree)).tag).is<"a" | "b" | undefined>();
+typeOf(await cx.step("a", (): unknown => 1)).is<Json>();
+typeOf(await cx.step("a", (): Json => 1)).is<Json>();
+typeOf(await cx.step("a", () => ({ none: null }))).is<{ none: null }>();
+typeOf(await cx.step("a", () => cx.step("b", () => new Date()))).is<string>();
+typeOf(await cx.step("a", async () => new Date(), { result: z.coerce.date() })).is<Date>();
+typeOf((await cx.step("a", () => ({ id: "a", n: "1" }), { result: data })).n).is<number>();
+// @ts-expect-error: the call does not return what the schema takes.
+await cx.step("a", () => ({ id: 1 }), { result: data });
+// @ts-expect-error: JSON has no Map.
+await cx.step("a", async () => ({ all: [new Map<string, number>()] }));
+// @ts-expect-error: JSON has no bytes.
+await cx.step("a", () => Buffer.from("a"));
+// @ts-expect-error: the body of the response was not read.
+await cx.step("a", () => fetch("/"));
+// @ts-expect-error: a list of JSON has no holes.
+await cx.step("a", () => [1, undefined]);
+// @ts-expect-error: a batch has no steps.
+service("a").onBatch(Noted, (_, cx) => cx.step("a", () => 1));
+// @ts-expect-error: a reaction has no steps.
+service("a").on(Noted, () => {}, { onDeadLetter: (_, __, cx) => cx.step("a", () => 1) });
+// @ts-expect-error: a limit has one rate.
+service("a", { limit: { perSecond: 1, perHour: 10 } });
+// @ts-expect-error: there is no such priority.
+service("a").on(Noted, () => {}, { priority: "urgent" });
+// @ts-expect-error: an id needs its topic.
+await client.cancelEvent(orders, "id");

@@ -1,6 +1,7 @@
 // The link of Node.js, Bun and Deno: one socket for new requests, or plain HTTP where the upgrade does not pass.
 
 import type { Link, Request } from "../link.js";
+import type { Notice } from "../protocol.js";
 import type { Access, Settings } from "../settings.js";
 import { monotonicMs } from "../time.js";
 import { HttpLink } from "./http.js";
@@ -13,8 +14,13 @@ const OUTAGE_FALLBACK_MS = 1_000;
 /** A head of more than 16 KiB would close the socket. Over HTTP, only its own request fails. */
 const PATH_CHARS_MAX = 15_000;
 
-export function openLink(url: string, settings: Settings, warn: (text: string) => void): Link {
-  return settings.transport === "http" ? new HttpLink(url) : new SocketLink(url, warn);
+export function openLink(
+  url: string,
+  settings: Settings,
+  warn: (text: string) => void,
+  onNotice: (notice: Notice) => void,
+): Link {
+  return settings.transport === "http" ? new HttpLink(url) : new SocketLink(url, warn, onNotice);
 }
 
 class SocketLink implements Link, SocketOwner {
@@ -30,6 +36,7 @@ class SocketLink implements Link, SocketOwner {
   constructor(
     readonly url: string,
     private readonly warn: (text: string) => void,
+    readonly onNotice: (notice: Notice) => void,
   ) {
     this.#http = new HttpLink(url);
   }

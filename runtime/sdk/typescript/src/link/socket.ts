@@ -17,6 +17,7 @@ import {
   noAnswer,
   resultOf,
 } from "../link.js";
+import type { LeaseResponse, Notice } from "../protocol.js";
 import type { Access } from "../settings.js";
 import { Alarm, monotonicMs } from "../time.js";
 import { readText } from "./http.js";
@@ -32,6 +33,7 @@ export interface SocketOwner {
   readonly url: string;
   readonly sockets: Set<Socket>;
   drainedAt: number;
+  onNotice(notice: Notice): void;
   onUpgraded(): void;
   onNotUpgraded(status: number): void;
   exchangeOverHttp(request: Request, access: Access, timeoutMs: number): Promise<unknown>;
@@ -58,6 +60,8 @@ interface Head {
 }
 
 export class Socket {
+  /** Whether its node has said that it will stop. */
+  isDraining = false;
   readonly #ws: WebSocket;
   readonly #open = new Map<number, Exchange>();
   readonly #alarm = new Alarm((now) => this.#expire(now));
@@ -178,21 +182,29 @@ export class Socket {
   #receive(message: string): void {
     this.#heardAt = monotonicMs();
     const headEnd = message.indexOf("\n");
-    const head = parseHead(headEnd < 0 ? message : message.slice(0, headEnd));
+    const head = parseJson<Head>(headEnd < 0 ? message : message.slice(0, headEnd));
     if (!head) return this.end(new Error("a message is not that of a tidings node"));
-    if (head.notice === "draining") {
-      this.owner.drainedAt = this.#heardAt;
-      this.retire();
-    }
+    const body = headEnd < 0 ? "" : message.slice(headEnd + 1);
+    if (head.notice !== undefined) this.#readNotice(head.notice, body);
     const exchange = this.#open.get(head.id!);
     if (!exchange || head.status === undefined) return;
-    const body = headEnd < 0 ? "" : message.slice(headEnd + 1);
     const result = resultOf(this.owner.url, head.status, body);
+    if ((result as LeaseResponse).lease) (result as LeaseResponse).origin = this;
     // The node closes the socket of a credential that is no longer valid.
     if (head.status === 401) this.#isRetired = true;
     this.#remove(exchange);
     if (result instanceof RequestError) exchange.reject(result);
     else exchange.resolve(result);
+  }
+
+  #readNotice(notice: string, body: string): void {
+    if (notice === "draining") {
+      this.isDraining = true;
+      this.owner.drainedAt = this.#heardAt;
+      this.retire();
+    } else if (notice === "cancel" || notice === "handed_over") {
+      this.owner.onNotice({ ...parseJson<Notice>(body), notice } as Notice);
+    }
   }
 
   #expire(now: number): void {
@@ -254,7 +266,7 @@ function messageOf({ id, request }: Exchange): string {
   return `${head}}\n${body}`;
 }
 
-function parseHead(line: string): Head | undefined {
+function parseJson<T>(line: string): T | undefined {
   try {
     return JSON.parse(line);
   } catch {

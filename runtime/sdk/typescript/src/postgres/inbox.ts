@@ -4,8 +4,9 @@ import { Call, type CallHost, RELEASE, type Work, failed, outcomeOf } from "../c
 import { Unavailable, describe } from "../errors.js";
 import type { Handler } from "../plan.js";
 import type { Postgres } from "../postgres.js";
-import type { LeasedEvent, Outcome } from "../protocol.js";
+import type { Activity, LeasedEvent, Outcome } from "../protocol.js";
 import type { Registry } from "../registry.js";
+import type { StepLog } from "../steps.js";
 import { monotonicMs } from "../time.js";
 import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
 import { type Row, toRows } from "./outbox.js";
@@ -38,7 +39,7 @@ export class InboxCall implements Work {
     readonly handler: Handler,
     readonly events: readonly LeasedEvent[],
     private readonly database: Postgres,
-    private readonly lease: { holdUntil(deadline: number): void },
+    private readonly run: StepLog & { holdUntil(deadline: number): void },
   ) {
     const seen = new Set<string>();
     for (const event of events) {
@@ -47,6 +48,10 @@ export class InboxCall implements Work {
       if (seen.has(key)) this.#outcomes.set(event, RELEASE);
       seen.add(key);
     }
+  }
+
+  get activity(): Activity | undefined {
+    return this.#call?.activity;
   }
 
   async start(): Promise<Outcome[]> {
@@ -87,7 +92,7 @@ export class InboxCall implements Work {
     this.#call = call;
     this.#hasStarted ||= call !== undefined;
     this.deadline = call?.deadline ?? monotonicMs() + patienceMs;
-    this.lease.holdUntil(this.deadline);
+    this.run.holdUntil(this.deadline);
   }
 
   #abandon(): void {
@@ -185,7 +190,7 @@ export class InboxCall implements Work {
       if (this.#has(error, sqlstate.CONFLICT, sqlstate.OUTAGE)) interruption = error;
       return interruption !== undefined;
     };
-    const call = new Call(this.host, this.handler, events, { db, takesError });
+    const call = new Call(this.host, this.handler, events, this.run, { db, takesError });
     this.#beginTurn(call);
     const outcomes = await call.start(undefined);
     // A handler that blocks the event loop returns before its timeout is noticed.

@@ -15,7 +15,7 @@ export type TestAnswer<R extends RequestType> = R extends RequestType
   ? { type?: R; service?: string; request: Input<R["data"]> } & (
       | { reply: ReplyOf<R>; outcome?: "replied" }
       | { outcome: "dead_letter"; error?: string }
-      | { outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "erased" }
+      | { outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "cancelled" | "erased" }
     )
   : never;
 

@@ -2,15 +2,17 @@
 
 import type { HasDb, StateCx } from "../cx.js";
 import { Delivery, type Host } from "../delivery.js";
+import type { StepFailed } from "../errors.js";
 import { type DataOf, type EventType, newEventId } from "../event.js";
 import type { Json } from "../json.js";
 import { defaultLogger } from "../log.js";
 import { dataOf } from "../payload.js";
-import type { NewEvent } from "../protocol.js";
+import type { NewEvent, Progress } from "../protocol.js";
 import { Row } from "../row.js";
 import type { Ticket, TicketOptions } from "../ticket.js";
 import type { Duration } from "../time.js";
 import { NO_STORE, testTicket } from "./answers.js";
+import { MemoryStepLog } from "./steps.js";
 
 type Settable =
   | "state"
@@ -24,6 +26,7 @@ type Settable =
   | "offset"
   | "key"
   | "attempt"
+  | "isLastAttempt"
   | "fence";
 
 /** The values that the handler finds in its context. */
@@ -33,6 +36,8 @@ export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
   headers?: Record<string, string>;
   now?: Date;
   db?: Db;
+  /** The steps of earlier attempts, whose calls do not run: the result of each, or its `StepFailed`. */
+  steps?: Readonly<Record<string, unknown>>;
 }
 
 /** An ask that a handler has made. */
@@ -63,9 +68,15 @@ export interface TestCx<State, Resources, Db = unknown>
   /** The delay of the expiry, `null` if it was cancelled, and `undefined` if it is unchanged. */
   readonly expiresInMs: number | null | undefined;
   readonly isStateDeleted: boolean;
+  /** The result or the failure of each recorded step. Give them to another `testCx` to test a retry. */
+  readonly steps: Record<string, Json | StepFailed>;
+  /** The latest values of `progress`. */
+  readonly lastProgress: Progress | undefined;
 }
 
 class TestDelivery extends Delivery implements TestCx<unknown, {}> {
+  stepLog!: MemoryStepLog;
+
   emitted<E extends EventType>(type: E): DataOf<E>[] {
     return dataOfType(this.effects.emit ?? [], type);
   }
@@ -96,6 +107,12 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
       withinMs: within_ms,
       services: groups,
     }));
+  }
+  get steps() {
+    return this.stepLog.results;
+  }
+  get lastProgress() {
+    return this.activity.progress;
   }
   get timers() {
     return this.effects.timers ?? {};
@@ -146,6 +163,11 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     warn: (text) => host.logger.warn({}, text),
   };
   const call = {
+    stepLog: new MemoryStepLog(host.group, options.steps ?? {}),
+    isBatch: false,
+    get cancellation() {
+      return signal.aborted ? signal.reason : undefined;
+    },
     signal,
     timeoutMs: 0,
     db: options.db,
@@ -160,6 +182,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     offset: options.offset ?? 0,
     key: options.key ?? "",
     attempt: options.attempt ?? 1,
+    is_last_attempt: options.isLastAttempt ?? false,
     fence: options.fence ?? 1,
     headers: Object.entries(options.headers ?? {}),
     time: now.toISOString(),
@@ -168,6 +191,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     ticket: testTicket(),
     asked_ms: now.getTime(),
   });
+  cx.stepLog = call.stepLog;
   cx.row = new Row(undefined);
   cx.state = options.state;
   return cx as unknown as TestCx<State, Resources, Db>;

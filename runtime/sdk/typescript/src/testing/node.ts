@@ -5,7 +5,7 @@ import { Client, type PublishOptions } from "../client.js";
 import { AskError, RequestError } from "../errors.js";
 import type { DataOf, EventType } from "../event.js";
 import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
-import { stringify } from "../json.js";
+import { type Json, stringify } from "../json.js";
 import { type Logger, defaultLogger } from "../log.js";
 import { dataOf, isTombstone } from "../payload.js";
 import { type StoredEvent, route } from "../protocol.js";
@@ -15,6 +15,7 @@ import type { ClientOptions } from "../settings.js";
 import type { ServiceRef } from "../ticket.js";
 import { type Duration, endsWithin, millis, sleep } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
+import { TestProbe, type TestStep } from "./steps.js";
 
 const REQUEST_MS = 120_000;
 const POLL_MS = 5;
@@ -25,6 +26,11 @@ export interface TestNodeOptions {
    * whose external effects are not idempotent then fails its test.
    */
   repeatEveryEvent?: boolean;
+  /**
+   * Ends the attempt after each recorded step, as a crash would: the step rejects, no further step runs, and the event
+   * comes again at once. A handler that has effects outside its steps then fails its test.
+   */
+  crashAfterEachStep?: boolean;
   /**
    * The URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The node relays its outbox,
    * after it has emptied those tables of the rows of earlier tests.
@@ -46,6 +52,10 @@ export interface DeadLetter {
   message: string;
   attempts: number;
   event: StoredEvent;
+  /** The stack trace of the last attempt, with its causes. */
+  trace?: string;
+  /** The recorded steps, the oldest first. */
+  steps?: { name: string; result?: Json; error?: string }[];
 }
 
 /** A node and a client of it. Reads of states and dead letters first wait until all due events are settled. */
@@ -55,6 +65,7 @@ export class TestNode extends Client implements AsyncDisposable {
   readonly #server: TestServer;
   readonly #options: ClientOptions;
   readonly #isRepeating: boolean;
+  readonly #probe: TestProbe;
   readonly #hasOutbox: boolean;
   readonly #instances: Instance[] = [];
   /** The running calls of `ask`, with the ids of their requests. */
@@ -62,7 +73,12 @@ export class TestNode extends Client implements AsyncDisposable {
 
   constructor(
     server: TestServer,
-    { logger = defaultLogger("warn"), repeatEveryEvent = false, outbox }: TestNodeOptions,
+    {
+      logger = defaultLogger("warn"),
+      repeatEveryEvent = false,
+      crashAfterEachStep = false,
+      outbox,
+    }: TestNodeOptions,
   ) {
     // The variables of a real cluster must not reach a test.
     const options = { server: server.url, token: "", caFile: "", timeout: 30_000, logger };
@@ -71,12 +87,16 @@ export class TestNode extends Client implements AsyncDisposable {
     this.#server = server;
     this.#options = options;
     this.#isRepeating = repeatEveryEvent;
+    this.#probe = new TestProbe(crashAfterEachStep);
     this.#hasOutbox = outbox !== undefined;
   }
 
   /** Starts services as a further instance, such as a new version, and waits until they are ready. */
   async start(...services: AnyService[]): Promise<Instance> {
-    const instance = new Instance(services, this.#options, { isRepeating: this.#isRepeating });
+    const instance = new Instance(services, this.#options, {
+      isRepeating: this.#isRepeating,
+      probe: this.#probe,
+    });
     this.#instances.push(instance);
     if (await endsWithin(START_MS, instance.whenReady())) return instance;
     throw new Error(`the services are not ready after ${START_MS} ms; their log says why`);
@@ -153,6 +173,16 @@ export class TestNode extends Client implements AsyncDisposable {
     type Stored = Omit<DeadLetter, "service"> & { group: string };
     const { dead_letters } = await this.#get<{ dead_letters: Stored[] }>(path);
     return dead_letters.map(({ group, ...letter }) => ({ service: group, ...letter }));
+  }
+
+  /** The steps whose calls have started so far, in that order. Call {@link settle} first to wait for the handlers. */
+  steps(): TestStep[] {
+    return this.#probe.steps;
+  }
+
+  /** How often the calls of the steps with this name have started so far, for all events. */
+  stepCalls(name: string): number {
+    return this.steps().reduce((sum, step) => sum + (step.name === name ? step.nCalls : 0), 0);
   }
 
   /** Stops the services and the node, which deletes its data. */

@@ -1,0 +1,253 @@
+// Steps and long jobs on the real binary. The tests of steps name what other systems do in the same situation.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { type AddressInfo, createServer } from "node:net";
+import { type TestContext, after, suite, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Cx, Fatal, type Policy, StepFailed, service, start } from "tidings";
+import { type TestNode, testNode } from "tidings/testing";
+import { Add, COUNT, folder, recordingLogger, until } from "./support.mts";
+
+const logger = recordingLogger();
+const node = await testNode({ logger });
+const crashing = await testNode({ logger, crashAfterEachStep: true });
+after(() => Promise.all([node.stop(), crashing.stop()]));
+
+const get = async (path: string): Promise<any> => (await fetch(node.url + path)).json();
+
+/** Handles one event with a service of this name, and returns its dead letter if there is one. */
+async function handleOne(on: TestNode, name: string, handle: (cx: Cx) => unknown, policy?: Policy) {
+  const Own = Add.in(name).withoutReply();
+  await on.start(service(name, policy).on(Own, (_, cx) => handle(cx)));
+  await on.publish(Own, { key: "a", by: 1 });
+  await on.advance("1m");
+  return (await on.deadLetters(name))[0];
+}
+
+/** Fails the first attempt after `first`, and runs `second` in the retry, as after a deploy. */
+function deployed(first: (cx: Cx) => Promise<unknown>, second: (cx: Cx) => Promise<unknown>) {
+  let isDeployed = false;
+  return async (cx: Cx) => {
+    if (isDeployed) return second(cx);
+    await first(cx);
+    isDeployed = true;
+    throw new Error("the old version stops");
+  };
+}
+
+suite("steps", () => {
+  const SILENT = "Restate 1.8.1, DBOS 3.9.0 and Temporal 1.38.0 return the old result in silence";
+
+  test(`swapped calls keep their own results, where ${SILENT}`, async () => {
+    const receipts: Record<string, string> = {};
+    const charge =
+      (...users: string[]) =>
+      async (cx: Cx) => {
+        for (const user of users) receipts[user] = await cx.step(`pay-${user}`, () => `of ${user}`);
+      };
+    await handleOne(node, "swap", deployed(charge("ann", "bob"), charge("bob", "ann")));
+    assert.deepEqual(receipts, { ann: "of ann", bob: "of bob" });
+    assert.deepEqual([node.stepCalls("pay-ann"), node.stepCalls("pay-bob")], [1, 1]);
+  });
+
+  test(`changed arguments and a repeated name make dead letters, where ${SILENT}`, async () => {
+    const charge = (input: string) => (cx: Cx) => cx.step("charge", () => input, { input });
+    const changed = await handleOne(node, "changed", deployed(charge("ann"), charge("bob")));
+    assert.match(changed!.message, /"charge" was recorded with another input/);
+    assert.equal(changed!.steps![0]!.result, "ann");
+    const twice = await handleOne(node, "twice", async (cx) => {
+      for (const user of ["ann", "bob"]) await charge(user)(cx).catch(() => {});
+    });
+    assert.match(twice!.message, /"charge" is used twice/);
+  });
+
+  test("concurrent branches keep their results, which DBOS 3.9.0 and Restate's Python SDK 1.5.5 swap, and whose effects Restate's TypeScript SDK 1.17.2 repeats", async () => {
+    const seen: string[][][] = [];
+    const branches = (slow: string) => async (cx: Cx) => {
+      const branch = async (name: string) => {
+        if (name === slow) await sleep(30);
+        return [
+          await cx.step(`${name}1`, () => `${name}1`),
+          await cx.step(`${name}2`, () => `${name}2`),
+        ];
+      };
+      seen.push(await Promise.all([branch("a"), branch("b")]));
+    };
+    await handleOne(node, "branches", deployed(branches("a"), branches("b")));
+    assert.deepEqual(seen.flat(2).join(" "), "a1 a2 b1 b2 a1 a2 b1 b2");
+    for (const name of ["a1", "a2", "b1", "b2"]) assert.equal(node.stepCalls(name), 1);
+  });
+
+  test("a race keeps its winner, where DBOS 3.9.0 chooses another one on recovery", async () => {
+    const winners: string[] = [];
+    const race = (slow: string) => async (cx: Cx) => {
+      const decided = Promise.withResolvers<void>();
+      const quote = (name: string) =>
+        cx.step(name, async () => (name === slow && (await decided.promise), name));
+      winners.push(await cx.step("quote", () => Promise.race([quote("rail"), quote("road")])));
+      decided.resolve();
+    };
+    await handleOne(node, "race", deployed(race("rail"), race("road")));
+    assert.deepEqual(winners, ["road", "road"]);
+  });
+
+  test("a renamed step is reported and its event goes on, where Restate 1.8.1 retries with error 570 and DBOS 3.9.0 fails for good", async () => {
+    const mail = (name: string) => (cx: Cx) => cx.step(name, () => "sent");
+    assert.equal(await handleOne(node, "renamed", deployed(mail("mial"), mail("mail"))), undefined);
+    assert.equal(node.stepCalls("mail"), 1);
+    await until(async () => JSON.stringify(await get("/v1/incidents")).includes("mial"));
+  });
+
+  test("a result that cannot be encoded makes a dead letter at once, where Restate 1.8.1 and DBOS 3.9.0 repeat the effect", async () => {
+    const dead = await handleOne(node, "unencodable", (cx) => cx.step("ratio", () => 0 / 0));
+    assert.match(dead!.message, /its effect has happened.*JSON has no NaN/);
+    assert.equal(node.stepCalls("ratio"), 1);
+  });
+
+  test("the first run gets the decoded copy too, as in Restate 1.8.1", async () => {
+    const seen: unknown[] = [];
+    const stamp = async (cx: Cx) => seen.push(await cx.step("stamp", () => ({ at: new Date(0) })));
+    await handleOne(node, "copy", deployed(stamp, stamp));
+    assert.deepEqual(seen, Array(2).fill({ at: "1970-01-01T00:00:00.000Z" }));
+  });
+
+  test("a failed step throws one class in both runs, where DBOS 3.9.0 replays a TypeError", async () => {
+    class Declined extends Fatal {}
+    const seen: unknown[] = [];
+    const pay = (cx: Cx) =>
+      cx
+        .step("pay", () => Promise.reject(new Declined("no funds")))
+        .catch((error) => seen.push([error.constructor, error.step, error.text, error.cause]));
+    assert.equal(await handleOne(node, "declined", deployed(pay, pay)), undefined);
+    assert.deepEqual(seen, Array(2).fill([StepFailed, "pay", "no funds", undefined]));
+    assert.equal(node.stepCalls("pay"), 1);
+  });
+
+  test("a step that runs again before its record has the same key, where Restate 1.8.1 only runs it again", async () => {
+    const keys: string[] = [];
+    const book = (key: string) => (keys.push(key) === 1 ? Promise.reject(new Error("lost")) : 1);
+    await handleOne(node, "keys", (cx) => cx.step("book", book));
+    await handleOne(node, "other-keys", (cx) => cx.step("book", book));
+    assert.deepEqual([keys.length, keys[0] === keys[1], keys[1] === keys[2]], [3, true, false]);
+  });
+
+  test("with a crash after each step, each call runs once and the state changes once", async () => {
+    let nAttempts = 0;
+    const sums = service("sums", { ...COUNT, retry: { attempts: 1 } }).on(Add, async (add, cx) => {
+      nAttempts += 1;
+      for (const name of ["x", "y", "z"]) cx.state += await cx.step(name, () => add.by);
+      return cx.state;
+    });
+    await crashing.publishAll(Add, [
+      { key: "a", by: 1 },
+      { key: "a", by: 10 },
+    ]);
+    await crashing.start(sums);
+    assert.deepEqual([await crashing.state(sums, "a"), nAttempts], [33, 8]);
+    assert.deepEqual(
+      crashing.steps().map(({ name, nCalls, result }) => `${name} ${nCalls} ${result}`),
+      ["x 1 1", "y 1 1", "z 1 1", "x 1 10", "y 1 10", "z 1 10"],
+    );
+  });
+});
+
+suite("long jobs", () => {
+  /** A service whose jobs with a positive amount run until their signal is aborted. */
+  async function startJobs(name: string) {
+    const Own = Add.in(name);
+    const started: Cx[] = [];
+    const jobs = service(name, { ...COUNT, cancellable: true }).on(Own, async ({ by }, cx) => {
+      started.push(cx);
+      cx.state += by;
+      cx.progress(3, 10, "rendering");
+      if (by > 0) await cx.step("render", async () => void (await once(cx.signal, "abort")));
+      return cx.state;
+    });
+    await node.start(jobs);
+    return { Own, jobs, started };
+  }
+
+  test("a running job shows its progress, and its cancellation frees its key", async () => {
+    const { Own, jobs, started } = await startJobs("renders");
+    const job = await node.publish(Own, { key: "a", by: 5 });
+    const running = async () => (await get("/v1/groups/renders/work?state=running")).items[0];
+    await until(async () => (await running())?.step === "render");
+    assert.deepEqual((await running()).progress, { done: 3, total: 10, message: "rendering" });
+
+    const cancelled = await node.cancelEvent(jobs, job);
+    assert.deepEqual(cancelled, { outcome: "cancelled", count: 1, wasRunning: true, refused: 0 });
+    assert.equal(await node.ask(jobs, Own, { key: "a", by: -1 }, { id: "next" }), -1);
+    assert.equal(started[0]!.signal.reason.name, "AbortError");
+    assert.equal((await node.cancelEvent(jobs, "next", { topic: job.topic })).outcome, "too_late");
+    assert.deepEqual(await node.deadLetters(jobs), []);
+  });
+
+  test("the cancellation of a key reaches its waiting events, and their callers", async () => {
+    const { Own, jobs, started } = await startJobs("exports");
+    const asked = assert.rejects(node.ask(jobs, Own, { key: "a", by: 1 }), {
+      outcome: "cancelled",
+    });
+    await until(() => started.length === 1);
+    await node.publish(Own, { key: "a", by: 2 });
+    assert.equal((await node.cancelKey(jobs, "a")).count, 2);
+    await asked;
+    assert.deepEqual([await node.state(jobs, "a"), started.length], [undefined, 1]);
+  });
+
+  test("a dead letter has the trace of its last attempt, with the causes", async () => {
+    const areLast: boolean[] = [];
+    function sendInvoice(cx: Cx) {
+      areLast.push(cx.isLastAttempt);
+      throw new Error(`attempt ${cx.attempt}`, { cause: new RangeError("no such customer") });
+    }
+    const dead = await handleOne(node, "traces", sendInvoice, { retry: { attempts: 2 } });
+    assert.deepEqual(areLast, [false, true]);
+    assert.match(dead!.trace!, /attempt 2\n.*sendInvoice.*Caused by: RangeError: no such/s);
+  });
+
+  test("a job and its steps outlast the graceful restart of their node", async (t) => {
+    const server = await restartable(t);
+    const [calls, resumed] = [[] as string[], Promise.withResolvers<void>()];
+    const options = { ...COUNT, timeout: "2m", retry: { attempts: 1 } } as const;
+    const jobs = service("jobs", options).on(Add, async ({ by }, cx) => {
+      calls.push("handler");
+      await cx.step("before", () => calls.push("before"));
+      await resumed.promise;
+      await cx.step("after", () => calls.push("after"));
+      return (cx.state += by);
+    });
+    const instance = start(jobs, { server: server.url, token: "", logger, timeout: "1m" });
+    try {
+      await instance.whenReady();
+      const job = await instance.client.publish(Add, { key: "a", by: 7 });
+      await until(() => calls.includes("before"));
+      await server.stop();
+      resumed.resolve();
+      server.start();
+      assert.equal(await instance.client.state(jobs, "a", { after: job }), 7);
+      assert.deepEqual(calls, ["handler", "before", "after"]);
+    } finally {
+      await instance.stop();
+      await server.stop();
+    }
+  });
+});
+
+/** A node that keeps its port and its data through restarts. */
+async function restartable(t: TestContext) {
+  const free = createServer().listen(0, "127.0.0.1");
+  await once(free, "listening");
+  const { port } = free.address() as AddressInfo;
+  await once(free.close(), "close");
+  const args = ["serve", "--port", String(port), "--data", folder(t)];
+  let stop: () => Promise<unknown>;
+  const start = () => {
+    const child = spawn(process.env.TIDINGS_BIN || "tidings", args, { stdio: "ignore" });
+    const ended = once(child, "exit");
+    stop = () => (child.kill("SIGTERM"), ended);
+  };
+  start();
+  return { url: `http://127.0.0.1:${port}`, start, stop: () => stop() };
+}

@@ -1,0 +1,215 @@
+// The library keeps the rules of steps, whatever a node answers and whatever a handler does with their errors.
+
+import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
+import { type TestContext, suite, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Cx, Fatal, type Policy, StepFailed, service } from "tidings";
+import { testCx } from "tidings/testing";
+import { z } from "zod";
+import { ScriptedNode, add, problem } from "./scripted-node.mts";
+import { Add, until } from "./support.mts";
+
+const sha256 = (text: string) => createHash("sha256").update(text).digest("hex");
+const never = () => assert.fail("the call has run");
+const swallow = () => {};
+
+function recorded(name: string, fields: object = {}) {
+  return { name, result: 1, started_ms: 0, duration_ms: 0, attempt: 1, ...fields };
+}
+
+async function running(t: TestContext, handle: (cx: Cx) => unknown, policy: Policy = {}) {
+  const node = await ScriptedNode.listen(t);
+  node.start(service("counter", policy).on(Add.withoutReply(), (_, cx) => handle(cx)));
+  return node;
+}
+
+async function outcomeOf(node: ScriptedNode, fields: object = {}) {
+  node.grant(add("a", 1, fields));
+  await node.settled();
+  return node.outcomes.at(-1);
+}
+
+suite("steps", { concurrency: true }, () => {
+  test("a step has the key and the input hash that all languages compute", async (t) => {
+    const input = {
+      "😀": [1.0, 1e21, -0],
+      "\uff5e": 2n ** 63n,
+      b: "é\n",
+      10: null,
+      9: new Date(0),
+    };
+    const node = await running(t, (cx) => cx.step("charge", (key) => key, { input }));
+    assert.equal((await outcomeOf(node)).outcome, "ack");
+    const [{ result, input_hash }] = node.steps[0]!;
+    const canonical =
+      '{"10":null,"9":"1970-01-01T00:00:00.000Z","b":"é\\n","\uff5e":9223372036854775808,"😀":[1,1e+21,0]}';
+    assert.equal(input_hash, sha256(canonical).slice(0, 16));
+    assert.equal(result, sha256("p0\ncharge").slice(0, 32));
+  });
+
+  test("the first run and a replay get the same values, and unknown fields are not stored", async (t) => {
+    const seen: unknown[] = [];
+    const result = z.object({ at: z.coerce.date() });
+    const node = await running(t, async (cx) => {
+      const call = <T,>(value: T) => (cx.attempt === 1 ? value : never());
+      seen.push([
+        await cx.step("plain", () => call({ at: new Date(0), no: undefined, big: 2n ** 60n })),
+        await cx.step("typed", () => call({ at: new Date(0), secret: "x" }), { result }),
+        await cx.step("void", () => call(undefined)),
+        await cx.step("none", () => call(undefined), { result: z.string().optional() }),
+      ]);
+    });
+    await outcomeOf(node);
+    assert.deepEqual(node.steps[0]![1].result, { at: "1970-01-01T00:00:00.000Z" });
+    node.grantAgain(0, add("a", 1, { attempt: 2, has_steps: true }));
+    assert.deepEqual(await node.settled(), ["ack"]);
+    const plain = { at: "1970-01-01T00:00:00.000Z", big: 2n ** 60n };
+    assert.deepEqual(seen[0], [plain, { at: new Date(0) }, null, undefined]);
+    // The scripted node rounds large integers.
+    assert.deepEqual((seen[1] as unknown[]).slice(1), (seen[0] as unknown[]).slice(1));
+    assert.equal(node.outcomes[0].unreached_steps, undefined);
+  });
+
+  test("the earlier events of a run are confirmed before the opening, and the later ones dropped", async (t) => {
+    let stepped: number | undefined;
+    const node = await running(t, (cx) => {
+      if (cx.offset % 3 === 1) return cx.step("a", () => (stepped = cx.offset));
+      assert.equal(cx.offset % 3, 0);
+    });
+    let nReports = 0;
+    const areConfirmed: boolean[] = [];
+    node.intercept = ({ path, body }) => {
+      if (path.endsWith("/open")) areConfirmed.push(node.outcomes[body.offset - 1] !== undefined);
+      return body.outcomes && ++nReports % 3 !== 0 && problem(503, "no leader");
+    };
+    // On a slow machine, a run may give its second event back.
+    for (let second = 1; stepped === undefined; second += 3) {
+      node.grant(add("a", 1), add("a", 2), add("a", 3));
+      await until(() => node.outcomes[second]);
+    }
+    assert.deepEqual([areConfirmed, node.outcomes[stepped + 1]], [[true], undefined]);
+    // Only the last report of a lease is lazy.
+    assert.equal(node.requests.findLast(({ body }) => body.outcomes)!.head.lazy, true);
+  });
+
+  const broken: [RegExp, (cx: Cx) => Promise<unknown>][] = [
+    [/used twice/, (cx) => cx.step("a", () => 1).then(() => cx.step("a", never))],
+    [/has 0 bytes/, (cx) => cx.step("", never)],
+    [/has 130 bytes/, (cx) => cx.step("é".repeat(65), never)],
+    [/another input/, (cx) => cx.step("old", never, { input: 2 })],
+    [/encode the input/, (cx) => cx.step("a", never, { input: NaN })],
+    [/does not fit its schema/, (cx) => cx.step("old", never, { result: z.string() })],
+    [/effect has happened.*NaN/, (cx) => cx.step("a", () => NaN)],
+    [/effect has happened.*262146 bytes/, (cx) => cx.step("a", () => "x".repeat(256 << 10))],
+  ];
+  for (const [error, handle] of broken) {
+    test(`a broken rule counts although the handler swallows it: ${error.source}`, async (t) => {
+      const node = await running(t, async (cx) => {
+        await handle(cx).catch(swallow);
+        await cx.step("next", () => 1).catch(swallow);
+      });
+      node.steps[0] = [recorded("old", { input_hash: sha256("1").slice(0, 16) })];
+      const outcome = await outcomeOf(node);
+      assert.equal(outcome.outcome, "unstorable");
+      assert.match(outcome.error, error);
+      assert.ok(node.steps[0].every(({ name }) => name !== "next"));
+    });
+  }
+
+  test("the step beyond the limit does not run", async (t) => {
+    const node = await running(t, (cx) =>
+      Promise.all([cx.step("a", () => sleep(1)), cx.step("b", never)]),
+    );
+    node.steps[0] = Array.from({ length: 999 }, (_, index) => recorded(`old-${index}`));
+    assert.match((await outcomeOf(node)).error, /"b" was not run.*only 1000 steps/);
+  });
+
+  for (const [status, outcome] of [
+    [409, "release"],
+    [507, "unavailable"],
+    [413, "unstorable"],
+  ] as const) {
+    test(`a refusal with ${status} is ${outcome}, and no outer step records a makeshift`, async (t) => {
+      const node = await running(t, (cx) =>
+        cx.step("outer", () => cx.step("inner", () => 1).catch(() => 0)).catch(swallow),
+      );
+      node.intercept = ({ body }) => body.step?.name === "inner" && problem(status, "no");
+      assert.equal((await outcomeOf(node)).outcome, outcome);
+      assert.equal(node.steps[0], undefined);
+    });
+  }
+
+  test("a record is repeated without a leader, and the first record counts", async (t) => {
+    const seen: number[] = [];
+    const node = await running(t, async (cx) => seen.push(await cx.step("a", () => 2)));
+    node.intercept = ({ body }) =>
+      body.step && !node.steps[0] && (node.steps[0] = [recorded("a")]) && problem(503, "unknown");
+    assert.equal((await outcomeOf(node)).outcome, "ack");
+    assert.deepEqual(seen, [1]);
+  });
+
+  test("an outage until the timeout uses no attempt", async (t) => {
+    const node = await running(t, (cx) => cx.step("a", never), { timeout: "1s" });
+    node.intercept = ({ path }) => path.endsWith("/open") && problem(503, "no leader");
+    assert.equal((await outcomeOf(node)).outcome, "unavailable");
+  });
+
+  test("only a fatal failure is recorded, and its trace has the line of the call", async (t) => {
+    const node = await running(t, (cx) =>
+      cx.step("a", function declineCard() {
+        throw cx.offset === 0 ? new Error("busy") : new Fatal("declined");
+      }),
+    );
+    assert.equal((await outcomeOf(node)).outcome, "retry");
+    const { outcome, error, trace } = await outcomeOf(node);
+    assert.deepEqual([outcome, error], ["dead_letter", 'the step "a" has failed: declined']);
+    assert.match(trace, /Caused by: Fatal: declined\n.*declineCard/);
+    assert.deepEqual([node.steps[0], node.steps[1]![0].error], [undefined, "declined"]);
+  });
+
+  test("an attempt ends after its running steps, and starts no later one", async (t) => {
+    const node = await running(t, (cx) =>
+      Promise.all([
+        cx.step("slow", () => sleep(50, 1)).then(() => cx.step("late", never)),
+        cx.step("bad", () => Promise.reject(new Error("busy"))),
+      ]),
+    );
+    assert.equal((await outcomeOf(node)).error, "busy");
+    assert.deepEqual(
+      node.steps[0]!.map(({ name }) => name),
+      ["slow"],
+    );
+    assert.match(node.logger.text, /"late" was not run/);
+  });
+
+  test("an ack names the unreached steps, but not those inside a replayed step", async (t) => {
+    const node = await running(t, (cx) => cx.offset === 0 && cx.step("outer", never));
+    node.steps[0] = [
+      recorded("inner", { started_ms: 1 }),
+      recorded("outer", { duration_ms: 5 }),
+      recorded("renamed", { started_ms: 5 }),
+    ];
+    assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, ["renamed"]);
+    assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, []);
+    assert.equal((await outcomeOf(node)).unreached_steps, undefined);
+  });
+
+  test("the hook of a batch has no steps", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const batches = service("counter").onBatch(Add.withoutReply(), () => {});
+    node.start(batches.around((cx) => cx.step("a", never)));
+    assert.match((await outcomeOf(node)).error, /batches has no steps/);
+  });
+
+  test("a test context replays its steps, and shows the new ones and the progress", async () => {
+    const declined = new StepFailed("charge", "declined");
+    const cx = testCx({ steps: { reserve: 7, charge: declined } });
+    assert.equal(await cx.step("reserve", (): number => never()), 7);
+    await assert.rejects(cx.step("charge", never), { name: "StepFailed", text: "declined" });
+    await cx.step("mail", () => "sent");
+    cx.progress(1, 2, "half");
+    assert.deepEqual(cx.steps, { reserve: 7, charge: declined, mail: "sent" });
+    assert.deepEqual(cx.lastProgress, { done: 1, total: 2, message: "half" });
+  });
+});
