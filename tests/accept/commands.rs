@@ -229,7 +229,7 @@ fn schema_check_tries_stored_events_and_names_the_affected_groups() {
     assert_contains(&node.printed("schema ls"), "billing, mail");
     assert_eq!(node.printed("schema check").matches("compatible").count(), 2);
     assert_eq!(schema("check", &["id", "grams"]).text().matches("compatible").count(), 4);
-    schema("check --consumer", &["id"]).text();
+    schema("check --handles-only", &["id"]).text();
 
     let ended = schema("check", &["id", "cents"]).exits_with(1);
     assert_contains(&ended.stdout, "it refuses 1; in parcels@0, #/data/cents is required");

@@ -391,6 +391,32 @@ impl<R> NodeProcess<R> {
         }
     }
 
+    /// Decides after a tick when the next one is needed. A busy node does not search for its deadlines.
+    fn plan_rest(&mut self, now: StepTime) {
+        let may_rest = matches!(self.rest, Rest::Until(_)) && !self.needs_ticks();
+        self.rest = Rest::Until(if may_rest { self.next_deadline(now) } else { now.mono });
+    }
+
+    fn needs_ticks(&self) -> bool {
+        self.replica.needs_ticks()
+            || !self.cluster.joining.is_empty()
+            || !self.publish_rates.is_empty()
+            || self.delivery.dispatcher.waiting_for_room().next().is_some()
+    }
+
+    /// When a schedule, a scheduled event, a ticket or the check of the instances is due.
+    fn next_deadline(&self, now: StepTime) -> Duration {
+        let schedules = &self.schedules;
+        let until = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(now.wall_ms));
+        let idle_times = [
+            schedules.ticker.idle_time(now, self.replica.state(), &self.delivery.dispatcher),
+            schedules.releaser.next_ms().map(until),
+            schedules.answerer.idle_time(now),
+        ];
+        let deadlines = idle_times.into_iter().flatten().map(|it| now.mono.saturating_add(it));
+        deadlines.fold(self.instances.monitor.check_at(), Duration::min)
+    }
+
     /// Repeats until the producer and the replica have no more messages for each other. The answerer
     /// takes part in each round, and then the sweeper and the releaser have their turns.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {

@@ -24,7 +24,7 @@ use crate::audit::{self, RecentBackups};
 use crate::forward;
 use crate::problem::Problem;
 use crate::routes::{DirectCall, Matched, router};
-use crate::{socket};
+use crate::socket;
 use crate::ui;
 
 /// Metrics label of all users' routes, whose patterns are not known here.

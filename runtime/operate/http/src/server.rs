@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{pin, Pin};
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -42,7 +42,7 @@ use crate::limits::{
     READ_AHEAD_BYTES_MAX,
 };
 use crate::responder::{Audience, Client, Responder, Stop, Stream, Upgraded};
-use crate::self_wakes::{absorb_self_wakes};
+use crate::self_wakes::absorb_self_wakes;
 use crate::tls::Tls;
 pub use crate::tls::TlsFiles;
 

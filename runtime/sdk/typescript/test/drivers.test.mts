@@ -188,7 +188,7 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
   for (const group of names) {
     for (const [name, [, error = /^$/]] of Object.entries(cases)) {
       const { message = "" } =
-        dead.find((letter) => letter.service === group && letter.event.data === name) ?? {};
+        dead.find((it) => it.service === group && it.event.data === name) ?? {};
       assert.match(message, error, `${group}, ${name}: ${message}`);
     }
   }

@@ -8,7 +8,7 @@ use tidings_state_machine::Credentials;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tokio::sync::{watch};
+use tokio::sync::watch;
 
 use crate::credentials::shares::Shares;
 use crate::credentials::turns::Turns;

@@ -152,7 +152,7 @@ export class TestNode extends Client implements AsyncDisposable {
     const path = "/v1/dead?limit=1000" + (group ? route`&group=${group}` : "");
     type Stored = Omit<DeadLetter, "service"> & { group: string };
     const { dead_letters } = await this.#get<{ dead_letters: Stored[] }>(path);
-    return dead_letters.map(({ group, ...letter }) => ({ service: group, ...letter }));
+    return dead_letters.map(({ group, ...rest }) => ({ service: group, ...rest }));
   }
 
   /** Stops the services and the node, which deletes its data. */

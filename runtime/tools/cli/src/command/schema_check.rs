@@ -34,7 +34,7 @@ pub(crate) struct Args {
     paths: Vec<PathBuf>,
     /// The new code only handles these types, so no service has to read its events
     #[arg(long, requires = "paths")]
-    consumer: bool,
+    handles_only: bool,
     /// How many of the newest stored events of each type are tried
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     events: usize,
@@ -90,7 +90,7 @@ pub(crate) async fn run(
                 unknown.event_type
             ));
         }
-        if !args.consumer {
+        if !args.handles_only {
             subject.check_writer(&new);
             subject.check_version(types);
             subject.check_key(&new);
