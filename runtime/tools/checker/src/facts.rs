@@ -178,8 +178,10 @@ pub(crate) struct EventFacts {
     /// Line at which an outcome was committed.
     pub(crate) settled: Option<usize>,
     pub(crate) is_settled_dead: bool,
-    /// Line at which an operator gave it up.
+    /// Line at which an operator gave it up or cancelled it.
     pub(crate) forced: Option<usize>,
+    /// Line at which it was cancelled.
+    pub(crate) cancelled: Option<usize>,
     /// Line from which a stateful group may reject its outcomes.
     pub(crate) invalidated: Option<usize>,
     /// Line that lists it as a dead letter.
@@ -194,10 +196,10 @@ impl EventFacts {
         [self.done_in_force, self.settled, self.given_up].into_iter().flatten().min()
     }
 
-    /// Line after which it needs no more handling: a success or a dead letter.
+    /// Line after which it needs no more handling: a success, a dead letter or a cancellation.
     pub(crate) fn over_from(&self) -> Option<usize> {
         let dead = self.settled.filter(|_| self.is_settled_dead);
-        [self.done, dead, self.given_up].into_iter().flatten().min()
+        [self.done, dead, self.given_up, self.cancelled].into_iter().flatten().min()
     }
 }
 
@@ -414,7 +416,7 @@ impl Facts<'_> {
         }
     }
 
-    /// The line at which an operator gave up the event.
+    /// The line at which an operator gave up or cancelled the event.
     pub(crate) fn forced_at(&self, handling: &Handling) -> Option<usize> {
         let subscription = self.subscriptions.get(handling.subscription)?;
         subscription.event_facts.get(handling.place)?.forced

@@ -153,6 +153,7 @@ fn weight(
             (is_event(event) || is_in(*topic, *offset, 1)).then_some(Weight::Story)
         }
         HistoryEvent::Ended { topic, offset, .. }
+        | HistoryEvent::Cancelled { topic, offset, .. }
         | HistoryEvent::Uncounted { topic, offset, .. } => {
             is_in(*topic, *offset, 1).then_some(Weight::Story)
         }

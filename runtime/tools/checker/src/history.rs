@@ -131,6 +131,7 @@ pub enum HistoryEvent {
     },
     /// The failure of an attempt was committed, and does not count against the maximum of attempts.
     /// A history with [`HistoryEvent::Settled`] has this line for each such failure.
+    /// A recorded step causes it for all earlier attempts of its event.
     Uncounted {
         group: u32,
         topic: u32,
@@ -140,8 +141,11 @@ pub enum HistoryEvent {
     },
     /// An operator gave up an event for a group. A worker that has it may still handle it.
     ForcedDeadLetter { group: u32, topic: u32, offset: u64 },
-    /// A stateful group may reject the outcomes of this event and handle it again, for example because an
-    /// operator has changed the state of its key.
+    /// An event was cancelled in a group. A [`HistoryEvent::Settled`] follows, which needs no handler. A worker that has
+    /// the event may still handle it, but its outcome does not count.
+    Cancelled { group: u32, topic: u32, offset: u64 },
+    /// A group may reject the outcomes of this event and handle it again, for example because an operator has changed
+    /// the state of its key, or has cancelled an earlier event of its key.
     Invalidated { group: u32, topic: u32, offset: u64 },
     /// A node reported a group's ack floor on a topic.
     Floor {

@@ -1,5 +1,6 @@
 //! Tests of the verdicts on whole histories.
 
+mod cancellations;
 mod common;
 mod each_invariant;
 mod model;

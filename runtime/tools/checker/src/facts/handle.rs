@@ -41,6 +41,12 @@ impl Builder<'_> {
                     event_facts.forced.get_or_insert(at);
                 }
             }
+            HistoryEvent::Cancelled { group, topic, offset } => {
+                if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
+                    event_facts.forced.get_or_insert(at);
+                    event_facts.cancelled.get_or_insert(at);
+                }
+            }
             HistoryEvent::Invalidated { group, topic, offset } => {
                 if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
                     event_facts.invalidated.get_or_insert(at);

@@ -155,5 +155,5 @@ impl Search<'_> {
 fn is_over(topic: &Topic, event_facts: &[EventFacts], offset: Option<u64>) -> bool {
     let facts =
         offset.and_then(|offset| topic.offsets.idx(offset)).and_then(|idx| event_facts.get(idx));
-    facts.is_some_and(|facts| facts.done.is_some() || facts.dead_letter.is_some())
+    facts.is_some_and(|facts| facts.done.or(facts.dead_letter).or(facts.cancelled).is_some())
 }

@@ -9,8 +9,8 @@
 //! cannot be stopped remotely. From then on it does not block other handlers, and its success
 //! releases the next event only if no other handler has started the event.
 //! A handler that *starts* after the removal is a violation. Handlers
-//! end with their worker and process. And the handler of an event that an operator gives up does
-//! not block other handlers: perhaps it hangs.
+//! end with their worker and process. And the handler of an event that an operator gives up or cancels
+//! does not block other handlers: perhaps it hangs.
 //!
 //! A handler can also take several events as one batch, which has them in their order.
 //!
@@ -83,12 +83,16 @@ fn waits_for(
     before: Option<usize>,
 ) {
     let Some(topic) = facts.topics.get(subscription.topic) else { return };
-    // An event without a handler neither waits for its predecessor nor releases its successor.
+    // An event without a handler neither waits for its predecessor nor releases its successor. Nor does a cancelled event.
     let previous = |idx: &usize| topic.offset_facts.get(*idx)?.prev_of_key;
-    let is_ignored =
-        |idx: &usize| subscription.event_facts.get(*idx).is_some_and(|it| it.is_ignored);
+    let is_left_out = |idx: &usize| {
+        let found = subscription.event_facts.get(*idx);
+        found.is_some_and(|it| {
+            it.is_ignored || it.cancelled.is_some_and(|line| line < handling.line)
+        })
+    };
     let mut earlier = std::iter::successors(before, previous);
-    let Some(before) = earlier.find(|idx| !is_ignored(idx)) else { return };
+    let Some(before) = earlier.find(|idx| !is_left_out(idx)) else { return };
     let Some(slot) = subscription.event_facts.get(before) else { return };
     let open_from = slot.open_from();
     if open_from.is_some_and(|open_from| open_from < handling.line) {

@@ -145,7 +145,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// Checks that events that are settled as handled were handled before.
+    /// Checks that events that are settled as handled were handled before, or cancelled.
     fn settled(&mut self, at: usize, subscription: usize, first: u64, n_events: u64) {
         let facts = self.facts;
         let Some(subscription) = facts.subscriptions.get(subscription) else { return };
@@ -153,8 +153,9 @@ impl Sweep<'_> {
         let start = topic.offsets.lower_bound(first);
         let end = topic.offsets.lower_bound(first.saturating_add(n_events)).max(start);
         let event_facts = subscription.event_facts.get(start..end).unwrap_or_default();
-        let is_open =
-            |(_, slot): &(usize, &crate::facts::EventFacts)| slot.done.is_none_or(|done| done > at);
+        let is_open = |(_, slot): &(usize, &crate::facts::EventFacts)| {
+            slot.cancelled.is_none() && slot.done.is_none_or(|done| done > at)
+        };
         let Some((idx, slot)) = event_facts.iter().enumerate().find(is_open) else { return };
         let place = topic.offset_facts.get(start + idx);
         let offset = topic.offsets.number(start + idx);

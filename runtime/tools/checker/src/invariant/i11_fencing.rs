@@ -88,7 +88,7 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
             let (Some(settled), Some(done)) = (slot.settled, slot.done) else { continue };
             let is_in_force = slot.done_in_force.is_some_and(|in_force| in_force < settled)
                 && (slot.is_ignored || has_valid_success(facts, slot.last, settled));
-            if slot.is_settled_dead || settled < done || is_in_force {
+            if slot.is_settled_dead || slot.cancelled.is_some() || settled < done || is_in_force {
                 continue;
             }
             breaks.add(settled, || {

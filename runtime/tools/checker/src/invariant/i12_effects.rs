@@ -3,8 +3,9 @@
 //! For a user: a handler that ignores duplicates and adds each event to the state of its key ends
 //! with the state that reading the log gives: nothing missing, nothing twice, nothing in another
 //! order. Formally this compares a chain `h = H(h, event)` over first successes with a chain over
-//! the log without the group's dead letters. It is checked through the equivalent condition: both
-//! have the same events, and each first success follows the first success of the previous event.
+//! the log without the group's dead letters and cancelled events. It is checked through the equivalent
+//! condition: both have the same events, and each first success follows
+//! the first success of the previous event.
 //! Unlike I1 it also covers events that are stored and were never acknowledged.
 //!
 //! Not checked in runs that did not end normally.
@@ -51,7 +52,7 @@ fn chains(facts: &Facts<'_>, breaks: &mut Breaks, subscription: &SubscriptionFac
             // A handler of a removed member may still succeed on an event that is a dead letter
             // now.
             _ if is_dead => before,
-            _ if slot.is_ignored => before,
+            _ if slot.is_ignored || slot.cancelled.is_some() => before,
             None if slot.over_from().is_some() => before,
             None => {
                 breaks.add(end, || {
