@@ -12,6 +12,8 @@ pub(crate) mod keyed_state;
 
 pub(crate) mod asks;
 
+pub(crate) mod jobs;
+
 pub(crate) mod leaders;
 
 pub(crate) mod healing;

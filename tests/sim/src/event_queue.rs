@@ -91,6 +91,12 @@ pub(crate) enum ProcessEvent {
     Notify { worker: WorkerKey },
     /// The handler of a worker returns.
     Handled { worker: WorkerKey, run: u64 },
+    /// A handler with steps goes on.
+    Job { worker: WorkerKey, run: u64 },
+    /// A handler with steps stops waiting for them.
+    JobOverdue { worker: WorkerKey, run: u64 },
+    /// A worker notices that events of its batch are cancelled.
+    Interrupt { worker: WorkerKey, run: u64 },
     /// A worker starts.
     WorkerUp { worker: WorkerKey },
     /// A process that drains stops if it is done or if this time has come. It starts again after the

@@ -132,6 +132,8 @@ pub(crate) enum Caller {
     Service(GroupId),
     /// The publisher of this scheduled event.
     Publisher(u64),
+    /// The handler with steps in this run of a worker.
+    Handler { worker: WorkerKey, run: u64 },
     /// The sender does not need the reply.
     Nobody,
 }

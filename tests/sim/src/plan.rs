@@ -137,6 +137,8 @@ pub struct Plan {
     pub(crate) compacts: bool,
     /// Whether the operator erases keys.
     pub(crate) erases: bool,
+    /// Whether the operator cancels events, and workers interrupt their handlers.
+    pub(crate) cancels: bool,
     pub(crate) shortage: Option<Shortage>,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
@@ -199,7 +201,17 @@ impl Plan {
             _ => plan,
         };
         let has_shortage = matches!(seed % 6, 0 | 1 | 3) && plan.is_served() && !plan.is_steady;
-        if has_shortage { plan.with_shortage(rng) } else { plan }
+        let plan = if has_shortage { plan.with_shortage(rng) } else { plan };
+        // Tests and planted bugs name seeds from the first half of each thousand.
+        if seed % 1_000 >= 500 && !plan.is_healing { plan.with_long_work(rng) } else { plan }
+    }
+
+    /// Adds some of these to the plan: steps, cancellations and priorities.
+    fn with_long_work(mut self, rng: &mut SimRng) -> Self {
+        self.workload.job_percent = if rng.percent(65) { rng.between(3, 12) } else { 0 };
+        self.workload.has_priorities = rng.percent(40);
+        self.cancels = rng.percent(60);
+        self
     }
 
     /// Whether the disks get so full that groups emit to topics at their share.
@@ -323,6 +335,7 @@ impl Plan {
             compacts,
             // Half of these seeds also compact.
             erases: matches!(seed % 10, 2 | 5),
+            cancels: false,
             shortage: None,
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
@@ -421,6 +434,7 @@ impl Plan {
             retention: Retention::FOREVER,
             compacts: false,
             erases: false,
+            cancels: false,
             shortage: None,
             n_workers: 2,
             handlers: Handlers::default(),

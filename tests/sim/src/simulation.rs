@@ -4,6 +4,8 @@ mod admin;
 
 mod asks;
 
+mod cancellations;
+
 mod connect;
 
 mod crash;
@@ -29,6 +31,8 @@ mod group_admin;
 mod handlers;
 
 mod instances;
+
+mod jobs;
 
 mod members;
 
@@ -58,6 +62,7 @@ use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::StepTime;
 
+use crate::check::jobs::Jobs;
 use crate::check::{Agreement, Leaders, Steps};
 use crate::event_queue::{EventQueue, ProcessEvent, SimEvent};
 use crate::links::Links;
@@ -75,6 +80,7 @@ pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
 use asks::Asking;
+use cancellations::Cancellations;
 use disk_shares::DiskShortage;
 use duplicates::ChosenIds;
 use erasures::Erasures;
@@ -128,6 +134,8 @@ pub(crate) struct Simulation {
     scheduling: Scheduling,
     stateful: Stateful,
     asking: Asking,
+    jobs: Jobs,
+    cancellations: Cancellations,
     /// Groups that the operator has told to forget the new event type.
     forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
@@ -201,6 +209,8 @@ impl Simulation {
             scheduling: Scheduling::default(),
             stateful: Stateful::default(),
             asking: Asking::default(),
+            jobs: Jobs::default(),
+            cancellations: Cancellations::default(),
             forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,
@@ -328,6 +338,9 @@ impl Simulation {
             ProcessEvent::Join => self.join_groups(at),
             ProcessEvent::Notify { worker } => self.notify(at, worker),
             ProcessEvent::Handled { worker, run } => self.handled(at, worker, run),
+            ProcessEvent::Job { worker, run } => self.continue_job(at, worker, run),
+            ProcessEvent::JobOverdue { worker, run } => self.job_overdue(at, worker, run),
+            ProcessEvent::Interrupt { worker, run } => self.interrupt(at, worker, run),
             ProcessEvent::WorkerUp { worker } => self.worker_up(at, worker),
             ProcessEvent::StopDrained { until_us, down_us } => {
                 self.stop_drained(at, until_us, down_us)

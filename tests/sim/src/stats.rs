@@ -146,6 +146,22 @@ counts! {
     forbidden_ticket_answers,
     /// Successes to which the leader could object, and which then counted as failures.
     objections,
+    /// Steps that a handler has called (I49, I50).
+    steps,
+    /// Such calls that repeated an earlier call, whose record was not confirmed.
+    repeated_steps,
+    /// Steps that a handler has skipped, because an earlier attempt had recorded them.
+    replayed_steps,
+    /// Handler calls that ended because the leader refused their steps, or did not reply in time.
+    abandoned_steps,
+    /// Cancellations that met an event in flight (I52, I53).
+    running_cancellations,
+    /// Cancellations that met only waiting events, or repeated an earlier one.
+    waiting_cancellations,
+    /// Cancellations that came too late.
+    late_cancellations,
+    /// Handler calls that were interrupted.
+    interruptions,
     /// Handler calls that emitted to a topic which had used up its share of the disk.
     emits_at_share,
     /// Handler calls that had to wait, because their group had emitted too much to such topics.

@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entries::Entry;
 use tidings_types::offset::Offset;
+use tidings_types::step::StepAction;
 
 /// A worker, by its group and number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +23,12 @@ pub(crate) struct GroupEvent {
     pub(crate) group: GroupId,
     pub(crate) topic: TopicId,
     pub(crate) offset: Offset,
+}
+
+impl GroupEvent {
+    pub(crate) const fn of(group: GroupId, delivery: &Delivery) -> Self {
+        Self { group, topic: delivery.topic, offset: delivery.offset }
+    }
 }
 
 /// Timeout of a handler for one event.
@@ -40,6 +47,8 @@ pub(crate) struct Worker {
     pub(crate) run: u64,
     /// The events of the running handler call, and how each of them will end.
     pub(crate) endings: Vec<(Delivery, HandlerEnding)>,
+    /// The running handler, while it is busy with its steps. Its ending is chosen after them.
+    pub(crate) job: Option<Job>,
     /// The batch that has started, as noted for the next process.
     pub(crate) started: Vec<PoisonEvent>,
     /// The entries of the key whose events it handles.
@@ -53,6 +62,18 @@ impl Worker {
     pub(crate) const fn is_reached(&self) -> bool {
         self.is_up && self.start == self.known_start
     }
+}
+
+/// An attempt of a handler with steps.
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) started_us: u64,
+    /// The steps that it has yet to call. The last one is next.
+    pub(crate) names: Vec<&'static str>,
+    /// The number of its event's steps that were confirmed at its start.
+    pub(crate) n_confirmed: usize,
+    /// The request that it sends next, or that has no reply yet.
+    pub(crate) request: Option<StepAction>,
 }
 
 /// One use of the maps of a key by a handler. A read has what the handler has found.

@@ -4,7 +4,9 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_core::declaration::{Batching, Declaration, Limit, Period, Rate, TenantLimit};
+use tidings_core::declaration::{
+    Batching, Declaration, Limit, Period, Priority, Rate, TenantLimit,
+};
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::name::TopicName;
@@ -18,6 +20,7 @@ const SECOND: u64 = 1_000 * MS;
 /// First key number of events without a key. Each of them has its own.
 pub(crate) const KEYLESS: u64 = 1 << 32;
 const N_TENANTS: u64 = 3;
+const STEP_NAMES: [&str; 4] = ["reserve", "charge", "ship", "notify"];
 
 /// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,6 +171,10 @@ pub(crate) struct Workload {
     pub(crate) payload_bytes: usize,
     /// Size of the leader's pool of tracked events.
     pub(crate) tracked_events: usize,
+    /// Percentage of events whose handlers have steps.
+    pub(crate) job_percent: u64,
+    /// Whether the handlers of some types have a high or a low priority.
+    pub(crate) has_priorities: bool,
 }
 
 impl Workload {
@@ -187,6 +194,8 @@ impl Workload {
             batching: None,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
+            job_percent: 0,
+            has_priorities: false,
         }
     }
 
@@ -225,6 +234,8 @@ impl Workload {
             tracked_events: rng
                 .pick(&[16, 100, 400, plain.tracked_events, plain.tracked_events])
                 .unwrap_or(16),
+            job_percent: 0,
+            has_priorities: false,
         }
     }
 
@@ -287,6 +298,27 @@ impl Workload {
         }
     }
 
+    /// Whether the handlers of an event have steps, unless they take batches.
+    pub(crate) fn is_job(&self, event: u64) -> bool {
+        self.roll(4, event) < self.job_percent
+    }
+
+    /// The steps of a job in the code that a node runs after this start. So a deploy reorders the steps, and replaces
+    /// some of them.
+    pub(crate) fn step_names(&self, event: u64, at: usize, start: u32) -> Vec<&'static str> {
+        let code = self.roll(5, (at as u64) << 16 | u64::from(start)) as usize;
+        let n_steps = 2 + self.roll(6, event) as usize % 3;
+        STEP_NAMES.into_iter().cycle().skip(code % STEP_NAMES.len()).take(n_steps).collect()
+    }
+
+    fn priority(&self, event_type: EventType) -> Priority {
+        match self.roll(7, event_type as u64) {
+            0..35 if self.has_priorities => Priority::High,
+            35..70 if self.has_priorities => Priority::Low,
+            _ => Priority::Normal,
+        }
+    }
+
     pub(crate) fn declaration(&self, version: Version, is_stateful: bool) -> Declaration {
         let names = |is_named: &dyn Fn(EventType) -> bool| -> EventFilters {
             let own = EventType::STATEFUL.into_iter().filter(|_| is_stateful);
@@ -301,6 +333,8 @@ impl Workload {
             batching: self.batching.unwrap_or_default(),
             limit: self.limit,
             tenant_limit: (self.tenant_limit != Limit::default()).then_some(tenant_limit),
+            high: names(&|it| version.handles(it) && self.priority(it) == Priority::High),
+            low: names(&|it| version.handles(it) && self.priority(it) == Priority::Low),
             ..Declaration::default()
         }
     }

@@ -243,6 +243,13 @@ impl Asks {
         Ok(())
     }
 
+    /// Takes an event that is cancelled in a group. No reply of its handlers counts, and no answer to a ticket.
+    pub(crate) fn cancel(&mut self, group: GroupId, place: Place) {
+        if let Some(&event) = self.stored_at.get(&place).filter(|_| group == ASKED_GROUP) {
+            self.close(event, Answer::Cancelled);
+        }
+    }
+
     fn settle_request(&mut self, event: u64, is_dead: bool, known_at: LogIndex, stats: &mut Stats) {
         let request = self.requests.get_mut(&event).expect("a stored request is known");
         request.is_settled = true;

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tidings_types::id::TopicId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
 
+use crate::workers::GroupEvent;
 use crate::workload::{EventType, tenant};
 
 /// Where an event is stored, by the numbers that the history uses.
@@ -19,6 +20,10 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) fn of(topic: TopicId, offset: Offset) -> Self {
         Self { topic: topic.get(), offset: offset.get() }
+    }
+
+    pub(crate) fn in_group(self, group: GroupId) -> GroupEvent {
+        GroupEvent { group, topic: TopicId::new(self.topic), offset: Offset::new(self.offset) }
     }
 }
 
@@ -184,6 +189,26 @@ impl GroupModel {
     /// The number of an event in the order of the log, as in [`Attempt::order`].
     pub(crate) fn order(&self, place: Place) -> u64 {
         self.numbers.get(&place).copied().unwrap_or_default()
+    }
+
+    /// The [order](Self::order) of the last event so far.
+    pub(crate) const fn last_order(&self) -> u64 {
+        self.n_events
+    }
+
+    /// The places of the unsettled events.
+    pub(crate) fn places(&self) -> impl Iterator<Item = Place> {
+        self.numbers.keys().copied()
+    }
+
+    pub(crate) fn places_of_key(&self, key: u64) -> impl Iterator<Item = Place> {
+        self.places().filter(move |&place| self.get(place).is_some_and(|event| event.key == key))
+    }
+
+    /// The first unsettled event of the same key before an unsettled event.
+    pub(crate) fn earlier_of_key(&self, place: Place) -> Option<&Unsettled> {
+        let key = self.get(place)?.key;
+        self.unsettled.range(..self.order(place)).map(|(_, event)| event).find(|it| it.key == key)
     }
 
     /// The number of earlier events that have not succeeded.

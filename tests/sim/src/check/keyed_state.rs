@@ -1,8 +1,9 @@
 //! I21 to I25, and I46: the model of a stateful group, built from the log and from its own handlers.
 //!
 //! A key has one transaction at a time, and the leader applies it before it proposes the next one. So the
-//! entries that no replica has applied before change each key once at most: by a run of successes, or by an
-//! edit. The model collects their effects in a [`Step`], and then looks for the handlers that explain them.
+//! entries that no replica has applied before change each key once at most: by a run of successes, by an
+//! edit, or by the removal of a cancelled timer. The model collects their effects in a [`Step`], and then
+//! looks for the handlers that explain them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -107,6 +108,8 @@ pub(crate) struct KeyedState {
     /// The events that handlers have emitted, until they are stored.
     emitted: BTreeSet<u64>,
     dead_letters: BTreeSet<u64>,
+    /// The timers whose events are cancelled while their rows still have them, each with its key.
+    cancelled_timers: BTreeMap<u64, u64>,
     /// The timers that are committed and have not fired, each with the wall time from which it can fire.
     waiting: BTreeMap<u64, u64>,
     /// The edits that were sent and not confirmed, and whether each was applied.
@@ -163,6 +166,31 @@ impl KeyedState {
         Some(key)
     }
 
+    /// Takes a cancelled event, none of whose successes may count. Returns its key.
+    pub(crate) fn cancel(&mut self, place: Place) -> Option<u64> {
+        let OpenEvent { event, key, .. } = self.open.remove(&place)?;
+        if has_timer(&self.row(key), event) {
+            self.cancelled_timers.insert(event, key);
+        }
+        Some(key)
+    }
+
+    /// A cancelled timer that has yet to leave its row.
+    pub(crate) fn cancelled_timer(&self) -> Option<u64> {
+        self.cancelled_timers.keys().next().copied()
+    }
+
+    /// Whether this is the row of a key without one of its cancelled timers.
+    fn removes_cancelled_timer(&self, key: u64, row: &Bytes) -> bool {
+        self.cancelled_timers.iter().filter(|(_, of_key)| **of_key == key).any(|(&token, _)| {
+            let mut left = parse(&self.row(key));
+            left.timers.retain(|timer| timer.token != token);
+            let entries = self.entries.get(&key).cloned().unwrap_or_default();
+            let end = RunEnd { row: left.encode(), entries, ..RunEnd::default() };
+            end.row == *row || end.is_stored_as(row)
+        })
+    }
+
     /// Takes a write. Earlier writes may be repeated before it, because each write replaces a whole row.
     pub(crate) fn write(&mut self, write: &StoreWrite) {
         match write {
@@ -212,7 +240,7 @@ impl KeyedState {
         self.waiting.iter().map(|(&token, &due_ms)| (token, due_ms)).min_by_key(|it| it.1)
     }
 
-    /// Checks the effects since the last call. Returns the keys that were edited.
+    /// Checks the effects since the last call. Returns the keys that have changed without a handler.
     pub(crate) fn end_step(&mut self, wall_ms: u64, stats: &mut Stats) -> Result<Vec<u64>, String> {
         let Step { mut rows, acked, mut stored } = mem::take(&mut self.step);
         for (key, mut run) in acked {
@@ -234,7 +262,7 @@ impl KeyedState {
         let mut edited_keys = Vec::new();
         for (key, row) in rows {
             let old = self.row(key);
-            let mut is_edited = false;
+            let mut is_edited = self.removes_cancelled_timer(key, &row);
             for (edit, is_applied) in &mut self.edits {
                 if key_number(&edit.key) == key && edited(&old, edit) == row {
                     *is_applied = true;
@@ -319,6 +347,7 @@ impl KeyedState {
                 return Err(format!("I25: {removed:?} is cancelled, but stays in the index"));
             }
             self.waiting.remove(&removed.token);
+            self.cancelled_timers.remove(&removed.token);
         }
         for added in new.iter().filter(|timer| !old.contains(timer)) {
             self.waiting.insert(added.token, added.due_ms.max(wall_ms));

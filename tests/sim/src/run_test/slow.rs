@@ -103,6 +103,26 @@ fn every_situation_occurs() {
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");
 }
 
+/// Steps and cancellations must keep all invariants, and each of their situations must occur.
+#[test]
+#[ignore = "slow"]
+fn steps_and_cancellations_keep_all_invariants() {
+    let mut stats = run_all(1, 500..540);
+    stats += run_all(3, 500..520);
+    let counts = [
+        ("steps", stats.steps, 500),
+        ("repeated_steps", stats.repeated_steps, 1),
+        ("replayed_steps", stats.replayed_steps, 50),
+        ("abandoned_steps", stats.abandoned_steps, 1),
+        ("running_cancellations", stats.running_cancellations, 10),
+        ("waiting_cancellations", stats.waiting_cancellations, 10),
+        ("late_cancellations", stats.late_cancellations, 5),
+        ("interruptions", stats.interruptions, 5),
+    ];
+    let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
+    assert!(rare.is_empty(), "{rare:?} of {counts:?}");
+}
+
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]
@@ -110,7 +130,7 @@ fn every_situation_occurs() {
 fn seed_repeats_a_run() {
     for n_nodes in [1, 3, 5] {
         let mut hashes = Vec::new();
-        for seed in [7, 8, 9] {
+        for seed in [7, 8, 509] {
             let once = run(Plan::random(n_nodes, seed).traced());
             let again = run(Plan::random(n_nodes, seed).traced());
             assert!(once.trace.len() > 10_000, "the trace has text");

@@ -143,6 +143,7 @@ impl Simulation {
         self.operate_groups();
         self.operate_state();
         self.operate_erasures();
+        self.operate_cancellations();
         self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start
@@ -247,6 +248,16 @@ impl Simulation {
             Ok(CommandReply::StateEdited { .. }) => self.edit_confirmed(),
             Err(refused) if matches!(admin_request, Some(AdminRequest::Edit(_))) => {
                 self.fail(format!("an edit is refused: {refused}"));
+            }
+            Ok(CommandReply::Cancelled { n_events, was_running }) => {
+                if let Some(AdminRequest::Command(Command::Cancel(command))) = admin_request {
+                    self.cancellation_replied(command, n_events, was_running);
+                }
+            }
+            Err(refused)
+                if matches!(admin_request, Some(AdminRequest::Command(Command::Cancel(_)))) =>
+            {
+                self.fail(format!("a cancellation is refused: {refused}"));
             }
             Ok(CommandReply::Group(group)) => {
                 self.admin.groups.push(group);

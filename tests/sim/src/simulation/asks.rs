@@ -147,6 +147,10 @@ fn all_answers(store: &Store, ended: &EndedAsk) -> Option<AnswersPage> {
 impl Simulation {
     /// Lets the handler of an event with answers read them, and checks them. `None` if the read has failed.
     pub(crate) fn use_answers(&mut self, at: usize, delivery: &Delivery) -> Option<()> {
+        // The leader may be sweeping the answers of a cancelled event.
+        if self.cancellations.contains(STATEFUL_GROUP, place_of(delivery)) {
+            return None;
+        }
         let ended: EndedAsk =
             serde_json::from_slice(delivery.event.payload()).expect("a leader wrote it");
         let AnswersPage { context, items, .. } =
@@ -392,6 +396,9 @@ impl Simulation {
         let applied = self.node(at).replica().map(|replica| replica.state().applied());
         let Some(applied) = applied.filter(|_| self.plan.asks) else { return };
         self.asking.doubted.retain(|it| !it.is_of(group, place));
+        if self.cancellations.contains(group, place) {
+            return self.asking.model.cancel(group, place);
+        }
         for resumed in self.asking.objected.extract_if(.., |it| it.is_of(group, place) && !is_dead)
         {
             self.record.correct_outcome(resumed.n_lines, HandlerOutcome::Done);

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
-use tidings_core::worker_batches::Recall;
 use tidings_core::{Input, Message, Output};
 use tidings_log::{DiskSpace, WriteError};
 use tidings_node_core::task::EventRead;
@@ -148,6 +147,9 @@ impl Simulation {
             Output::Reply { reply: Caller::Publisher(event), result } => {
                 self.event_scheduled(event, &result);
             }
+            Output::Reply { reply: Caller::Handler { worker, run }, result } => {
+                self.job_reply(at, worker, run, result);
+            }
             Output::Reply { reply: Caller::Nobody, .. } => {}
             Output::CrashReported => {
                 let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
@@ -163,9 +165,8 @@ impl Simulation {
             Output::Recall { group, worker, batch, when } => {
                 self.recall(at, WorkerKey { group, worker }, batch, when)
             }
-            // A simulated handler cannot be interrupted.
-            Output::Cancel { group, worker, batch, .. } => {
-                self.recall(at, WorkerKey { group, worker }, batch, Recall::Always)
+            Output::Cancel { group, worker, batch, events } => {
+                self.cancel_in_batch(at, WorkerKey { group, worker }, batch, &events)
             }
             Output::Send { to, message: Message::Raft(bytes) } => self.send_raft(at, to, &bytes),
             Output::Send { to, message } => self.send(at, to, message),

@@ -19,6 +19,7 @@ use crate::node::Store;
 use crate::payload;
 use crate::simulation::instances::CLOSING_US;
 use crate::simulation::{DRAIN_US, MS, Simulation};
+use crate::workers::GroupEvent;
 
 /// Bytes per read of a node's log.
 const READ_BYTES: usize = 64 * 1024;
@@ -182,6 +183,7 @@ impl Simulation {
             self.record_status(at);
             self.record_state(at);
             self.check_all_wiped(at);
+            self.require(self.check_jobs_ended(at));
             if let Some(error) = self.compare_rows(at) {
                 self.fail(format!("{} cannot read its rows: {error}", self.id(at)));
             }
@@ -196,6 +198,26 @@ impl Simulation {
         }
         self.record(HistoryEvent::End);
         self.is_done = true;
+    }
+
+    /// Checks that a replica has steps only in its dead letters, once all events are settled.
+    fn check_jobs_ended(&self, at: usize) -> Result<(), String> {
+        let replica = self.node(at).replica().filter(|_| self.plan.workload.job_percent > 0);
+        let Some(replica) = replica else { return Ok(()) };
+        let loads = replica.state().step_loads();
+        if !loads.is_empty() {
+            return Err(format!(
+                "I51: all events are settled, and {} keeps {loads:?}",
+                self.id(at)
+            ));
+        }
+        for group in replica.state().groups() {
+            for row in dead_letters(replica, &group).map_err(|why| why.to_string())? {
+                let event = GroupEvent { group: group.id, topic: row.topic, offset: row.offset };
+                self.jobs.check_dead_letter(event, &row.steps)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that stores with the same last write have the same rows. Returns why the rows cannot be read.

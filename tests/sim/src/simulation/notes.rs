@@ -108,6 +108,16 @@ impl Simulation {
                 Effect::TicketClosed { request, answer, .. } => {
                     self.ticket_closed(at, *request, answer);
                 }
+                Effect::AttemptsRenewed { group, event, failures } => {
+                    let event =
+                        GroupEvent { group: *group, topic: event.topic, offset: event.offset };
+                    self.attempts_renewed(event, failures.attempts);
+                }
+                Effect::Cancelled { group, events, .. } => {
+                    for event in events {
+                        self.event_cancelled(*group, Place::of(event.topic, event.offset));
+                    }
+                }
                 Effect::Erased(erasure) => self.erase_requests(erasure),
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::RetentionChanged => self.stats.trims += 1,
@@ -147,6 +157,7 @@ impl Simulation {
         self.remember_batch(at, accepted, hash);
         self.check_appended(accepted, &events);
         events.iter().for_each(|&event| self.stateful.model.store(event));
+        events.iter().for_each(|&event| self.check_cause(event));
         self.check_stored_once(accepted.offset_range, &events);
         self.events_appended(accepted, records);
         if self.plan.erases {
@@ -166,6 +177,9 @@ impl Simulation {
         // A leader can read the gap of an erased event before its dispatcher has seen the ack, and then acks the gap.
         let is_wrong = |offset: &&u64| {
             !self.forced.contains(&(group, topic, **offset))
+                && !self
+                    .cancellations
+                    .contains(GroupId::new(group), Place { topic, offset: **offset })
                 && !self.erasures.requested.contains(&Place { topic, offset: **offset })
         };
         if let Some(offset) = twice.iter().find(is_wrong) {
@@ -176,6 +190,7 @@ impl Simulation {
         let new: Vec<u64> = offsets.filter(is_new).collect();
         for &offset in &new {
             self.follow_settled(at, GroupId::new(group), Place { topic, offset }, is_dead);
+            self.check_steps_ended(at, Place { topic, offset }.in_group(GroupId::new(group)));
         }
         for &offset in new.iter().filter(|_| is_dead) {
             self.erasures.dead.insert(Place { topic, offset });

@@ -102,9 +102,13 @@ impl Simulation {
     }
 
     /// The start of the time without disturbances, if there are none now.
-    fn quiet_from_us(&self) -> Option<u64> {
+    pub(crate) fn quiet_from_us(&self) -> Option<u64> {
         let from_us = self.scheduling.disturbed_us + RECOVERY_US;
         (self.is_steady() && self.now_us >= from_us).then_some(from_us)
+    }
+
+    pub(crate) fn group_model(&self, group: GroupId) -> Option<&GroupModel> {
+        self.scheduling.groups.get(&group.get())
     }
 
     fn report_violation(&mut self, group: u32, result: Result<(), String>) {
@@ -185,6 +189,10 @@ impl Simulation {
     fn event_settled(&mut self, group: u32, place: Place, is_dead: bool) {
         if self.plan.has_state(GroupId::new(group)) {
             self.stateful_event_settled(place, is_dead);
+        } else if self.cancellations.contains(GroupId::new(group), place)
+            || (is_dead && self.forced.contains(&(group, place.topic, place.offset)))
+        {
+            self.invalidate_key_of(GroupId::new(group), place);
         }
         if self.scheduling.poison_events.remove(&(group, place)) {
             self.disturb();
@@ -217,6 +225,18 @@ impl Simulation {
         self.stats.exhaustion_checks += 1;
         let result = check_exhausted(results, from_us);
         self.report_violation(group, result);
+    }
+
+    /// Records that an operator has settled an event of a group without state. If its outcome was on its way to the log,
+    /// the leader drops the later outcomes of its key in the same batch.
+    fn invalidate_key_of(&mut self, group: GroupId, place: Place) {
+        let Some(model) = self.group_model(group) else { return };
+        let Some(event) = model.get(place) else { return };
+        let places = model.places_of_key(event.key);
+        let places: Vec<_> = places.filter(|&it| !self.cancellations.contains(group, it)).collect();
+        for Place { topic, offset } in places {
+            self.record(HistoryEvent::Invalidated { group: group.get(), topic, offset });
+        }
     }
 
     /// A handler starts on an event.
@@ -292,6 +312,25 @@ impl Simulation {
     pub(crate) fn crash_counted(&mut self, group: u32, place: Place) {
         if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
             self.scheduling.poison_events.insert((group, place));
+        }
+    }
+
+    /// Records that a replica has applied a step, after which none of the earlier attempts and crashes of its event
+    /// counts.
+    pub(crate) fn attempts_renewed(&mut self, event: GroupEvent, n_attempts: u32) {
+        self.crashes.remove(&event);
+        self.scheduling.second_crashes.remove(&event);
+        let group = event.group.get();
+        let place = Place::of(event.topic, event.offset);
+        let known = self.scheduling.failures.entry((group, place)).or_default();
+        // Another replica has been ahead.
+        if n_attempts < known.0 || n_attempts == known.1 {
+            return;
+        }
+        *known = (n_attempts, n_attempts);
+        let Place { topic, offset } = place;
+        for attempt in 1..=n_attempts {
+            self.record(HistoryEvent::Uncounted { group, topic, offset, attempt });
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResu
 }
 
 /// The number of the first event that a success has emitted.
-fn first_emitted(result: &DeliveryResult) -> Option<u64> {
+pub(crate) fn first_emitted(result: &DeliveryResult) -> Option<u64> {
     let DeliveryResult::DoneEmitting(sections) = result else { return None };
     let mut sections = sections.iter().cloned().flat_map(Records::parse);
     let records = sections.find(|it| !it.is_ask() && !it.is_reply())?;
@@ -240,6 +240,12 @@ impl Simulation {
 
     /// Records that the first replica has settled an event. The later events of its key may have seen its changes.
     pub(crate) fn stateful_event_settled(&mut self, place: Place, is_dead: bool) {
+        if self.cancellations.contains(STATEFUL_GROUP, place) {
+            if let Some(key) = self.stateful.model.cancel(place) {
+                self.invalidate(Some(key));
+            }
+            return;
+        }
         let is_forced =
             is_dead && self.forced.contains(&(STATEFUL_GROUP.get(), place.topic, place.offset));
         if let Some(key) = self.stateful.model.settle(place, is_dead).filter(|_| is_forced) {
@@ -283,8 +289,11 @@ impl Simulation {
         }
     }
 
-    /// Describes a timer that has not fired yet.
+    /// Describes a timer that has not fired yet, or that is cancelled and has not left its row.
     pub(crate) fn unfired(&self) -> Option<String> {
+        if let Some(timer) = self.stateful.model.cancelled_timer() {
+            return Some(format!("I53: timer {timer} is cancelled, and stays in its row"));
+        }
         self.stateful.model.next_timer().map(|(timer, _)| format!("timer {timer} has not fired"))
     }
 

@@ -43,13 +43,9 @@ impl Simulation {
         batch: BatchId,
         deliveries: Vec<Delivery>,
     ) {
+        self.check_not_cancelled(at, key.group, &deliveries);
         let Some(running) = self.running_mut(at) else { return };
-        let named = deliveries.iter().map(|it| GroupEvent {
-            group: key.group,
-            topic: it.topic,
-            offset: it.offset,
-        });
-        running.delivered.extend(named);
+        running.delivered.extend(deliveries.iter().map(|it| GroupEvent::of(key.group, it)));
         if let Some(worker) = self.worker(at, key).filter(|worker| worker.is_reached()) {
             worker.batches.deliver(batch, deliveries);
             self.notify(at, key);
@@ -82,6 +78,10 @@ impl Simulation {
         match next {
             Some(next) if next.given_up.is_some() => self.react(at, key, &next),
             Some(next) if !self.has_handler(at, key.group, &next) => self.ignore(at, key, &next),
+            Some(next) if self.is_job(key.group, &next) => {
+                self.record_start(at, key, &next);
+                self.start_job(at, key, &next);
+            }
             Some(next) => self.start_call(at, key, next),
             None => {}
         }
@@ -109,7 +109,7 @@ impl Simulation {
     }
 
     /// Ends the running event. The worker continues with the next event.
-    fn finish_event(&mut self, at: usize, key: WorkerKey, result: DeliveryResult) {
+    pub(crate) fn finish_event(&mut self, at: usize, key: WorkerKey, result: DeliveryResult) {
         if self.plan.has_state(key.group) {
             self.change_state(at, key, &result);
         }
@@ -122,7 +122,7 @@ impl Simulation {
         self.notify(at, key);
     }
 
-    fn send_report(
+    pub(crate) fn send_report(
         &mut self,
         at: usize,
         WorkerKey { group, worker }: WorkerKey,
@@ -193,7 +193,7 @@ impl Simulation {
     }
 
     /// Chooses how a handler ends, and how long it takes.
-    fn handler_ending(
+    pub(crate) fn handler_ending(
         &mut self,
         at: usize,
         group: GroupId,
@@ -449,7 +449,7 @@ impl Simulation {
         self.after(down_us, SimEvent::Start(at));
     }
 
-    fn record_end(
+    pub(crate) fn record_end(
         &mut self,
         at: usize,
         key: WorkerKey,
@@ -468,6 +468,7 @@ impl Simulation {
             DeliveryResult::NotStarted | DeliveryResult::Reacted(_) => HandlerOutcome::Lost,
         };
         self.attempt_ended(at, key, delivery, result);
+        self.note_emitted(GroupEvent::of(key.group, delivery), result);
         self.stats.failures += u64::from(outcome != HandlerOutcome::Done);
         self.record(HistoryEvent::Ended {
             group: key.group.get(),

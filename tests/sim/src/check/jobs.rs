@@ -1,0 +1,112 @@
+//! I49 and I51: the model of the steps that handlers have called and seen.
+//!
+//! A *job* is an event whose handler has steps. Each call of a step has a result of its own, so a record that takes the
+//! place of another one shows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_types::step::{OpenSteps, Step};
+
+use crate::workers::GroupEvent;
+
+/// What the handlers of one event have done and seen.
+#[derive(Debug, Default)]
+struct KnownJob {
+    key_prefix: Option<String>,
+    /// The steps that a leader has confirmed, in the order in which handlers have learned of them.
+    confirmed: Vec<Step>,
+    called: BTreeSet<&'static str>,
+}
+
+/// The jobs of all groups.
+#[derive(Debug, Default)]
+pub(crate) struct Jobs {
+    by_event: BTreeMap<GroupEvent, KnownJob>,
+}
+
+impl Jobs {
+    /// The steps of an event that are confirmed, oldest first.
+    pub(crate) fn confirmed(&self, event: GroupEvent) -> &[Step] {
+        self.by_event.get(&event).map(|job| job.confirmed.as_slice()).unwrap_or_default()
+    }
+
+    /// Takes the reply to an opening.
+    pub(crate) fn open(&mut self, event: GroupEvent, opened: &OpenSteps) -> Result<(), String> {
+        let job = self.by_event.entry(event).or_default();
+        let first = job.key_prefix.get_or_insert_with(|| opened.key_prefix.clone());
+        if *first != opened.key_prefix {
+            return Err(format!("I49: {event:?} had the key prefix {first}, and gets {opened:?}"));
+        }
+        opened.steps.iter().try_for_each(|step| self.confirm(event, step))
+    }
+
+    /// Takes a step that counts, as a leader has told a handler.
+    pub(crate) fn confirm(&mut self, event: GroupEvent, step: &Step) -> Result<(), String> {
+        let confirmed = &mut self.by_event.entry(event).or_default().confirmed;
+        match confirmed.iter().find(|first| first.name == step.name) {
+            Some(first) if first != step => {
+                return Err(format!("I49: {event:?} had {first:?}, and gets {step:?}"));
+            }
+            Some(_) => {}
+            None => confirmed.push(step.clone()),
+        }
+        Ok(())
+    }
+
+    /// Takes the call of a step by an attempt at whose start `n_confirmed` steps were confirmed. Returns whether the
+    /// call is a repeat. A handler that was replaced cannot know what its successor has recorded since.
+    pub(crate) fn call(
+        &mut self,
+        event: GroupEvent,
+        name: &'static str,
+        n_confirmed: usize,
+    ) -> Result<bool, String> {
+        let job = self.by_event.entry(event).or_default();
+        if let Some(step) = job.confirmed.iter().take(n_confirmed).find(|it| it.name == name) {
+            return Err(format!("I49: {event:?} calls {step:?} again"));
+        }
+        Ok(!job.called.insert(name))
+    }
+
+    /// Checks the steps in the dead letter of an event.
+    pub(crate) fn check_dead_letter(&self, event: GroupEvent, kept: &[Step]) -> Result<(), String> {
+        match self.confirmed(event).iter().find(|step| !kept.contains(step)) {
+            Some(step) => Err(format!("I51: the dead letter of {event:?} lacks {step:?}")),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::id::{GroupId, TopicId};
+    use tidings_types::offset::Offset;
+    use tidings_types::step::StepResult;
+
+    use super::*;
+
+    fn charge(json: &'static str) -> Step {
+        Step {
+            name: "charge".to_owned(),
+            input_hash: None,
+            result: StepResult::Value(json.into()),
+            started_ms: 0,
+            duration_ms: 0,
+            attempt: 1,
+        }
+    }
+
+    #[test]
+    fn a_confirmed_step_keeps_its_result_and_is_not_called_again() {
+        let event =
+            GroupEvent { group: GroupId::new(1), topic: TopicId::new(1), offset: Offset::ZERO };
+        let mut jobs = Jobs::default();
+        assert_eq!(jobs.call(event, "charge", 0), Ok(false));
+        assert_eq!(jobs.confirm(event, &charge("1")), Ok(()));
+        assert_eq!(jobs.call(event, "charge", 0), Ok(true), "this attempt began earlier");
+        assert!(jobs.call(event, "charge", 1).is_err());
+        assert!(jobs.confirm(event, &charge("2")).is_err());
+        assert_eq!(jobs.check_dead_letter(event, &[charge("1")]), Ok(()));
+        assert!(jobs.check_dead_letter(event, &[]).is_err());
+    }
+}
