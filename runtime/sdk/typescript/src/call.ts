@@ -136,6 +136,7 @@ export class Call implements CallView {
       ? `the cluster has taken no step within the handler's timeout of ${this.timeoutMs} ms`
       : `the handler has exceeded its timeout of ${this.timeoutMs} ms${place}`;
     this.cancel(new DOMException(error, "TimeoutError"));
+    this.#renewAttempts();
     return this.#parts.map((part) =>
       part instanceof Delivery ? failed(this.host, part.event, outcome, error) : part,
     );
@@ -233,6 +234,7 @@ export class Call implements CallView {
       thrown ??= { error: reason };
     }
     this.hasReturned = true;
+    this.#renewAttempts();
     return this.#parts.map((part) => {
       if (!(part instanceof Delivery)) return part;
       const forced = part.forcedFailure;
@@ -243,6 +245,14 @@ export class Call implements CallView {
         ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
         : this.#ack(part);
     });
+  }
+
+  /** After a new record, the node counts this attempt as the first. */
+  #renewAttempts(): void {
+    const first = this.#deliveries[0];
+    if (!first?.usedSteps?.hasRecorded) return;
+    const { attempts } = { ...this.host.plan.options.retry, ...this.handler.policy.retry };
+    first.event.is_last_attempt = attempts === 1;
   }
 
   #ack({ event, effects, state, writes, usedSteps }: Delivery): Outcome {

@@ -42,8 +42,6 @@ export interface Metadata {
   readonly key: string;
   /** The number of this call for the event, from 1. */
   readonly attempt: number;
-  /** Whether an ordinary failure of this call would make the event a dead letter, or pause its key. */
-  readonly isLastAttempt: boolean;
   /** A fencing token, which grows whenever an instance joins or leaves the service. */
   readonly fence: number;
   /** When the event was published. */

@@ -145,9 +145,6 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get attempt() {
     return this.event.attempt;
   }
-  get isLastAttempt() {
-    return this.event.is_last_attempt ?? false;
-  }
   get fence() {
     return this.event.fence;
   }

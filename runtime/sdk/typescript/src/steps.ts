@@ -92,6 +92,11 @@ export class Steps {
     return this.#running.at(-1);
   }
 
+  /** Whether this call has recorded a step. */
+  get hasRecorded(): boolean {
+    return this.#nRecorded > 0;
+  }
+
   /** Whether a step waits for the cluster, and not for its call. */
   get isStalled(): boolean {
     return this.#nStalled > 0;

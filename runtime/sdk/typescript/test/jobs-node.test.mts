@@ -197,13 +197,10 @@ suite("long jobs", () => {
   });
 
   test("a dead letter has the trace of its last attempt, with the causes", async () => {
-    const areLast: boolean[] = [];
     function sendInvoice(cx: Cx) {
-      areLast.push(cx.isLastAttempt);
       throw new Error(`attempt ${cx.attempt}`, { cause: new RangeError("no such customer") });
     }
     const dead = await handleOne(node, "traces", sendInvoice, { retry: { attempts: 2 } });
-    assert.deepEqual(areLast, [false, true]);
     assert.match(dead!.trace!, /attempt 2\n.*sendInvoice.*Caused by: RangeError: no such/s);
   });
 

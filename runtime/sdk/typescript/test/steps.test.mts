@@ -48,6 +48,18 @@ suite("steps", { concurrency: true }, () => {
     assert.equal(result, sha256("p0\ncharge").slice(0, 32));
   });
 
+  test("a failure after a new record is the last one only if the handler has one attempt", async (t) => {
+    async function stumble(cx: Cx) {
+      await cx.step("charge", () => 1);
+      throw new Error("once more");
+    }
+    for (const attempts of [1, 2]) {
+      const node = await running(t, stumble, { retry: { attempts } });
+      const { trace } = await outcomeOf(node, { is_last_attempt: true });
+      assert.equal(trace !== undefined, attempts === 1);
+    }
+  });
+
   test("the first run and a replay get the same values, and unknown fields are not stored", async (t) => {
     const seen: unknown[] = [];
     const result = z.object({ at: z.coerce.date() });

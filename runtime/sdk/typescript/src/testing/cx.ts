@@ -26,7 +26,6 @@ type Settable =
   | "offset"
   | "key"
   | "attempt"
-  | "isLastAttempt"
   | "fence";
 
 /** The values that the handler finds in its context. */
@@ -182,7 +181,6 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     offset: options.offset ?? 0,
     key: options.key ?? "",
     attempt: options.attempt ?? 1,
-    is_last_attempt: options.isLastAttempt ?? false,
     fence: options.fence ?? 1,
     headers: Object.entries(options.headers ?? {}),
     time: now.toISOString(),
