@@ -226,8 +226,8 @@ class Steps:
         else:
             record.result, copy = self._encode(name, adapter, value)
         record.duration_ms = math.ceil(self._now_ms()) - record.started_ms
-        if self._has_ended:
-            raise Interrupted
+        # The call may have caught the refusal of an inner step, and then its result is a makeshift.
+        self._check()
         earlier = await self._use_log(self._log.record(record))
         with self._lock:
             self._n_new += 1

@@ -99,6 +99,8 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
                     }
                     Err(failure) => return Err(own(failure)),
                 };
+                // The call may have caught the refusal of an inner step, and then its result is a makeshift.
+                steps.check()?;
                 let record = Step {
                     name: name.clone(),
                     input_hash,

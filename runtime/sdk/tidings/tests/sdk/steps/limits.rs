@@ -25,6 +25,22 @@ async fn a_bad_name_is_refused_before_the_call() {
     assert_eq!(long.calls().len(), 1);
 }
 
+/// Otherwise each redrive would get its makeshift.
+#[tokio::test(start_paused = true)]
+async fn a_step_that_hides_the_refusal_of_an_inner_step_is_not_recorded() {
+    let settled = Settled::after(|_, _, cx| {
+        Box::pin(async move {
+            let quote = cx.step("quote", |_| async move {
+                Handled::Ok(cx.step("", |_| gives(7_u8)).await.unwrap_or_default())
+            });
+            assert!(quote.await.is_err());
+            Ok(())
+        })
+    })
+    .await;
+    settled.assert_dead("the name of a step has 0 bytes", 1).await;
+}
+
 /// The steps of earlier attempts count too.
 #[tokio::test(start_paused = true)]
 async fn one_step_too_many_is_refused_before_its_call() {

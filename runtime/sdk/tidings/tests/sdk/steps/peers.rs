@@ -200,7 +200,7 @@ async fn a_final_failure_is_the_same_in_each_run() {
         })
     })
     .await;
-    settled.assert_dead("step \"charge\" failed: invalid digit found in string", 2).await;
+    settled.assert_dead("the step \"charge\" has failed: invalid digit found in string", 2).await;
     assert_eq!(settled.world.notes(), ["charge: invalid digit found in string"; 2]);
     assert_eq!(settled.calls(), ["charge 1"]);
 }
