@@ -257,3 +257,32 @@ async def test_a_def_handler_can_have_steps_in_threads_and_event_loops(world: Wo
 
     assert await world.settle(handle) is None
     assert world.calls == {"b": 1}
+
+
+async def test_a_step_that_hides_the_refusal_of_an_inner_step_is_not_recorded() -> None:
+    """Otherwise each redrive would get its makeshift."""
+    service, recorded = Service("worker"), []
+
+    @service.on
+    async def handle(job: Job, cx: Cx) -> None:
+        async def quote(key: str) -> int:
+            with suppress(Fatal):
+                return await cx.step("", World(is_real=False).gives("inner", 7))
+            return 0
+
+        recorded.append(await cx.step("quote", quote))
+
+    async with leasing_to(service) as leases:
+        assert (await leases.handle(Job()))["outcome"] == "unstorable"
+    assert recorded == []
+
+
+async def test_a_lambda_with_returns_has_that_type(world: World) -> None:
+    async def charge(cents: int) -> Charge:
+        return Charge(cents=cents)
+
+    async def handle(job: Job, cx: Cx) -> None:
+        charged = await cx.step("awaited", lambda key: charge(5), returns=Charge)
+        assert assert_type(charged, Charge) == Charge(cents=5)
+
+    assert await world.settle(handle) is None

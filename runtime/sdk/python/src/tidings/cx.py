@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, Generic, TypeAlias, overload
 
 import msgspec
+from pydantic import BaseModel
 from typing_extensions import TypeVar
 
 from . import _tracing, cancellation
@@ -47,6 +48,8 @@ from .ticket import VOID, Ticket, typed_ticket
 _Event = TypeVar("_Event")
 _Reply = TypeVar("_Reply")
 _Result = TypeVar("_Result")
+# What `returns` can convert. If it included coroutines, mypy would give an awaited step no type.
+_Data = BaseModel | Mapping[Any, object] | Sequence[object] | float | None
 Db = TypeVar("Db", default=Any, covariant=True)
 
 SERVICE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
@@ -254,7 +257,7 @@ class Cx(Generic[State, Db]):
     def step(
         self,
         name: str,
-        call: Callable[[str], object],
+        call: Callable[[str], _Data],
         *,
         returns: type[_Result],
         input: object = ...,
