@@ -14,18 +14,25 @@
 //! | `hog` | its only handler blocks its thread for ever |
 //! | `asker` | it runs only `trips`, which asks `hotels`, answers their tickets, and reads `shelves` |
 //! | `asked` | it runs only `hotels` and `shelves` |
+//! | `exporter` | it runs only `exports`, whose jobs have steps and can be cancelled |
+//! | `customer` | it cancels exports, and writes the results |
+//! | `office` | it runs only `mails`, `chores` and `metered`, which have a priority, a timer and a rate |
 //! | any other | nothing special |
 
 mod asks;
 mod backlog;
 mod blame;
+mod cancellations;
 mod deployment;
+mod exports;
 mod handlers;
 mod hosts;
 mod maps;
 mod operations;
+mod priorities;
 mod read_models;
 mod requests;
+mod restarts;
 mod scheduled;
 mod shared;
 mod state;
@@ -64,6 +71,11 @@ in_each_language!("acceptance", shared:
     cases_of_one_process,
     cases_of_two_processes,
     cases_of_two_languages,
+    cases_of_long_work,
+);
+
+in_each_language!("acceptance", restarts:
+    a_job_outlasts_a_short_drain_and_goes_on_in_another_language,
 );
 
 in_each_language!("acceptance", operations:
@@ -97,6 +109,14 @@ mod slow {
 
     in_each_language!("slow", requests:
         a_caller_waits_across_restarts_without_publishing_again,
+    );
+
+    in_each_language!("slow", restarts:
+        a_long_drain_spares_a_job,
+        steps_outlast_the_kill_of_their_instance,
+        steps_outlast_the_kill_of_the_leader,
+        a_graceful_restart_of_a_lone_node_ends_no_job,
+        graceful_restarts_of_three_nodes_end_no_job,
     );
 
     in_each_language!("slow", blame:

@@ -69,3 +69,17 @@ pub(super) fn a_large_ask_is_read_in_pages(it: &Deployment) {
     assert_eq!(summary["n_pages"], 3);
     assert_eq!(summary["is_complete"], true);
 }
+
+pub(super) fn a_cancelled_request_has_that_outcome(it: &Deployment) {
+    it.cluster.run("service pause hotels");
+    let cancel = |(), _: &dyn Fn() -> bool| {
+        let target = json!({"key": "overbooked"});
+        wait_until(PATIENCE, || it.cancel("hotels", &target)["cancelled"] == 1);
+        it.cluster.run("service resume hotels");
+    };
+    meanwhile([()], cancel, || {
+        let summary = travel(it, "called-off", &["overbooked", "ritz"], NO_HURRY_MS);
+        assert_eq!(summary["missing"], json!(["0 overbooked cancelled"]));
+        assert_eq!(summary["nights"], json!([4]));
+    });
+}

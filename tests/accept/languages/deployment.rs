@@ -21,7 +21,8 @@ const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --con
     --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
     --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts \
     --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
-    --publish trips --publish hotels --publish shelves";
+    --publish trips --publish hotels --publish shelves \
+    --consume exports=exports --consume mails=mails --consume chores=chores --consume metered=metered";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Language {
@@ -47,11 +48,11 @@ pub(super) struct Line {
     pub(super) process: String,
     /// The id of the event.
     pub(super) id: String,
-    /// `start ATTEMPT`, `end`, `cancelled`, or the result of a request.
+    /// `start ATTEMPT`, `end`, `cancelled`, the name and the key of a call, or the result of a request.
     pub(super) step: String,
 }
 
-/// Keeps the handlers of an event from ending, until it is dropped.
+/// Keeps the handlers of an event from ending or from succeeding, until it is dropped.
 pub(super) struct Hold(PathBuf);
 
 impl Drop for Hold {
@@ -67,6 +68,8 @@ pub(super) struct Deployment {
     ports: Vec<u16>,
     /// The ports that the program calls, in this order.
     pub(super) program_ports: Vec<u16>,
+    /// Further variables of the processes that start from now on.
+    pub(super) variables: Vec<(&'static str, &'static str)>,
 }
 
 impl Deployment {
@@ -79,7 +82,8 @@ impl Deployment {
         cluster.up(&format!("-n {}", nodes.len())).text();
         let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
         let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();
-        let mut deployment = Self { language, cluster, ports, program_ports: Vec::new() };
+        let mut deployment =
+            Self { language, cluster, ports, program_ports: Vec::new(), variables: Vec::new() };
         deployment.switch_to(language);
         deployment.write_secret(created["secret"].as_str().unwrap());
         deployment
@@ -113,9 +117,14 @@ impl Deployment {
     }
 
     pub(super) fn spawn(&self, name: &str) -> Process {
+        self.spawn_with_secret(name, self.cluster.folder.join("secret"))
+    }
+
+    pub(super) fn spawn_with_secret(&self, name: &str, secret_file: PathBuf) -> Process {
         let folder = &self.cluster.folder;
         let mut command = self.program();
-        command.env("TIDINGS_CREDENTIAL_FILE", folder.join("secret"));
+        command.env("TIDINGS_CREDENTIAL_FILE", secret_file);
+        command.envs(self.variables.iter().copied());
         command.env("TIDINGS_PROGRAM_VERSION", name);
         command.current_dir(folder.path());
         Process::start(command, folder.join(format!("{name}.log")))
@@ -231,6 +240,17 @@ impl Deployment {
 
     pub(super) fn hold(&self, id: &str) -> Hold {
         Hold(self.cluster.folder.write(&format!("hold-{id}"), ""))
+    }
+
+    /// Makes the last step of an export fail.
+    pub(super) fn jam(&self, id: &str) -> Hold {
+        Hold(self.cluster.folder.write(&format!("jam-{id}"), ""))
+    }
+
+    /// Cancels events as an operator.
+    #[track_caller]
+    pub(super) fn cancel(&self, group: &str, target: &Value) -> Value {
+        self.post(&format!("/v1/groups/{group}/cancellations"), target)
     }
 
     /// The lines about the events whose ids have this prefix, in the order in which they were written.

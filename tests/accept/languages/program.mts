@@ -6,12 +6,15 @@ import { setTimeout as sleep } from "node:timers/promises";
 import {
   AskedByHandler,
   AskError,
+  type Cancelled,
   Client,
   type Cx,
   type DataOf,
   Fatal,
+  RequestError,
   RetryIn,
   Skip,
+  StepFailed,
   type Ticket,
   event,
   isTicket,
@@ -52,6 +55,10 @@ function note(id: string, step: string): void {
 
 async function work(_: unknown, cx: Cx): Promise<void> {
   note(cx.eventId, `start ${cx.attempt}`);
+  await stayWhileHeld(cx);
+}
+
+async function stayWhileHeld(cx: Cx): Promise<void> {
   try {
     while (existsSync(`hold-${cx.eventId}`)) await sleep(5, null, { signal: cx.signal });
   } catch (error) {
@@ -418,8 +425,112 @@ async function wait(client: Client): Promise<void> {
   note("waiter", `balance ${account.balance}`);
 }
 
+const Export = event({
+  topic: "exports",
+  type: "export.v1",
+  key: "key",
+  data: Action,
+  reply: z.string(),
+});
+const Archive = event({ topic: "exports", type: "archive.v1", key: "key", data: Keyed });
+const Receipt = z.object({ key: z.string() });
+
+async function doExport({ key, action }: DataOf<typeof Export>, cx: Cx): Promise<string> {
+  const { eventId: id, attempt } = cx;
+  note(id, `start ${attempt}`);
+  if (action === "supersede") note(id, summaryOf(await cx.cancelKey("exports", key)));
+  const cents = action === "drift" ? attempt : 950;
+  const input = { user: 'Zoë "€"\n', cents, rates: [1.0, 1.5e-7, null, true] };
+  const receipt = await cx.step("charge", (key) => charge(id, key), { result: Receipt, input });
+  if (["stumble", "drift"].includes(action) && attempt === 1) throw new Error(`${id} has stumbled`);
+  let cover;
+  try {
+    cover = await cx.step("insure", (key) => insure(id, key));
+  } catch (error) {
+    if (!(error instanceof StepFailed)) throw error;
+    cover = error.text;
+  }
+  if (action === "stumble" && attempt === 2) throw new Error(`${id} has stumbled`);
+  cx.progress(2, 3, "printing");
+  await cx.step("print", (key) => print(cx, key));
+  note(id, `done with ${receipt.key} and ${cover}`);
+  return receipt.key;
+}
+
+const exporter = service("exports", { timeout: "10m" })
+  .on(Export, doExport, { retry: { first: "10ms", last: "20ms", attempts: 2 }, cancellable: true })
+  .on(Archive, work);
+
+async function charge(id: string, key: string): Promise<z.output<typeof Receipt>> {
+  note(id, `charge ${key}`);
+  return { key };
+}
+
+async function insure(id: string, key: string): Promise<string> {
+  note(id, `insure ${key}`);
+  throw new Fatal("no cover");
+}
+
+async function print(cx: Cx, key: string): Promise<void> {
+  note(cx.eventId, `print ${key}`);
+  if (existsSync(`jam-${cx.eventId}`)) throw new Error(`${cx.eventId} has jammed the printer`);
+  await stayWhileHeld(cx);
+}
+
+function summaryOf({ outcome, count, refused }: Cancelled): string {
+  return `${outcome} ${count}, refused ${refused}`;
+}
+
+async function withdraw(client: Client): Promise<void> {
+  const tell = (cancelled: Cancelled) =>
+    note("customer", summaryOf(cancelled) + (cancelled.wasRunning ? ", running" : ""));
+  for (const id of ["own-archive", "own-finished", "own-waiting", "own-waiting"]) {
+    try {
+      tell(await client.cancelEvent("exports", id, { topic: "exports" }));
+    } catch (error) {
+      if (!(error instanceof RequestError && error.code === "T0329")) throw error;
+      note("customer", "not cancellable");
+    }
+  }
+  tell(await client.cancelKey("exports", "own"));
+  const request = { key: "own", action: "" };
+  const published = await client.publish(Export, request, { id: "own-regretted" });
+  tell(await client.cancelEvent("exports", published));
+  try {
+    await client.ask("exports", Export, request, { id: "own-asked", timeout: "1m" });
+  } catch (error) {
+    if (!(error instanceof AskError && error.outcome === "cancelled")) throw error;
+    note("customer", "no reply");
+  }
+}
+
+const Newsletter = event({ topic: "mails", type: "newsletter.v1", key: "key", data: Keyed });
+const Reset = event({ topic: "mails", type: "reset.v1", key: "key", data: Keyed });
+const Chore = event({ topic: "chores", type: "chore.v1", key: "key", data: Keyed });
+
+async function toil(id: string): Promise<void> {
+  note(id, "start");
+  await sleep(20);
+}
+
+const mails = service("mails", { workers: 1 })
+  .on(Newsletter, (_, cx) => toil(cx.eventId))
+  .on(Reset, (_, cx) => toil(cx.eventId), { priority: "high" });
+
+const chores = service("chores", { state: z.int(), initial: () => 0, workers: 1 })
+  .on(Chore, ({ key }, cx) => {
+    if (key === "chore-0") cx.setTimer("alarm", "200ms");
+    return toil(cx.eventId);
+  })
+  .onTimer("alarm", () => toil("chore-alarm"));
+
+const metered = service("metered", { limit: { perMinute: 40 } }).onAny("metered", work);
+
 if (NAME === "caller") await call(new Client());
 else if (NAME === "waiter") await wait(new Client());
+else if (NAME === "customer") await withdraw(new Client());
+else if (NAME === "exporter") await run(exporter);
+else if (NAME === "office") await run(mails, chores, metered);
 else if (NAME === "hog") await run(hog);
 else if (NAME === "asker") await run(trips);
 else if (NAME === "asked") await run(hotels, shelves);

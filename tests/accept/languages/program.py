@@ -61,13 +61,17 @@ def note(id: str, step: str) -> None:
 
 async def work(cx: Cx) -> None:
     note(cx.event_id, f"start {cx.attempt}")
+    await stay_while_held(cx.event_id)
+
+
+async def stay_while_held(id: str) -> None:
     try:
-        while os.path.exists(f"hold-{cx.event_id}"):
+        while os.path.exists(f"hold-{id}"):
             await asyncio.sleep(0.005)
     except asyncio.CancelledError:
-        note(cx.event_id, "cancelled")
+        note(id, "cancelled")
         raise
-    note(cx.event_id, "end")
+    note(id, "end")
 
 
 async def ask_in_handler(cx: Cx) -> None:
@@ -520,6 +524,138 @@ def call(client: tidings.Client) -> None:
             note("caller", "dead letter")
 
 
+class Export(tidings.Request[str], topic="exports", type="export.v1", key="key"):
+    key: str
+    action: str
+
+
+class Archive(tidings.Event, topic="exports", type="archive.v1", key="key"):
+    key: str
+
+
+class Receipt(BaseModel):
+    key: str
+
+
+exports = Service("exports", timeout=600)
+
+
+@exports.on(retry=Retry(first=0.01, last=0.02, attempts=2), cancellable=True)
+async def export(request: Export, cx: Cx) -> str:
+    id, action = cx.event_id, request.action
+    note(id, f"start {cx.attempt}")
+    if action == "supersede":
+        note(id, summary_of(await cx.cancel_key("exports", request.key)))
+    cents = cx.attempt if action == "drift" else 950
+    input = {"user": 'Zoë "€"\n', "cents": cents, "rates": [1.0, 1.5e-7, None, True]}
+    receipt = await cx.step("charge", lambda key: charge(id, key), returns=Receipt, input=input)
+    if action in ("stumble", "drift") and cx.attempt == 1:
+        raise ConnectionError(f"{id} has stumbled")
+    try:
+        cover = await cx.step("insure", lambda key: insure(id, key))
+    except tidings.StepFailed as failed:
+        cover = failed.text
+    if action == "stumble" and cx.attempt == 2:
+        raise ConnectionError(f"{id} has stumbled")
+    cx.progress(2, 3, "printing")
+    await cx.step("print", lambda key: print_out(id, key))
+    note(id, f"done with {receipt.key} and {cover}")
+    return receipt.key
+
+
+@exports.on
+async def archive(_: Archive, cx: Cx) -> None:
+    await work(cx)
+
+
+async def charge(id: str, key: str) -> Receipt:
+    note(id, f"charge {key}")
+    return Receipt(key=key)
+
+
+async def insure(id: str, key: str) -> str:
+    note(id, f"insure {key}")
+    raise tidings.Fatal("no cover")
+
+
+async def print_out(id: str, key: str) -> None:
+    note(id, f"print {key}")
+    if os.path.exists(f"jam-{id}"):
+        raise ConnectionError(f"{id} has jammed the printer")
+    await stay_while_held(id)
+
+
+def summary_of(cancelled: tidings.Cancelled) -> str:
+    return f"{cancelled.outcome} {cancelled.count}, refused {cancelled.refused}"
+
+
+def withdraw(client: tidings.Client) -> None:
+    def tell(cancelled: tidings.Cancelled) -> None:
+        note("customer", summary_of(cancelled) + (", running" if cancelled.was_running else ""))
+
+    for id in ["own-archive", "own-finished", "own-waiting", "own-waiting"]:
+        try:
+            tell(client.cancel_event("exports", id, topic="exports"))
+        except tidings.Refused as error:
+            note("customer", "not cancellable" if error.code == "T0329" else str(error))
+    tell(client.cancel_key("exports", "own"))
+    request = Export(key="own", action="")
+    tell(client.cancel_event("exports", client.publish(request, id="own-regretted")))
+    try:
+        client.ask("exports", request, id="own-asked", timeout=60)
+    except tidings.AskCancelled:
+        note("customer", "no reply")
+
+
+class Newsletter(tidings.Event, topic="mails", type="newsletter.v1", key="key"):
+    key: str
+
+
+class Reset(tidings.Event, topic="mails", type="reset.v1", key="key"):
+    key: str
+
+
+class Chore(tidings.Event, topic="chores", type="chore.v1", key="key"):
+    key: str
+
+
+async def toil(id: str) -> None:
+    note(id, "start")
+    await asyncio.sleep(0.02)
+
+
+mails = Service("mails", workers=1)
+
+
+@mails.on
+async def send_newsletter(_: Newsletter, cx: Cx) -> None:
+    await toil(cx.event_id)
+
+
+@mails.on(priority="high")
+async def send_reset(_: Reset, cx: Cx) -> None:
+    await toil(cx.event_id)
+
+
+chores = Service("chores", state=int, workers=1)
+
+
+@chores.on
+async def do_chore(chore: Chore, cx: Cx[int]) -> None:
+    if chore.key == "chore-0":
+        cx.set_timer("alarm", 0.2)
+    await toil(cx.event_id)
+
+
+@chores.timer("alarm")
+async def alarm(cx: Cx[int]) -> None:
+    await toil("chore-alarm")
+
+
+metered = Service("metered", limit=Limit(per_minute=40))
+metered.on_any("metered")(record)
+
+
 if NAME == "caller":
     with tidings.Client() as client:
         call(client)
@@ -530,6 +666,13 @@ elif NAME == "waiter":
     with tidings.Client() as client:
         account = client.ask("accounts", Deposit(key="waiter", amount=100), timeout=300)
         note("waiter", f"balance {account.balance}")
+elif NAME == "customer":
+    with tidings.Client() as client:
+        withdraw(client)
+elif NAME == "exporter":
+    tidings.run(exports)
+elif NAME == "office":
+    tidings.run(mails, chores, metered)
 elif NAME == "hog":
     tidings.run(hog)
 elif NAME == "asker":

@@ -23,6 +23,9 @@ pub(crate) fn add_to(node: Node) -> Node {
         "hog" => return node.service(|| Hog),
         "asker" => return node.service(|| Trips),
         "asked" => return node.service(|| Hotels).service(|| Shelves),
+        "customer" => return node.task("customer", Restart::Temporary, withdraw),
+        "exporter" => return node.service(|| Exports),
+        "office" => return node.service(|| Mailer).service(|| Chores).service(|| Metered),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -104,13 +107,17 @@ impl Drop for LastStep<'_> {
 
 async fn work(cx: &mut Cx) -> Handled {
     note(cx.event_id(), &format!("start {}", cx.attempt()));
-    let mut last = LastStep { id: cx.event_id(), step: "cancelled" };
+    stay_while_held(cx.event_id()).await;
+    Ok(())
+}
+
+async fn stay_while_held(id: &str) {
+    let mut last = LastStep { id, step: "cancelled" };
     while Path::new(&format!("hold-{}", last.id)).exists() {
         tokio::time::sleep(5.millis()).await;
     }
     last.step = "end";
     drop(last);
-    Ok(())
 }
 
 async fn record<S>(_: &mut S, _: AnyEvent, cx: &mut Cx) -> Handled {
@@ -721,6 +728,7 @@ impl Trips {
                     Err(NoAnswer::NoReply) => "no_reply",
                     Err(NoAnswer::Timeout) => "timeout",
                     Err(NoAnswer::Expired) => "expired",
+                    Err(NoAnswer::Cancelled) => "cancelled",
                     Err(_) => "other",
                 };
                 summary.missing.push(format!("{index} {} {outcome}", request.hotel));
@@ -816,4 +824,196 @@ async fn wait(context: ServiceContext) -> Handled {
     let account = context.publisher().ask("accounts", &request, 5.mins()).await?;
     note("waiter", &format!("balance {}", account.balance));
     Ok(())
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "exports", type = "export.v1", key = key, reply = String)]
+struct Export {
+    key: String,
+    action: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "exports", type = "archive.v1", key = key)]
+struct Archive {
+    key: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Receipt {
+    key: String,
+}
+
+struct Exports;
+
+impl Service for Exports {
+    const GROUP: &'static str = "exports";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(10.millis()..=20.millis()).attempts(2);
+        let plan = plan.on(Self::export.retry(retry).timeout(10.mins()).cancellable());
+        plan.on(Self::archive.timeout(10.mins()))
+    }
+}
+
+impl Exports {
+    async fn export(&mut self, Export { key, action }: Export, cx: &mut Cx) -> Handled<String> {
+        let id = cx.event_id();
+        let attempt = cx.attempt();
+        note(id, &format!("start {attempt}"));
+        if action == "supersede" {
+            note(id, &summary_of(cx.cancel_key("exports", key).await?));
+        }
+        let cents = if action == "drift" { attempt } else { 950 };
+        let input =
+            json!({"user": "Zoë \"€\"\n", "cents": cents, "rates": [1.0, 1.5e-7, null, true]});
+        let receipt = cx.step("charge", |key| charge(id, key)).input(&input).await?;
+        if ["stumble", "drift"].contains(&action.as_str()) && attempt == 1 {
+            return Err(Failure::retryable(format!("{id} has stumbled")));
+        }
+        let cover = match cx.step("insure", |key| insure(id, key)).await {
+            Ok(cover) => cover,
+            Err(failure) => failure.step_failed().map(|it| it.text.clone()).ok_or(failure)?,
+        };
+        if action == "stumble" && attempt == 2 {
+            return Err(Failure::retryable(format!("{id} has stumbled")));
+        }
+        cx.progress(2, 3);
+        cx.progress_message("printing");
+        cx.step("print", |key| print(id, key)).await?;
+        note(id, &format!("done with {} and {cover}", receipt.key));
+        Ok(receipt.key)
+    }
+
+    async fn archive(&mut self, _: Archive, cx: &mut Cx) -> Handled {
+        work(cx).await
+    }
+}
+
+async fn charge(id: &str, key: String) -> Handled<Receipt> {
+    note(id, &format!("charge {key}"));
+    Ok(Receipt { key })
+}
+
+async fn insure(id: &str, key: String) -> Handled<String> {
+    note(id, &format!("insure {key}"));
+    Err(Failure::fatal("no cover"))
+}
+
+async fn print(id: &str, key: String) -> Handled {
+    note(id, &format!("print {key}"));
+    if Path::new(&format!("jam-{id}")).exists() {
+        return Err(Failure::retryable(format!("{id} has jammed the printer")));
+    }
+    stay_while_held(id).await;
+    Ok(())
+}
+
+fn summary_of(Cancelled { outcome, count, refused, .. }: Cancelled) -> String {
+    let outcome = if outcome == CancelOutcome::Cancelled { "cancelled" } else { "too_late" };
+    format!("{outcome} {count}, refused {refused}")
+}
+
+async fn withdraw(context: ServiceContext) -> Handled {
+    let publisher = context.publisher();
+    let tell = |cancelled: Cancelled| {
+        let running = if cancelled.was_running { ", running" } else { "" };
+        note("customer", &format!("{}{running}", summary_of(cancelled)));
+    };
+    for id in ["own-archive", "own-finished", "own-waiting", "own-waiting"] {
+        match publisher.cancel_event_by_id("exports", "exports", id).await {
+            Err(CancelError::NotCancellable { .. }) => note("customer", "not cancellable"),
+            result => tell(result?),
+        }
+    }
+    tell(publisher.cancel_key("exports", "own").await?);
+    let export = |id| Export { key: "own".to_owned(), action: String::new() }.with_id(id);
+    let published = publisher.publish(&export("own-regretted")).await?;
+    tell(publisher.cancel_event("exports", &published).await?);
+    let asked = publisher.ask("exports", &export("own-asked"), 1.mins()).await;
+    if matches!(asked, Err(AskError::Cancelled { .. })) {
+        note("customer", "no reply");
+    }
+    Ok(())
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "mails", type = "newsletter.v1", key = key)]
+struct Newsletter {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "mails", type = "reset.v1", key = key)]
+struct Reset {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "chores", type = "chore.v1", key = key)]
+struct Chore {
+    key: String,
+}
+
+async fn toil(id: &str) -> Handled {
+    note(id, "start");
+    tokio::time::sleep(20.millis()).await;
+    Ok(())
+}
+
+struct Mailer;
+
+impl Service for Mailer {
+    const GROUP: &'static str = "mails";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::newsletter).on(Self::reset.priority(Priority::High))
+    }
+}
+
+impl Mailer {
+    async fn newsletter(&mut self, _: Newsletter, cx: &mut Cx) -> Handled {
+        toil(cx.event_id()).await
+    }
+
+    async fn reset(&mut self, _: Reset, cx: &mut Cx) -> Handled {
+        toil(cx.event_id()).await
+    }
+}
+
+struct Chores;
+
+impl Service for Chores {
+    const GROUP: &'static str = "chores";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::chore).on(Self::alarm)
+    }
+}
+
+impl Stateful for Chores {
+    type State = u32;
+}
+
+impl Chores {
+    async fn chore(&mut self, _: &mut u32, chore: Chore, cx: &mut StateCx) -> Handled {
+        if chore.key == "chore-0" {
+            cx.set_timer("alarm", 200.millis());
+        }
+        toil(cx.event_id()).await
+    }
+
+    async fn alarm(&mut self, _: &mut u32, _: Timer, _: &mut Cx) -> Handled {
+        toil("chore-alarm").await
+    }
+}
+
+struct Metered;
+
+impl Service for Metered {
+    const GROUP: &'static str = "metered";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.limit(Limit::per_minute(40)).on_any("metered", record::<Self>)
+    }
 }

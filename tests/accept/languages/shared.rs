@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
 use super::{
-    asks, blame, handlers, hosts, maps, operations, requests, scheduled, state, tickets, values,
+    asks, blame, cancellations, exports, handlers, hosts, maps, operations, priorities, requests,
+    scheduled, state, tickets, values,
 };
 
 type Case = (&'static str, fn(&Deployment));
@@ -68,10 +69,25 @@ const ASKER_AND_ASKED: &[Case] = cases![
     asks::each_request_has_its_outcome_in_one_event,
     asks::an_ask_without_requests_ends_at_once,
     asks::an_answer_after_the_timeout_comes_as_a_late_one,
+    asks::a_cancelled_request_has_that_outcome,
     maps::a_handler_sees_the_writes_of_its_batch,
     maps::an_entry_or_a_name_above_its_limit_changes_nothing,
     maps::an_older_entry_is_upgraded_and_a_newer_one_makes_its_key_wait,
     maps::a_client_reads_the_entries_of_keys_with_several_fields,
+];
+
+/// These cases share a node and the processes `exporter` and `office`.
+const LONG_WORK: &[Case] = cases![
+    exports::a_retry_repeats_no_step_and_a_new_step_renews_the_attempts,
+    exports::a_dead_letter_has_its_trace_and_keeps_its_steps_for_a_redrive,
+    exports::another_input_makes_a_dead_letter,
+    exports::a_running_job_shows_its_progress_and_a_waiting_one_its_reason,
+    cancellations::a_cancelled_handler_ends_and_its_key_goes_on,
+    cancellations::a_handler_cancels_the_other_events_of_its_key,
+    cancellations::a_publisher_cancels_only_what_is_cancellable,
+    priorities::an_urgent_event_overtakes_a_backlog,
+    priorities::a_due_timer_overtakes_a_backlog,
+    priorities::a_rate_can_be_given_for_a_minute,
 ];
 
 const LARGE_ASKS: &[Case] = cases![asks::a_large_ask_is_read_in_pages,];
@@ -103,6 +119,12 @@ pub(super) fn cases_of_an_asker_in_its_own_language(language: Language) {
     let deployment = Deployment::on_one_node(language);
     let _processes = deployment.start(["asked", "asker"]);
     run_all(&deployment, &[ASKER_AND_ASKED, LARGE_ASKS].concat());
+}
+
+pub(super) fn cases_of_long_work(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    let _processes = deployment.start(["exporter", "office"]);
+    run_all(&deployment, LONG_WORK);
 }
 
 /// Goes on after a failure, and names all cases that have failed.

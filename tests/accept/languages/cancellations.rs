@@ -1,0 +1,68 @@
+//! The cases about the cancellation of [exports](super::exports). The handler of archives is not cancellable.
+
+use serde_json::json;
+
+use super::deployment::{Deployment, PATIENCE, event};
+use super::exports::{begin_export, check_export, export, noted, wait_for_work};
+use crate::harness::*;
+
+pub(super) fn a_cancelled_handler_ends_and_its_key_goes_on(it: &Deployment) {
+    let _hold = begin_export(it, "unwanted", "unwanted");
+    it.publish("exports", [export("unwanted-next", "unwanted", "")]);
+    let result = it.cancel("exports", &json!({"topic": "exports", "id": "unwanted"}));
+    let expected =
+        json!({"outcome": "cancelled", "cancelled": 1, "was_running": true, "refused": 0});
+    assert_eq!(result, expected);
+    it.wait_for_step("unwanted-next", "end");
+    assert_eq!(check_export(it, "unwanted-next"), 1);
+
+    assert_eq!(it.steps("unwanted").last().unwrap(), "cancelled");
+    assert_eq!(noted(it, "unwanted", "start "), ["1"]);
+    assert!(it.journal("unwanted").is_sorted_by_key(|line| line.id == "unwanted-next"));
+    assert_eq!(it.dead_letter("unwanted"), None);
+    wait_for_work(it, "unwanted", |it| it["state"] == "cancelled");
+}
+
+/// The events come in one publish, so the worker may already have the later ones.
+pub(super) fn a_handler_cancels_the_other_events_of_its_key(it: &Deployment) {
+    let later = ["superseded-1", "superseded-2"].map(|id| export(id, "latest", ""));
+    it.handle("exports", [export("latest", "latest", "supersede")].into_iter().chain(later));
+    assert_eq!(it.steps("latest")[..2], ["start 1", "cancelled 2, refused 0"]);
+    assert_eq!(check_export(it, "latest"), 1);
+    assert!(it.journal("superseded-").is_empty());
+}
+
+/// The customer may only publish exports. The archive is held, so its later events wait.
+pub(super) fn a_publisher_cancels_only_what_is_cancellable(it: &Deployment) {
+    it.handle("exports", [export("own-finished", "own", "")]);
+    let _holds = [begin_export(it, "own-running", "own"), it.hold("own-archive")];
+    let archive = event("archive.v1", "own-archive", "own");
+    it.publish("exports", [export("own-waiting", "own", ""), archive]);
+    let created = it.cluster.run("credential create customer --publish exports");
+    let secret_file = it.cluster.folder.write("customer", created["secret"].as_str().unwrap());
+    let _customer = it.spawn_with_secret("customer", secret_file);
+
+    wait_for_work(it, "own-asked", |it| it["state"] == "waiting");
+    let by_id = |id: &str| it.cancel("exports", &json!({"topic": "exports", "id": id}));
+    assert_eq!(by_id("own-asked")["outcome"], "cancelled");
+    it.wait_for_step("customer", "no reply");
+    let expected = [
+        "not cancellable",
+        "too_late 0, refused 0",
+        "cancelled 1, refused 0",
+        "cancelled 1, refused 0",
+        "cancelled 1, refused 1, running",
+        "cancelled 1, refused 0",
+        "no reply",
+    ];
+    assert_eq!(it.steps("customer"), expected);
+
+    it.wait_for_step("own-archive", "start 1");
+    assert_eq!(it.steps("own-running").last().unwrap(), "cancelled");
+    assert_eq!(by_id("own-archive")["was_running"], true, "an operator always can");
+    becomes(PATIENCE, "start 1, cancelled".to_owned(), || it.steps("own-archive").join(", "));
+    it.wait_until_settled("exports");
+    for id in ["own-waiting", "own-regretted", "own-asked"] {
+        assert!(it.steps(id).is_empty(), "{id} has started");
+    }
+}
