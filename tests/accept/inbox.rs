@@ -5,6 +5,7 @@
 
 mod failures;
 mod repeats;
+mod steps;
 mod tickets;
 mod tls;
 
