@@ -122,6 +122,33 @@ assert call("readAnswers", group="trips", ask=ended["data"]["ask"]) == ended["an
 assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, group="trips")["entries"]
 assert call("showState", group="trips", key="t-1", with_asks="true")["asks"]
 
+# A job records steps and reports its progress, another one waits behind it, and both end without an ack.
+exporter = {"plan": {"handlers": [{"topic": "exports", "priority": "high", "cancellable": True}]}, "lease_ms": 60_000}
+call("createTopic", {"name": "exports"}, 201)
+export = {"type": "export.v1", "key": "ann", "data": {}}
+call("publish", {**export, "id": "running"}, 201, topic="exports")
+lease = call("lease", exporter, group="exports")["lease"]
+call("publish", {**export, "id": "waiting"}, 201, topic="exports")
+job = {"topic": "exports", "offset": 0}
+charge = {"name": "charge", "input_hash": "0123456789abcdef", "result": None, "started_ms": 1, "duration_ms": 2}
+insure = {"name": "insure", "error": "no cover", "started_ms": 3, "duration_ms": 4}
+assert call("openSteps", job, lease=lease)["steps"] == []
+for step in [charge, insure]:
+    assert call("recordStep", {**job, "step": step}, lease=lease) == {}
+assert call("recordStep", {**job, "step": {**charge, "result": 7}}, lease=lease)["step"]["result"] is None
+running = {**job, "for_ms": 5, "progress": {"done": 1, "total": 2.5, "message": "printing"}, "step": "print"}
+call("report", {"running": [running]}, lease=lease)
+wait_until(lambda: any("progress" in item for item in call("listWork", group="exports")["items"]))
+assert call("listWork", group="exports", state="waiting", limit=1)["items"][0]["waits_for"]
+assert call("showEventAt", **job)["groups"][0]["steps"]
+assert call("cancelEvents", {"topic": "exports", "id": "waiting"}, group="exports")["cancelled"] == 1
+call("cancelEvents", {"topic": "exports", "id": "unknown"}, 404, group="exports")
+call("report", {"outcomes": [{**job, "outcome": "dead_letter", "trace": "at print"}]}, lease=lease)
+wait_until(lambda: call("showGroup", group="exports")["dead_letters"])
+assert {"trace", "steps"} <= set(call("showDeadLetter", group="exports", **job))
+assert {item["state"] for item in call("listWork", group="exports")["items"]} == {"dead", "cancelled"}
+assert len(call("listResults", topic="exports", offsets="0,1")) == 2
+
 # Credentials.
 call("createCredential", {"name": "shop", "publish": ["orders"]}, 201)
 call("setPermissions", {"consume": {"shop": ["invoices"]}, "publish": [], "publish_rate": 5}, name="shop")
