@@ -54,6 +54,7 @@ fn an_order_a_price_and_a_tick_reach_the_partner() {
         let expected = ["parcel.shipped.v1", r#""cents":990"#, r#""tea-1":97"#];
         if expected.iter().all(|part| log.contains(part)) { Ok(()) } else { Err(log) }
     });
+    cluster.wait_for_text("tail purchases --from start --no-follow", "supplies.ordered.v1");
     assert_eq!(send("POST", &url("partner.1", "/events"), "{}"), " 401", "it has no signature");
     cluster.run("down");
 }

@@ -3,7 +3,7 @@
 
 -- Each line of JSON becomes a row. The quote and the delimiter are bytes that JSON does not have.
 create temporary table lines (line jsonb);
-\copy lines from program 'for topic in orders supplies payments parcels prices stock-reports tidings.schedules.catalog; do "$TIDINGS_BIN" -q -o jsonl tail $topic --from start --no-follow || exit; done' csv quote e'\x01' delimiter e'\x02'
+\copy lines from program 'for topic in orders supplies payments parcels prices stock-reports purchases tidings.schedules.catalog; do "$TIDINGS_BIN" -q -o jsonl tail $topic --from start --no-follow || exit; done' csv quote e'\x01' delimiter e'\x02'
 create temporary table sagas (saga jsonb);
 \copy sagas from program '"$TIDINGS_BIN" -q -o jsonl state ls orders --limit 10000000' csv quote e'\x01' delimiter e'\x02'
 
@@ -31,6 +31,7 @@ union all select 'refunds', concat_ws(' ', key, data ->> 'cents') from orders jo
 union all select 'price events', concat_ws(' ', sku, version, cents) from catalog.price_history
 union all select 'prices at the partner', concat_ws(' ', sku, version, cents) from catalog.price_history
 union all select 'nightly reports', id from events where type like 'tidings.tick.%'
+union all select 'purchases', id from events where type = 'stock.reported.v1'
 union all select 'webhooks', id from events where type similar to '(parcel|price|stock).%';
 
 create temporary view found (subject, thing) as
@@ -44,6 +45,7 @@ union all select 'price events', concat_ws(' ', key, data ->> 'version', data ->
 union all select 'prices at the partner', concat_ws(' ', data ->> 'sku', data ->> 'version', data ->> 'cents')
     from received where type = 'price.changed.v1'
 union all select 'nightly reports', cause from events where type = 'stock.reported.v1'
+union all select 'purchases', cause from events where type = 'supplies.ordered.v1'
 union all select 'webhooks', id from received;
 
 create temporary view counts (subject, thing, expected, found) as
@@ -81,7 +83,7 @@ begin
         raise 'something is lost or stuck';
     elsif exists (select from report where out_of_order > 0) then
         raise 'something is out of order';
-    elsif (select count(*) from report where expected > 0) < 10 then
-        raise 'too little has happened: each of the 10 subjects needs something to count';
+    elsif (select count(*) from report where expected > 0) < 11 then
+        raise 'too little has happened: each of the 11 subjects needs something to count';
     end if;
 end $$;
