@@ -2,6 +2,7 @@
 
 mod proxy;
 mod truth;
+mod work;
 
 use serde_json::{Value, json};
 

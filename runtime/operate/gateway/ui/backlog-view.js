@@ -3,9 +3,7 @@
 import { openForget } from './dialogs.js';
 import { h } from './dom.js';
 import { age, count, number, printable } from './format.js';
-
-/** A short queue comes and goes within a second, and would only make the page jump. */
-const WAITING_MS_MIN = 2000;
+import { LASTING_MS_MIN } from './store.js';
 
 const table = (headers, rows) =>
   rows.length ? h('table', h('thead', h('tr', headers)), h('tbody', rows)) : null;
@@ -16,14 +14,20 @@ export function backlogView({ main }) {
   const { backlog, lag, oldest_unsettled_ms: oldest } = main;
   // The notice of a pause says already why events wait.
   if (main.paused_by) return null;
-  if (!backlog || backlog.events + backlog.unread === 0 || oldest < WAITING_MS_MIN) return null;
+  if (!backlog || backlog.events + backlog.unread === 0 || oldest < LASTING_MS_MIN) return null;
+  const nWaiting = lag - backlog.running;
+  if (nWaiting <= 0) return null;
   return h(
     'section.backlog',
     { key: 'backlog' },
     h('h2', 'Waiting events'),
     h(
       'p.soft',
-      `${count(lag, 'event waits', 'events wait')}, the oldest for ${age(oldest)}.`,
+      count(nWaiting, 'event waits', 'events wait'),
+      // The oldest event may be one that runs.
+      backlog.running
+        ? `, besides ${number(backlog.running)} running.`
+        : `, the oldest for ${age(oldest)}.`,
       backlog.events && backlog.unread
         ? ` The reasons below cover the first ${number(backlog.events)}.`
         : null,

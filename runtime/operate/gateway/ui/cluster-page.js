@@ -12,7 +12,10 @@ export function clusterPage() {
   const { nodes, instances, cell } = state.tick;
   const onNodes = services().filter((service) => !runsOnlyInInstances(service));
   const problems = state.tick.problems.filter((problem) => linkOf(problem) === '#/cluster');
-  const incidents = get('/v1/incidents', 3000).value ?? [];
+  const { incidents = [], changes = [] } = Object.groupBy(
+    get('/v1/incidents', 3000).value ?? [],
+    ({ kind }) => (kind === 'change' ? 'changes' : 'incidents'),
+  );
   const restored = get('/v1/status', 60e3).value?.restored;
   const up = nodes.filter((node) => node.state === 'up').length;
   return h(
@@ -87,34 +90,37 @@ export function clusterPage() {
             ),
       ),
       h(
-        'section',
-        h('h2', 'Incidents'),
-        incidents.length
-          ? h(
-              'table.incidents',
-              h(
-                'tbody',
-                incidents
-                  .slice(0, 50)
-                  .map((incident) =>
-                    h(
-                      'tr',
-                      { key: incident.time + incident.message },
-                      h(
-                        'td.soft',
-                        { title: incident.time },
-                        Date.now() - Date.parse(incident.time) < 86400e3
-                          ? clock(incident.time)
-                          : incident.time.slice(0, 10),
-                      ),
-                      h('td', incident.message),
-                    ),
-                  ),
-              ),
-            )
-          : h('p.soft', 'Nothing has happened since the nodes were started.'),
+        'div',
+        recordView(
+          'Incidents',
+          incidents,
+          'There has been no incident since the nodes were started.',
+        ),
+        changes.length ? recordView('Changes by operators', changes) : null,
       ),
     ),
+  );
+}
+
+/** The newest incidents or changes, or else the text `none`. */
+function recordView(title, entries, none) {
+  const row = ({ time, message }) =>
+    h(
+      'tr',
+      { key: time + message },
+      h(
+        'td.soft',
+        { title: time },
+        Date.now() - Date.parse(time) < 86400e3 ? clock(time) : time.slice(0, 10),
+      ),
+      h('td', message),
+    );
+  return h(
+    'section',
+    h('h2', title),
+    entries.length
+      ? h('table.incidents', h('tbody', entries.slice(0, 50).map(row)))
+      : h('p.soft', none),
   );
 }
 

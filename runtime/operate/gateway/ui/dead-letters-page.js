@@ -6,7 +6,8 @@ import { inSteps, openDiscard, openRedrive, run } from './dialogs.js';
 import { command, count, eventLink, number, offsetOf, position, quote, since } from './format.js';
 import { JsonText } from './json.js';
 import { hasJson, PayloadDraft, payloadLine, summary } from './payload.js';
-import { get, request, update } from './store.js';
+import { stackView, stepsView } from './steps-view.js';
+import { colour, get, request, update } from './store.js';
 
 const REASONS = {
   fatal: 'fatal error',
@@ -21,7 +22,7 @@ const REASONS = {
 const isMisplaced = ({ reason }) => reason === 'wrong_topic';
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */
-const editor = { path: '', data: null, draft: null, isDone: false };
+const editor = { path: '', data: null, draft: null, steps: null, isDone: false };
 
 export function deadLettersPage(group, topic, offset) {
   const { value, error } = get('/v1/dead', 1500);
@@ -124,15 +125,49 @@ function classView(list, chosen) {
 
 const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
 
+/** Either answer can do harm, so none is chosen in advance. */
+function stepsChoice(nSteps) {
+  const option = (value, name, text) => {
+    const onchange = () => {
+      editor.steps = value;
+      update();
+    };
+    const input = { type: 'radio', name: 'steps', checked: editor.steps === value, onchange };
+    return h('label', h('input', input), h('span', h('b', name), h('span.soft', ` ${text}`)));
+  };
+  return h(
+    'fieldset.choice',
+    { key: 'choice' },
+    h('legend', `Keep the ${count(nSteps, 'recorded step')}?`),
+    option(
+      'keep',
+      'Keep the steps.',
+      'Their calls are not repeated, and their results stay those of the old payload.',
+    ),
+    option(
+      'discard',
+      'Discard the steps.',
+      'All calls run again with new idempotency keys, so their effects can happen twice.',
+    ),
+  );
+}
+
 function letterView(letter) {
   const { group, topic, event, message, attempts, original, reason } = letter;
   const path = `/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`;
   const isJson = hasJson(event);
   // Somebody else may have replaced the payload. What is being typed here is kept.
   if (editor.path !== path || (editor.data !== event.data && !editor.draft.isEdited))
-    Object.assign(editor, { path, data: event.data, draft: new PayloadDraft(event.data) });
+    Object.assign(editor, {
+      path,
+      data: event.data,
+      draft: new PayloadDraft(event.data),
+      steps: null,
+    });
   const { draft } = editor;
   const { error, isEdited } = draft;
+  const asksAboutSteps = isEdited && Boolean(letter.steps?.length);
+  const steps = asksAboutSteps ? editor.steps : undefined;
   const text = isJson ? draft.text : event.data_base64;
   const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
   const where = position(topic, event);
@@ -141,7 +176,7 @@ function letterView(letter) {
   const redrive = () =>
     run(
       async () => {
-        if (isEdited) await request('PUT', path, { data: new JsonText(draft.payload) });
+        if (isEdited) await request('PUT', path, { data: new JsonText(draft.payload), steps });
         const result = await inSteps(`/v1/groups/${group}/dead/redrive`, one, 'redriven');
         Object.assign(editor, { path: '', isDone: true });
         location.hash = '#/dead';
@@ -154,21 +189,26 @@ function letterView(letter) {
     update();
   };
   const commands = [
-    isEdited ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(draft.payload)}` : null,
+    isEdited
+      ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(draft.payload)}${asksAboutSteps ? ` --steps ${steps ?? '…'}` : ''}`
+      : null,
     isMisplaced(letter)
       ? `tidings dead discard ${group} ${where} --dry-run`
       : `tidings dead redrive ${group} ${where}`,
   ];
   return h(
     'section.sheet',
-    { key: path },
+    { key: path, class: colour(topic) },
     h('div.title', h('h2', event.type), h('a.code', { href: eventLink(event) }, where)),
     h('p.bad', message),
     h(
       'p.soft',
       `Dead letter of ${group} for ${since(letter.dead_at)}, after ${count(attempts, 'attempt')}.`,
     ),
+    stackView(letter.trace),
+    stepsView(letter),
     h('textarea', {
+      key: 'payload',
       value: text,
       rows: Math.min(16, text.split('\n').length + 1),
       spellcheck: 'false',
@@ -182,6 +222,7 @@ function letterView(letter) {
       : original
         ? h('p.soft', 'Edited. As published: ', h('span.code.as-sent', payloadLine(original)))
         : null,
+    asksAboutSteps ? stepsChoice(letter.steps.length) : null,
     answersView(topic, event),
     failsAgain ? h('p.soft', `It will fail again unless you change ${remedy}.`) : null,
     isMisplaced(letter)
@@ -196,7 +237,7 @@ function letterView(letter) {
         ? null
         : h(
             'button.button.primary',
-            { disabled: Boolean(error), onclick: redrive },
+            { disabled: Boolean(error) || steps === null, onclick: redrive },
             isEdited ? 'Save and redrive' : 'Redrive',
           ),
       isEdited

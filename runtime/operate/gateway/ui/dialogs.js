@@ -1,7 +1,17 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { bytes, command, count, eventLink, number, position, quote, sum } from './format.js';
+import {
+  bytes,
+  command,
+  count,
+  eventLink,
+  number,
+  position,
+  printable,
+  quote,
+  sum,
+} from './format.js';
 import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
 import { ownTopics, refresh, request, state, topicNamed, update } from './store.js';
@@ -101,10 +111,10 @@ function onSubmit(action) {
   };
 }
 
-const buttons = (label, { isBad = false, isDisabled = false } = {}) =>
+const buttons = (label, { isBad = false, isDisabled = false, dismiss = 'Cancel' } = {}) =>
   h(
     'div.actions',
-    h('button.button', { type: 'button', onclick: closeDialog }, 'Cancel'),
+    h('button.button', { type: 'button', onclick: closeDialog }, dismiss),
     h('button.button', { class: isBad ? 'bad' : 'primary', disabled: isDisabled }, label),
   );
 
@@ -221,7 +231,7 @@ export function openRedrive(group, selection) {
   const send = (body) => inSteps(`/v1/groups/${group}/dead/redrive`, body, 'redriven');
   countAndConfirm(send, selection, ({ redriven }) => ({
     title: `Redrive ${count(redriven, 'event')} to ${group}?`,
-    text: 'Each gets all its attempts again. Those that fail again come back to this list.',
+    text: 'Each gets all its attempts again, and keeps its recorded steps. Those that fail again become dead letters again.',
     line: `tidings dead redrive ${group} ${flagsOf(selection)}`,
     label: 'Redrive',
     action: () =>
@@ -246,6 +256,56 @@ export function openDiscard(group, selection) {
         (result) => `${count(result.discarded, 'dead letter')} discarded.`,
       ),
   }));
+}
+
+/** Cancels an event in one group, or all unsettled events of its key. */
+export function openCancel(group, { topic, offset }, key) {
+  const where = position(topic, { offset });
+  let isWholeKey = false;
+  const choose = (event) => {
+    isWholeKey = event.target.checked;
+    update();
+  };
+  const describe = ({ outcome, cancelled, was_running: wasRunning }) =>
+    outcome === 'too_late'
+      ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`
+      : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done a part of its work.' : ''}`;
+  const onsubmit = onSubmit(() =>
+    run(
+      post(`/v1/groups/${group}/cancellations`, isWholeKey ? { key } : { topic, offset }),
+      describe,
+    ),
+  );
+  // A key that is not UTF-8 is shown with replacements, and would name another key.
+  const canNameKey = key && !key.includes('\ufffd');
+  openDialog(() =>
+    h(
+      'form',
+      { onsubmit },
+      h('h2', `Cancel ${where} in ${group}?`),
+      h(
+        'p',
+        'A running handler is interrupted, and what it has done so far stays done. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
+      ),
+      canNameKey
+        ? h(
+            'label.option',
+            h('input', { type: 'checkbox', onchange: choose }),
+            h('span', 'Cancel all unfinished events of the key ', h('code', printable(key))),
+          )
+        : null,
+      h(
+        'code.command',
+        command(
+          `tidings event cancel ${isWholeKey ? `--key ${quote(printable(key))}` : where} --service ${group}`,
+        ),
+      ),
+      buttons(isWholeKey ? 'Cancel the events' : 'Cancel the event', {
+        isBad: true,
+        dismiss: 'Close',
+      }),
+    ),
+  );
 }
 
 export function openForget(group, topic, type) {

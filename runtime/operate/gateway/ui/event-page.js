@@ -10,8 +10,10 @@ import {
   failures,
   keyLink,
   list,
+  offsetOf,
   position,
   printable,
+  runTime,
   since,
   until,
 } from './format.js';
@@ -23,9 +25,12 @@ import {
   isPassive,
   merge,
   passiveText,
+  prepositionOf,
   resultOf,
 } from './results.js';
+import { progressView, stackView, stepsView } from './steps-view.js';
 import { colour, get, topicNamed } from './store.js';
+import { actionOf } from './work-view.js';
 
 export function eventPage(idOrTopic, offset) {
   const isById = offset === undefined;
@@ -127,7 +132,8 @@ const pair = (name, value) => [h('dt', name), h('dd', value)];
 function toneOf(groups) {
   const has = (name) => groups.some((group) => resultOf(group).name === name);
   if (has('dead')) return 'bad';
-  if (groups.some((group) => group.state !== 'settled')) return 'warn';
+  if (has('retrying') || has('paused')) return 'warn';
+  if (groups.some((group) => group.state !== 'settled')) return 'soft';
   return has('handled') && !has('unknown') ? 'good' : 'soft';
 }
 
@@ -138,7 +144,7 @@ function resultText(groups) {
     const areAll = alike.length === groups.length && groups.length > 2;
     const who = areAll ? `all ${groups.length} services` : list(alike.map((group) => group.group));
     const { name, text } = resultOf(alike[0]);
-    return `${text} ${alike[0].state === 'settled' ? 'by' : 'in'} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
+    return `${text} ${prepositionOf(alike[0])} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
   };
   const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
   const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).name);
@@ -146,12 +152,15 @@ function resultText(groups) {
 }
 
 /** Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show. */
-function traceView({ topic, groups, stored_at: storedAt }) {
+function traceView({ topic, event, groups, stored_at: storedAt }) {
   if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
   const start = Date.parse(storedAt);
   const times = groups.flatMap((group) => [
     ...group.attempt_history.map((attempt) => attempt.at),
     group.next_attempt_at ?? storedAt,
+    group.state === 'running'
+      ? new Date(group.since_ms + group.duration_ms).toISOString()
+      : storedAt,
   ]);
   const span = Math.max(20, ...times.map((time) => Date.parse(time) - start)) * 1.2;
   const left = (ms) =>
@@ -167,7 +176,7 @@ function traceView({ topic, groups, stored_at: storedAt }) {
     [86400e3, '1 day'],
   ];
   const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 97);
-  const rows = (some) => merge(some).map((group) => groupRow(topic, group, start, left));
+  const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, start, left));
   const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
     'section.trace',
@@ -183,7 +192,7 @@ function traceView({ topic, groups, stored_at: storedAt }) {
   );
 }
 
-function groupRow(topic, group, start, left) {
+function groupRow(topic, event, group, start, left) {
   // No handler ran for an ignored event, so there is no time to show.
   const attempts = group.attempt_history.filter((attempt) => attempt.outcome !== 'ignored');
   const failed = attempts.filter((attempt) => attempt.message);
@@ -198,12 +207,16 @@ function groupRow(topic, group, start, left) {
     });
   };
   const { tone = 'soft', help } = resultOf(group);
+  const isRunning = group.state === 'running';
+  const letter =
+    group.state === 'dead'
+      ? get(`/v1/groups/${group.group}/dead/${topic}/${offsetOf(event)}`, 5000).value
+      : null;
   return h(
     'div',
-    { key: group.group },
+    { key: group.group, class: colour(topic) },
     h(
       'div.row',
-      { class: colour(topic) },
       h(
         'a.cut',
         { href: `#/services/${group.service}` },
@@ -213,6 +226,7 @@ function groupRow(topic, group, start, left) {
       h(
         'div.time',
         attempts.map(bar),
+        isRunning ? runningBar(group, start, left) : null,
         group.next_attempt_at
           ? h('i.next', {
               title: 'next attempt',
@@ -222,9 +236,6 @@ function groupRow(topic, group, start, left) {
       ),
       h('span', { class: tone }, durationOrResult(group)),
     ),
-    group.waits_for
-      ? h('div.failures', h('p.warn', `It waits for ${group.waits_for.text}.`))
-      : null,
     group.uncounted_attempts ? h('div.failures', h('p.soft', failures(group))) : null,
     help ? h('div.failures', h('p.soft', help)) : null,
     failed.length
@@ -232,7 +243,51 @@ function groupRow(topic, group, start, left) {
       : group.error
         ? h('div.failures', h('p.code', group.error))
         : null,
+    h(
+      'div.failures.job',
+      { key: 'job' },
+      isRunning
+        ? h(
+            'p',
+            `Running on ${group.instance} for ${runTime(group.duration_ms)}, attempt ${group.attempt}.`,
+          )
+        : null,
+      group.progress ? progressView(group.progress) : null,
+      group.waits_for ? waitView(group.waits_for) : null,
+      group.cancelled_at
+        ? h(
+            'p',
+            `Cancelled at ${clock(group.cancelled_at)}, ${since(group.cancelled_at)} ago${group.cancelled_by ? `, by ${group.cancelled_by}` : ''}.`,
+          )
+        : null,
+      actionsView(topic, event, group, letter),
+    ),
+    stepsView(letter ?? group),
+    stackView(letter?.trace),
   );
+}
+
+function runningBar({ since_ms: sinceMs, duration_ms: ms }, start, left) {
+  const from = left(sinceMs - start);
+  const style = { left: `${from}%`, width: `${left(sinceMs + ms - start) - from}%` };
+  return h('i.attempt.running', { key: 'running', style });
+}
+
+function waitView(wait) {
+  const link =
+    wait.offset === undefined
+      ? null
+      : h('a', { href: `#/at/${wait.topic}/${offsetOf(wait)}` }, 'Show that event');
+  return h('p', `It waits for ${wait.text}. `, link);
+}
+
+function actionsView(topic, event, { service, group, state }, letter) {
+  // A redrive would deliver such an event from the same wrong topic again.
+  const action =
+    letter?.reason === 'wrong_topic' ? null : actionOf(service, group, { ...event, topic, state });
+  const href = `#/dead/${group}/${topic}/${offsetOf(event)}`;
+  const link = state === 'dead' ? h('a.button', { href }, 'Open the dead letter') : null;
+  return action || link ? h('div.actions', action, link) : null;
 }
 
 /** The last attempts in words. An error that repeats is shown once. */

@@ -44,6 +44,12 @@ export function age(ms) {
     : `${Math.floor(seconds / 86400)} days`;
 }
 
+/** A duration that was measured in whole milliseconds. It keeps its seconds, so that a running job visibly runs. */
+export function runTime(ms) {
+  if (ms < 1000) return ms < 1 ? '< 1 ms' : `${Math.round(ms)} ms`;
+  return ms < 60e3 || ms >= 3600e3 ? duration(ms) : `${age(ms)} ${Math.floor(ms / 1000) % 60} s`;
+}
+
 export const since = (time) => age(Math.max(0, Date.now() - Date.parse(time)));
 
 export function clock(time, isExact = false) {

@@ -11,6 +11,7 @@ const PAYLOAD_FIELDS = new Map([
   ['keys', ['state']],
   ['entries', ['value']],
   ['items', ['data', 'reply']],
+  ['steps', ['result']],
   [null, ['context']],
 ]);
 /** Deeper levels are not indented further, or the size of the text could grow quadratically. */

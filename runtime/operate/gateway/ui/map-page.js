@@ -20,11 +20,12 @@ import {
 import { eventsPerDot } from './map-motion.js';
 import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
-import { byAttention, isPassive, resultOf, resultView } from './results.js';
+import { byAttention, isPassive, prepositionOf, resultOf, resultView } from './results.js';
 import {
   canRead,
   colour,
   get,
+  hasLastingWork,
   isDown,
   ownTopics,
   request,
@@ -79,6 +80,12 @@ function headline(worst) {
     );
   }
   const published = sum(state.tick.topics, (topic) => topic.published_per_second);
+  // While events are published, some are always on their way.
+  const busy = services().filter((it) =>
+    published > 0 ? hasLastingWork(it) : it.running + it.waiting > 0,
+  );
+  if (busy.length) return workHeadline(busy);
+  const isRetrying = services().some((service) => service.retrying);
   const readers = services().filter((service) => service.topics.length).length;
   const ignored = sum(state.tick.groups, (group) => group.ignored_per_second);
   const rule = ignored
@@ -91,12 +98,40 @@ function headline(worst) {
       'p',
       published > 0
         ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. ${rule}`
-        : 'No events are being published, and none are pending.',
+        : `No events are being published${isRetrying ? '' : ', and none are pending'}.`,
     ),
     h(
       'div.actions',
       h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
       h('span.soft', 'and see what happens to it'),
+    ),
+  );
+}
+
+/** No problem is known, but these services have work left. */
+function workHeadline(busy) {
+  const running = sum(busy, (service) => service.running);
+  const waiting = sum(busy, (service) => service.waiting);
+  const parts = [
+    running ? `${count(running, 'event is', 'events are')} running` : '',
+    waiting
+      ? `${count(waiting, running ? 'is' : 'event is', running ? 'are' : 'events are')} waiting`
+      : '',
+  ];
+  const oldest = busy.toSorted((a, b) => b.oldest - a.oldest)[0];
+  const where = busy.length > 3 ? count(busy.length, 'service') : list(busy.map((it) => it.name));
+  return h(
+    'div.headline',
+    h('h1', `${parts.filter(Boolean).join(', and ')}.`),
+    h('p', `This work is in ${where}. All other events are handled${exceptions()}.`),
+    h(
+      'div.actions',
+      h(
+        'a.button.primary',
+        { href: `#/services/${oldest.name}` },
+        `Show the work of ${oldest.name}`,
+      ),
+      h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
     ),
   );
 }
@@ -291,7 +326,7 @@ function shortResult(results) {
       map.width > 900 && alike.length <= 4
         ? list(alike.map((it) => it.service).toSorted())
         : alike.length;
-    return h('div', resultView(alike[0], `${text} by ${who}`));
+    return h('div', resultView(alike[0], `${text} ${prepositionOf(alike[0])} ${who}`));
   });
 }
 

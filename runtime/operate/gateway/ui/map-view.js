@@ -5,7 +5,16 @@ import { h } from './dom.js';
 import { age, clientName, count, duration, number, rate, short, since, sum } from './format.js';
 import { layOut, stack } from './layout.js';
 import { isHidden, selection, toggleHidden, TOPICS_MAX, topicsOf } from './map-selection.js';
-import { colour, isInstance, ownTopics, services, state, stateOf, update } from './store.js';
+import {
+  colour,
+  hasLastingWork,
+  isInstance,
+  ownTopics,
+  services,
+  state,
+  stateOf,
+  update,
+} from './store.js';
 
 const NARROW = 720;
 const CARD = { width: 214, height: 76 };
@@ -251,7 +260,13 @@ function serviceCard(service, common) {
       )
     : bridge
       ? h('span.soft.cut', otherEnd(bridge))
-      : h('span.soft', count(running, 'worker'), handler ? `, ${duration(handler.p50)} each` : '');
+      : hasLastingWork(service)
+        ? h('span.soft', `${short(service.running)} running, ${short(service.waiting)} waiting`)
+        : h(
+            'span.soft',
+            count(running, 'worker'),
+            handler ? `, ${duration(handler.p50)} each` : '',
+          );
   return h(
     'a.service',
     {
@@ -263,7 +278,14 @@ function serviceCard(service, common) {
     h(
       'header',
       h('b', name),
-      map.isSmall ? null : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled)),
+      map.isSmall
+        ? null
+        : h(
+            'span',
+            isWaiting(service)
+              ? `${short(Math.max(0, lag - service.running))} pending`
+              : rate(handled),
+          ),
     ),
     map.isSmall ? null : workersLine(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
@@ -288,7 +310,7 @@ function workersLine(service) {
 /** Instances that a card has room to name. */
 const PLACES_MAX = 4;
 
-/** One square for each worker, by node or instance. Those that do not run are hollow. */
+/** One square for each worker, by node or instance. Busy ones are dark, and those that do not run are hollow. */
 export function workersView(
   service,
   of = service.places,
@@ -296,28 +318,33 @@ export function workersView(
 ) {
   const total = sum(of, (place) => place.workers);
   if (!total) return null;
+  const nBusy = sum(of, (place) => place.busy);
+  const busy = nBusy ? `, ${number(nBusy)} busy` : '';
   if (of.length > PLACES_MAX && of.some(isInstance))
     return h(
       'span.soft',
       `${count(
         sum(of, (place) => place.running),
         'worker',
-      )} in ${of.filter((place) => place.running).length} processes`,
+      )} in ${of.filter((place) => place.running).length} processes${busy}`,
     );
   if (total > 18)
     return h(
       'span.soft',
-      of.map((place) => `${areNamed ? `${place.node}: ` : ''}${place.running}`).join(' · '),
+      of.map((place) => `${areNamed ? `${place.node}: ` : ''}${place.running}`).join(' · ') + busy,
     );
   return h(
     'span.workers',
-    { role: 'img', 'aria-label': count(total, 'worker') },
+    { role: 'img', 'aria-label': count(total, 'worker') + busy },
     of.map((place) => [
       areNamed
         ? h('small', { key: place.node, class: place.running ? '' : 'lost' }, place.node)
         : null,
       Array.from({ length: place.workers }, (_, index) =>
-        h('i', { key: `${place.node}.${index}`, class: index < place.running ? '' : 'lost' }),
+        h('i', {
+          key: `${place.node}.${index}`,
+          class: index >= place.running ? 'lost' : index < place.busy ? 'busy' : '',
+        }),
       ),
     ]),
   );
@@ -353,7 +380,7 @@ export function legend(eventsPerDot) {
       'span',
       map.isSmall
         ? 'Lines are topics, and boxes are services.'
-        : 'Lines are topics, boxes are services, and squares are workers.',
+        : 'Lines are topics, boxes are services, and squares are workers. Busy workers stand out.',
     ),
     topics.length > TOPICS_MAX
       ? h(

@@ -37,6 +37,10 @@ export function resultOf(group) {
   return { name, text: name, ...RESULTS[name] };
 }
 
+/** The word between a result and its service: "handled by mail", but "running in mail". */
+export const prepositionOf = (group) =>
+  group.state === 'settled' && group.settled_as !== 'cancelled' ? 'by' : 'in';
+
 /** Sorts the groups that need most attention first. */
 export function byAttention(a, b) {
   const rank = (group) => Object.keys(RESULTS).indexOf(resultOf(group).name);
@@ -55,6 +59,20 @@ export function durationOrResult(group) {
 export function resultView(group, text = durationOrResult(group)) {
   const { name, help } = resultOf(group);
   return h('span.result', { class: name, title: help }, text);
+}
+
+/** The results of one event in a line. A narrow page has room only for the first result, without its services. */
+export function resultsLine(groups) {
+  const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
+  const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).text);
+  return [...byResult].map(([text, alike], index) => {
+    const who = ` ${prepositionOf(alike[0])} ${list(new Set(alike.map((it) => it.service)))}`;
+    return h(
+      'span',
+      { class: index ? 'wide-only' : '' },
+      resultView(alike[0], [text, h('span.wide-only', who)]),
+    );
+  });
 }
 
 export const isPassive = (group) => Boolean(resultOf(group).isPassive);

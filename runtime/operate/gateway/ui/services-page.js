@@ -19,6 +19,7 @@ import {
   until,
 } from './format.js';
 import { instancesView } from './instances-view.js';
+import { keysView } from './keys-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
 import { schedulesView } from './schedules-view.js';
@@ -32,6 +33,7 @@ import {
   state,
   stateOf,
 } from './store.js';
+import { workView } from './work-view.js';
 
 const IGNORED_HELP = 'no handler for the type';
 const SKIPPED_HELP = 'by choice of a handler';
@@ -60,6 +62,7 @@ export function servicesPage() {
               h('th.number.wide-only', 'Handled'),
               h('th.number.wide-only', { title: SKIPPED_HELP }, 'Skipped'),
               h('th.number.wide-only', { title: IGNORED_HELP }, 'Ignored'),
+              h('th.number.wide-only', 'Running'),
               h('th.number', 'Lag'),
               h('th.wide-only', 'Lag, last hour'),
               h('th.number.wide-only', 'Oldest'),
@@ -95,6 +98,7 @@ function row(service) {
     h('td.number.wide-only', rate(service.rate)),
     h('td.number.wide-only', service.skippedRate ? rate(service.skippedRate) : '–'),
     h('td.number.wide-only', service.ignoredRate ? rate(service.ignoredRate) : '–'),
+    h('td.number.wide-only', number(service.running)),
     h('td.number', lagText(service)),
     h('td.wide-only', isInbound(service) ? null : lagChart(service)),
     h('td.number.wide-only', lag > 5 && oldest ? age(oldest) : '–'),
@@ -189,8 +193,10 @@ export function servicePage(name) {
       fact('Restarts', number(service.restarts)),
       isInbound(service) ? null : h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
     ),
+    isInbound(service) ? null : workView(service),
     h(
       'div.columns',
+      { key: 'columns' },
       h(
         'div',
         bridgeView(service),
@@ -201,6 +207,7 @@ export function servicePage(name) {
       ),
       treeView(service),
     ),
+    keysView(service),
     schedulesView((it) => it.group === service.name),
     instancesView(service.instances),
   );
@@ -376,12 +383,15 @@ function treeView(service) {
               h('span', children.length > 1 ? `${children.length} workers` : children[0].name),
               h(
                 'span',
-                { class: children[0].state === 'running' ? 'soft' : 'bad' },
-                children[0].state,
+                {
+                  class:
+                    children[0].state !== 'running' ? 'bad' : children[0].running ? '' : 'soft',
+                },
+                children[0].running ? h('b', 'busy') : children[0].state,
               ),
               h(
                 'span.soft',
-                children.length > 1 && children[0].running ? 'busy' : describe(children[0]),
+                children.length > 1 && children[0].running ? null : describe(children[0]),
               ),
             ),
           ),
@@ -399,6 +409,7 @@ function treeView(service) {
         ' ',
         workersView(service, [place], false),
         h('span', { class: place.state === 'running' ? 'soft' : 'bad' }, ` ${place.state}`),
+        place.busy ? `, ${number(place.busy)} of ${number(place.running)} busy` : null,
       ),
     ),
     !trees.length && !elsewhere.length

@@ -196,6 +196,15 @@ export function canRead(topic) {
   return [...own, ...Object.values(consume).flat()].some(matches);
 }
 
+/** Whether the role may cancel and redrive the events of a service. The node decides here too. */
+export function canOperate(service) {
+  const { role, consume } = state.caller;
+  return role === 'admin' || (role === 'team' && Object.hasOwn(consume, service));
+}
+
+/** Whether the role shows the keys and the timers of a service. */
+export const canReadService = (service) => state.caller.role === 'reader' || canOperate(service);
+
 // Values that follow from a tick
 
 let derived = { tick: null, services: [] };
@@ -224,6 +233,18 @@ export const runsOnlyInInstances = ({ places }) => places.length > 0 && places.e
 export const isDown = (group) =>
   state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up') ||
   state.tick.instances.some((instance) => instance.id === group.node && instance.state === 'lost');
+
+const runningIn = (group) => group.backlog?.running ?? 0;
+
+/** The lag of a group without the events that run or retry. */
+const waitingIn = (group) => Math.max(0, group.lag - runningIn(group) - group.retrying);
+
+/** Work that is younger comes and goes within a second, and would only make the page jump. */
+export const LASTING_MS_MIN = 2000;
+
+/** Whether the service has events that run or wait for long enough to be named. */
+export const hasLastingWork = ({ running, waiting, oldest }) =>
+  running + waiting > 0 && oldest >= LASTING_MS_MIN;
 
 function describe(name, groups) {
   const { topics, problems } = state.tick;
@@ -256,6 +277,8 @@ function describe(name, groups) {
     patterns: [...new Set(groups.flatMap((group) => group.patterns))],
     publishes: topics.filter((topic) => topic.publishers.includes(name)).map((topic) => topic.name),
     lag: bridge?.lag ?? total((it) => it.lag),
+    running: total(runningIn),
+    waiting: total(waitingIn),
     retrying: total((it) => it.retrying),
     dead: total((it) => it.dead_letters),
     restarts: total((it) => it.restarts),

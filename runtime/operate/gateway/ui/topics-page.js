@@ -15,9 +15,11 @@ import {
   short,
 } from './format.js';
 import { payloadLine } from './payload.js';
+import { resultsLine } from './results.js';
 import {
   colour,
   get,
+  LASTING_MS_MIN,
   ownTopics,
   request,
   services,
@@ -25,6 +27,7 @@ import {
   stateOf,
   topicNamed,
   update,
+  updateSoon,
 } from './store.js';
 import { schedulesView } from './schedules-view.js';
 import { typesView } from './types-view.js';
@@ -42,6 +45,11 @@ const view = {
   isPaused: false,
   page: null,
   pageAt: 0,
+  /** The groups of each listed event with their results, by its offset. */
+  results: new Map(),
+  /** The tick and the offsets of the last request for results. */
+  resultsAsked: '',
+  isReadingResults: false,
 };
 
 export function topicsPage() {
@@ -173,6 +181,7 @@ export function topicPage(name) {
       isPaused: false,
       page: null,
       pageAt: 0,
+      results: new Map(),
     });
   const groups = state.tick.groups.filter((group) => topic.groups.includes(group.name));
   return h(
@@ -210,6 +219,7 @@ function positionView(group, topic) {
   const subscription = group.subscriptions.find((it) => it.topic === topic.name);
   // Events in flight are no lag that anybody has to see.
   const lag = subscription.lag > IN_FLIGHT_MAX ? subscription.lag : 0;
+  const isAtWork = subscription.lag > 0 && group.oldest_unsettled_ms >= LASTING_MS_MIN;
   const percent =
     100 - (Math.log10(lag + 1) / Math.log10(Math.max(10, topic.end - topic.start) + 1)) * 100;
   return h(
@@ -221,7 +231,15 @@ function positionView(group, topic) {
       lag ? h('u', { style: { left: `${percent}%` } }) : null,
       h('i', { style: { left: `${percent}%` } }),
     ),
-    h('span', { class: lag ? 'warn' : 'soft' }, lag ? `${short(lag)} behind` : 'up to date'),
+    h(
+      'span',
+      { class: lag ? 'warn' : 'soft' },
+      lag
+        ? `${short(lag)} behind`
+        : isAtWork
+          ? `${number(subscription.lag)} unfinished`
+          : 'up to date',
+    ),
   );
 }
 
@@ -250,6 +268,25 @@ function eventsOf(topic) {
     );
   }
   return view.page;
+}
+
+/** Asks for the results that can still change, once for each tick and each new list. */
+async function readResults(topic, events) {
+  const { results } = view;
+  const listed = events.map((event) => String(event.offset));
+  for (const offset of results.keys()) if (!listed.includes(offset)) results.delete(offset);
+  const isFinal = (offset) => results.get(offset)?.every((group) => group.state === 'settled');
+  const open = listed.filter((offset) => !isFinal(offset));
+  const asked = `${state.tick.time_ms} ${topic.name} ${listed}`;
+  if (!open.length || view.isReadingResults || view.resultsAsked === asked) return;
+  Object.assign(view, { isReadingResults: true, resultsAsked: asked });
+  // After a failure, the next tick asks again.
+  const found = await request('GET', `/v1/topics/${topic.name}/results?offsets=${open}`).catch(
+    () => [],
+  );
+  for (const { offset, groups } of found) results.set(String(offset), groups);
+  view.isReadingResults = false;
+  updateSoon();
 }
 
 async function search(topic, before = topic.end) {
@@ -285,6 +322,8 @@ function withoutEvents(topic, page) {
 function eventsView(topic) {
   const page = eventsOf(topic);
   const events = page?.events ?? [];
+  const hasResults = topic.groups.length > 0;
+  if (hasResults) readResults(topic, events);
   const isLive = view.before === null && !view.found;
   const older = events.at(-1)?.offset ?? 0;
   const pause = () => {
@@ -337,6 +376,7 @@ function eventsView(topic) {
               h('th.wide-only', 'Time'),
               h('th', 'Type'),
               h('th.wide-only', 'Key'),
+              hasResults ? h('th', 'Result') : null,
               h('th', 'Data'),
             ),
           ),
@@ -353,8 +393,14 @@ function eventsView(topic) {
                 },
                 h('td.code', event.offset),
                 h('td.soft.wide-only', clock(event.time, true)),
-                h('td', h('a', { href: eventLink(event) }, event.type)),
+                h('td.type', h('div.cut', h('a', { href: eventLink(event) }, event.type))),
                 h('td.soft.code.wide-only', brief(event.key)),
+                hasResults
+                  ? h(
+                      'td.results',
+                      h('div.cut', resultsLine(view.results.get(String(event.offset)) ?? [])),
+                    )
+                  : null,
                 h('td.fill.code.payload', payloadLine(event)),
               ),
             ),
