@@ -129,6 +129,19 @@ call("setExpiry", {"expires_in_ms": 3_600_000}, name="shop")
 call("rotateCredential", {"keep_old_ms": 60_000}, name="shop")
 call("showCredential", name="shop")
 
+# The socket. Only an upgrade opens it, and that response has no body.
+call("openSocket", status=426)
+upgrade = {
+    "connection": "upgrade",
+    "upgrade": "websocket",
+    "sec-websocket-version": "13",
+    "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+    "sec-websocket-protocol": "tidings.v1",
+}
+method, path, operation = operations["openSocket"]
+with send(method, path, headers=upgrade) as switched:
+    assert "content" not in operation["responses"][str(switched.status)]
+
 # The live stream, backups, and all reads that need no parameter.
 tick = next(line for line in call("watch") if line.startswith(b"data:"))
 check(json.loads(tick.removeprefix(b"data:")), {"$ref": "#/components/schemas/Overview"})
@@ -156,19 +169,6 @@ call("discard", {"all": True}, group="billing")
 call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing")
 call("resumeGroup", {}, group="billing")
 call("restartService", {}, group="carts")
-
-# The socket. Only an upgrade opens it, and that response has no body.
-call("openSocket", status=426)
-upgrade = {
-    "connection": "upgrade",
-    "upgrade": "websocket",
-    "sec-websocket-version": "13",
-    "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
-    "sec-websocket-protocol": "tidings.v1",
-}
-method, path, operation = operations["openSocket"]
-with send(method, path, headers=upgrade) as switched:
-    assert "content" not in operation["responses"][str(switched.status)]
 
 # Schedules.
 call("setSchedule", {"cron": "@yearly", "topic": "reports", "type": "report.due.v1"}, name="report")
