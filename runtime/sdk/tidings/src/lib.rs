@@ -340,6 +340,31 @@ struct Schedules;
 #[doc = include_str!("../../../../docs/recipes/tracing.md")]
 struct Tracing;
 
+/// Makes the tests run the chapter on steps and long jobs.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/long-jobs.md")]
+struct LongJobs;
+
+/// Makes the tests run the page on reminders and timeouts.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/later.md")]
+struct Later;
+
+/// Makes the tests run the page on large files.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/large-files.md")]
+struct LargeFiles;
+
+/// Makes the tests run the page on agents.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/agent.md")]
+struct Agent;
+
+/// Makes the tests run the page on live updates.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/live-updates.md")]
+struct LiveUpdates;
+
 pub use axum;
 pub use error::{Error, Result};
 pub use event::Event;
