@@ -1,5 +1,6 @@
 //! Short runs of `tidings demo` and `tidings verify`, which inject faults and judge the result.
 
+mod jobs;
 mod libraries;
 mod programs;
 mod sagas;

@@ -51,5 +51,7 @@ pub mod run;
 
 pub mod bank;
 
+pub mod jobs;
+
 /// Why a node did not give the answer that the harness needs.
 type NoAnswer = Box<dyn std::error::Error + Send + Sync>;

@@ -16,6 +16,8 @@ mod setup;
 
 mod bank;
 
+mod jobs;
+
 mod verdict;
 
 mod system;
@@ -48,6 +50,7 @@ use tidings_launcher::project::Project;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::harness::bank::run::{self as bank_run, BankPlan};
+use crate::harness::jobs::run as jobs_run;
 use crate::harness::nemesis::ServiceSetup;
 use crate::harness::run::{self, RunPlan, Screen};
 use crate::verify::flags::{DEFAULT_KIND, Run};
@@ -103,6 +106,9 @@ enum Command {
         /// The run was one of `verify bank` or `verify cells`, whose books lie beside the history
         #[arg(long)]
         bank: bool,
+        /// The run was one of `verify jobs`, whose ledger lies beside the history
+        #[arg(long, conflicts_with = "bank")]
+        jobs: bool,
     },
 }
 
@@ -112,9 +118,15 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     match args.command {
         None => carry_out(output, &Run::default().into(), Some(DEFAULT_KIND)),
         Some(Command::Run(run)) => carry_out(output, &run.into(), None),
-        Some(Command::History { file, bank }) => {
+        Some(Command::History { file, bank, jobs }) => {
             let recording = Recording { history: &file, doubts: Vec::new(), repeat_command: None };
-            if bank { recording.judge_books(output) } else { recording.judge_deliveries(output) }
+            if bank {
+                recording.judge_books(output)
+            } else if jobs {
+                recording.judge_jobs(output)
+            } else {
+                recording.judge_deliveries(output)
+            }
         }
     }
 }
@@ -158,6 +170,12 @@ fn carry_out(
             output.hint("checking the books");
             bank::save(history, &books)?;
             Recording { history, doubts, repeat_command }.judge_books(output)
+        }
+        Load::Jobs { .. } => {
+            let ran = runtime.block_on(jobs_run::run(plan, screen, signal.wait()));
+            let doubts = ran.map_err(failed)?;
+            output.hint("checking the ledger");
+            Recording { history, doubts, repeat_command }.judge_jobs(output)
         }
         Load::Test(_) | Load::File(_) => {
             let doubts = runtime.block_on(run::run(plan, screen, signal.wait())).map_err(failed)?;

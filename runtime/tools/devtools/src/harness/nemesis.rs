@@ -8,6 +8,7 @@ mod instances;
 mod partitions;
 mod test_database;
 
+use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -135,6 +136,9 @@ pub(super) struct Nemesis {
     network: Network,
     /// A killed node also loses its data: a broker has the events.
     loses_data: bool,
+    /// The times of the faults so far that may interrupt the handlers of instances. The graceful restart of a node is
+    /// not among them.
+    pub(super) interruptions_us: Vec<Range<u64>>,
 }
 
 /// A node or an instance.
@@ -194,6 +198,7 @@ impl Nemesis {
             setup,
             network,
             loses_data,
+            interruptions_us: Vec::new(),
         })
     }
 
@@ -309,7 +314,14 @@ impl Nemesis {
                 _ => at.subsec_micros() % self.n_cells,
             };
             let text = match self.find(victim).await {
-                Some(node) => self.inject(fault, node, acks).await?,
+                Some(node) => {
+                    let from_us = now_us();
+                    let injected = self.inject(fault, node, acks).await;
+                    if !matches!(fault, Fault::Restart { .. }) || node > self.n_nodes {
+                        self.interruptions_us.push(from_us..now_us());
+                    }
+                    injected?
+                }
                 None => "no instance runs, so a fault is skipped".to_owned(),
             };
             tell(format!("{}  {text}", clock(began)));

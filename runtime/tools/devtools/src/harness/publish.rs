@@ -26,6 +26,8 @@ const BATCH_MIN: u64 = 2;
 const BATCH_MAX: u64 = 16;
 /// Pause after a refusal, because the next publish would be refused too.
 const REFUSED_WAIT: Duration = Duration::from_millis(5);
+/// Pause before a publish is repeated at another node.
+const REPEAT_AFTER: Duration = Duration::from_millis(20);
 
 /// Acknowledgements so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +67,35 @@ pub(super) fn start(
         publish(number, client, workload, names, batch_every, recorder.clone(), acks.clone())
     };
     (Load::start(n_publishers, workload.rate(), workload.wall, addresses, run), seen)
+}
+
+/// Publishes an event that has an id, at one node after the other, until it is acknowledged. Returns its offset, or
+/// `None` if the load ends first.
+pub(super) async fn until_stored(
+    client: &mut LoadClient,
+    op: u64,
+    topic: &str,
+    event: &Value,
+    recorder: &Recorder,
+    acks: &watch::Sender<Acks>,
+) -> Option<u64> {
+    loop {
+        let sent_us = now_us();
+        let failure = match client.client.publish(topic, false, event.to_string()).await {
+            PublishOutcome::Stored { first } => {
+                recorder.record(HistoryEvent::Published { op, first });
+                acks.send_modify(|acks| acks.add(sent_us, 1));
+                return Some(first);
+            }
+            PublishOutcome::Refused { error } => HistoryEvent::Refused { op, error },
+            PublishOutcome::Unknown { error } => HistoryEvent::Unknown { op, error },
+        };
+        recorder.record(failure);
+        sleep(REPEAT_AFTER).await;
+        if !client.connect_elsewhere().await {
+            return None;
+        }
+    }
 }
 
 async fn publish(

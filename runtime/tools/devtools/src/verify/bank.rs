@@ -95,11 +95,7 @@ impl BankReport {
             doubts.extend(too_little(run, lines, audits.first()));
         }
         Self {
-            verdict: match (violations.is_empty(), doubts.is_empty()) {
-                (false, _) => VerifyResult::Fail,
-                (true, false) => VerifyResult::Inconclusive,
-                (true, true) => VerifyResult::Pass,
-            },
+            verdict: VerifyResult::of(&violations, &doubts),
             seed: run.seed,
             unknown,
             faults: faults(lines),
@@ -158,7 +154,8 @@ impl BankReport {
     }
 }
 
-fn row(name: &str, number: u64, remark: &str) -> String {
+/// One line of a report: a name, a count and a remark.
+pub(super) fn row(name: &str, number: u64, remark: &str) -> String {
     format!("{name:<16}{:>11}   {remark}", count(number)).trim_end().to_owned() + "\n"
 }
 

@@ -36,6 +36,7 @@ const CLUSTER_FAULTS: &[FaultKind] =
 const PROGRAM_FAULTS: &[FaultKind] = &[Kill, KillAll, Pause, Partition, Restart, Replace];
 const PROJECT_FAULTS: &[FaultKind] =
     &[Kill, KillAll, KillDependency, Pause, Partition, Restart, Replace, Scale];
+const JOBS_FAULTS: &[FaultKind] = &[Kill, KillAll, Pause, Partition, Restart, Replace];
 const CELLS_FAULTS: &[FaultKind] = &[Kill, KillAll, Pause, Restart];
 const BROKER_FAULTS: &[FaultKind] = &[Kill, Pause, Restart, Rejoin];
 
@@ -71,6 +72,13 @@ pub(super) enum Run {
     ///
     /// The usual fault is kill:15s.
     Bank(BankRun),
+    /// Test steps, with jobs that call a stand-in bank 100 times
+    ///
+    /// In the second third of the run, each instance gets a version with another order of the steps. Every job must
+    /// end with the results that were recorded first, and a step may be repeated only if it was running at a fault.
+    ///
+    /// The usual faults are kill:15s and partition:20s.
+    Jobs(JobsRun),
     /// Test cells at your broker, with transfers between their accounts
     ///
     /// You may kill and restart the broker meanwhile. The usual faults are kill:15s and kill-all:40s.
@@ -167,6 +175,26 @@ pub(super) struct BankRun {
     programs: ProjectFlags,
     #[command(flatten)]
     check: CheckFlag,
+}
+
+/// The flags of `verify jobs`.
+#[derive(Debug, Args)]
+#[command(mut_arg("faults", offer(JOBS_FAULTS)))]
+pub(super) struct JobsRun {
+    #[command(flatten)]
+    run: RunFlags,
+    /// Number of nodes: 1, 3, 5, 7 or 9
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = parse_n_nodes)]
+    nodes: u16,
+    /// Number of instances that run the jobs
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
+    instances: u16,
+    /// Which processes are killed, suspended, cut off and restarted
+    #[arg(long, value_enum, default_value_t, value_name = "WHICH")]
+    target: Role,
+    /// Jobs per second; each takes at least two seconds
+    #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100))]
+    rate: u64,
 }
 
 /// The flags of `verify cells`.
@@ -371,6 +399,11 @@ impl From<Run> for Scenario {
                 };
                 Self { check: check.line, ..run.on_cluster(load, host, cluster) }
             }
+            Run::Jobs(JobsRun { run, nodes, instances, target, rate }) => {
+                let cluster =
+                    ClusterFlags { nodes: Some(nodes), target, grow_to: None, upgrade_to: None };
+                run.on_cluster(Load::Jobs { rate }, Host::Instances(instances), cluster)
+            }
             Run::Cells(CellsRun { broker, run, cells, nodes, target, load, ids }) => {
                 let broker = broker.into_topic();
                 let layout = Layout::Cells { broker, n_cells: cells, n_nodes: nodes, n_ids: ids };
@@ -484,6 +517,7 @@ mod tests {
             ("program --publish verify.toml -- shop", "kill:15s"),
             ("project", "kill:15s"),
             ("bank", "kill:15s"),
+            ("jobs", "kill:15s partition:20s"),
             ("cells nats://broker", "kill:15s kill-all:40s"),
             ("broker nats://broker", "kill:15s"),
             ("broker nats://broker --publish verify.toml -- shop", "kill:15s"),

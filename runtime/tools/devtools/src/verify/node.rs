@@ -1,5 +1,6 @@
 //! `tidings verify-node`: a node or an instance with the services of the test. Only `tidings verify` starts it.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tidings::Node;
@@ -11,7 +12,10 @@ use tidings_config::config::BrokerConfig;
 use crate::harness::bank::service::{add_route, add_service};
 use crate::harness::database::Database;
 use crate::harness::handler_script::HandlerScript;
+use crate::harness::jobs::ledger::Ledger;
+use crate::harness::jobs::service as jobs_service;
 use crate::harness::services::add_to;
+use crate::verify::setup::file_failed;
 
 /// Arguments that `tidings verify` passes. The settings come from variables, as for any program.
 #[derive(Debug, clap::Args)]
@@ -40,6 +44,14 @@ enum Services {
     Bank,
     /// Only that route
     Accounts,
+    /// The service whose jobs have steps
+    Jobs {
+        /// The ledger of the stand-in bank
+        ledger: PathBuf,
+        /// Run the new version, which has another order of steps
+        #[arg(long)]
+        reordered: bool,
+    },
 }
 
 /// Runs until SIGTERM.
@@ -53,6 +65,9 @@ pub fn run(args: Args) -> Result<(), CliError> {
         if !matches!(args.services, Services::Events { broker: true, .. }) {
             config.broker = BrokerConfig::default();
         }
+        if matches!(args.services, Services::Jobs { .. }) {
+            config.node.drain_timeout = jobs_service::DRAIN_TIMEOUT;
+        }
         let database = Database::beside(&config.log.handlers);
         let node = Node::with(config).bridges().map_err(process::not_started)?;
         let node = match args.services {
@@ -62,6 +77,10 @@ pub fn run(args: Args) -> Result<(), CliError> {
             }
             Services::Bank => add_route(add_service(node)),
             Services::Accounts => add_route(node),
+            Services::Jobs { ledger, reordered } => {
+                let opened = Ledger::open(&ledger).map_err(|error| file_failed(&ledger, &error))?;
+                jobs_service::add_service(node, opened, reordered)
+            }
         };
         node.run().await.map_err(process::not_started)
     })

@@ -11,6 +11,7 @@ use tidings_launcher::temporary;
 use crate::harness::bank::service as bank_service;
 use crate::harness::broker::FAILING_GROUP;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
+use crate::harness::jobs::{ledger, service as jobs_service};
 use crate::harness::nemesis::{NodeSetup, Releases, System};
 use crate::harness::payload::SIZE_MIN;
 use crate::harness::run::RunPlan;
@@ -57,6 +58,7 @@ pub(super) fn prepare(
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
     let (name, name_lock) = free_name(folder, seed)?;
     let log = folder.join(&name);
+    let history = folder.join(format!("{name}.jsonl"));
 
     let file = scenario.publish_file().map(publishers::read).transpose()?;
     let workload =
@@ -72,7 +74,7 @@ pub(super) fn prepare(
     let is_scaled = has_fault(FaultKind::Scale);
     let n_first = scenario.n_nodes(project);
     // The schedule decides how many ports the nodes take, and the project can only move to free ports after that.
-    let deployments = programs(scenario, project, &workload, is_scaled)?.deployments;
+    let deployments = programs(scenario, project, &workload, &history, is_scaled)?.deployments;
     let planned = plan_faults(scenario, faults, n_first, &deployments, seed);
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
@@ -91,7 +93,7 @@ pub(super) fn prepare(
     let at_broker = scenario.broker().map(|broker| plan_broker(broker, &workload, &dir, &log));
     let (broker, dead_letters) = at_broker.transpose()?.unzip();
     let Programs { node: program, deployments } =
-        programs(scenario, project, &workload, is_scaled)?;
+        programs(scenario, project, &workload, &history, is_scaled)?;
     let is_alone = nodes.len() == 1 && deployments.is_empty();
     let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), None, &program, &dir, &log)?;
     let system = System { processes, n_nodes: n_first + n_later, n_first, ..System::default() };
@@ -116,7 +118,7 @@ pub(super) fn prepare(
         system,
         attempts_max: if file.is_none() { ATTEMPTS_MAX } else { 0 },
         allowed: file.map(|file| file.group),
-        history: folder.join(format!("{name}.jsonl")),
+        history,
         dead_letters: dead_letters.filter(|_| matches!(scenario.layout, Layout::Broker { .. })),
     };
     Ok(PreparedRun { plan, dir, name_lock })
@@ -125,10 +127,14 @@ pub(super) fn prepare(
 fn streams(load: &Load, file: Option<&PublishFile>) -> Vec<Stream> {
     match load {
         Load::Test(load) => vec![Stream::of_own(load.rate, load.n_keys, load.event_bytes)],
-        // The bank makes its own events, so only the topic and the rate of its stream count.
+        // The bank and the jobs make their own events, so only the topic and the rate of their streams count.
         Load::Bank(bank) => {
             let topic = bank_service::TOPIC.to_owned();
             vec![Stream { topic, ..Stream::of_own(bank.rate, bank.n_accounts.into(), SIZE_MIN) }]
+        }
+        Load::Jobs { rate } => {
+            let topic = jobs_service::TOPIC.to_owned();
+            vec![Stream { topic, ..Stream::of_own(*rate, 1, SIZE_MIN) }]
         }
         Load::File(_) => file.map(|file| file.publish.clone()).unwrap_or_default(),
     }
@@ -221,18 +227,24 @@ fn programs(
     scenario: &Scenario,
     project: Option<&Project>,
     workload: &Workload,
+    history: &Path,
     is_scaled: bool,
 ) -> Result<Programs, CliError> {
     let own = std::env::current_exe()?.display().to_string();
     let line = |words: [&str; 2]| vec![own.clone(), words[0].to_owned(), words[1].to_owned()];
     let without_services = match scenario.load {
         Load::Bank(_) => line(["verify-node", "accounts"]),
-        Load::Test(_) | Load::File(_) => line(["serve", "--quiet"]),
+        Load::Test(_) | Load::File(_) | Load::Jobs { .. } => line(["serve", "--quiet"]),
     };
     let with_services = match &scenario.load {
         Load::Test(load) => test_services(&own, load, workload, scenario.broker().is_some()),
         Load::Bank(_) => line(["verify-node", "bank"]),
         Load::File(_) => without_services.clone(),
+        Load::Jobs { .. } => {
+            let mut words = line(["verify-node", "jobs"]);
+            words.push(std::path::absolute(ledger::beside(history))?.display().to_string());
+            words
+        }
     };
     Ok(match &scenario.host {
         Host::Nodes => Programs { node: with_services, deployments: Vec::new() },
@@ -240,10 +252,16 @@ fn programs(
         Host::Instances(n_instances) => {
             let (groups, topic): (&[&str], _) = match scenario.load {
                 Load::Bank(_) => (&[bank_service::GROUP], bank_service::TOPIC),
+                Load::Jobs { .. } => (&[jobs_service::GROUP], jobs_service::TOPIC),
                 Load::Test(_) | Load::File(_) => (&GROUPS, TOPIC),
             };
-            let services =
+            let mut services =
                 project::of_test_services(&with_services, groups, topic, *n_instances, is_scaled);
+            if matches!(scenario.load, Load::Jobs { .. }) {
+                let mut reordered = services.service.clone();
+                reordered.arguments.push("--reordered".to_owned());
+                services.new_version = Some(reordered);
+            }
             Programs { node: without_services, deployments: vec![services] }
         }
         Host::Project(host) => {

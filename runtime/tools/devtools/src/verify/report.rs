@@ -25,6 +25,17 @@ pub(super) enum VerifyResult {
     Inconclusive,
 }
 
+impl VerifyResult {
+    /// The result of a run with these violations, and these reasons to be inconclusive.
+    pub(super) const fn of(violations: &[String], doubts: &[String]) -> Self {
+        match (violations.is_empty(), doubts.is_empty()) {
+            (false, _) => Self::Fail,
+            (true, false) => Self::Inconclusive,
+            (true, true) => Self::Pass,
+        }
+    }
+}
+
 /// Report of a run. Scripts rely on the names: fields are added and never renamed.
 #[derive(Debug, Serialize)]
 pub(super) struct VerifyReport {

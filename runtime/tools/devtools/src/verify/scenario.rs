@@ -12,6 +12,7 @@ use crate::verify::faults::{FaultKind, PeriodicFault};
 use crate::verify::project::NewVersion;
 
 const USUAL_KILL: PeriodicFault = FaultKind::Kill.every_secs(15);
+const USUAL_PARTITION: PeriodicFault = FaultKind::Partition.every_secs(20);
 const USUAL_BREAK: PeriodicFault = FaultKind::Break.every_secs(20);
 const USUAL_OUTAGE: PeriodicFault = FaultKind::Outage.every_secs(30);
 const USUAL_KILL_OF_CELL: PeriodicFault = FaultKind::KillAll.every_secs(40);
@@ -40,6 +41,10 @@ pub(super) enum Load {
     Bank(BankLoad),
     /// The events of a publish file, for the user's services.
     File(PathBuf),
+    /// So many jobs with steps in each second. Their instances get a new version during the run.
+    Jobs {
+        rate: u64,
+    },
 }
 
 /// The events for the three test services.
@@ -113,7 +118,7 @@ impl Scenario {
     pub(super) fn publish_file(&self) -> Option<&Path> {
         match &self.load {
             Load::File(file) => Some(file),
-            Load::Test(_) | Load::Bank(_) => None,
+            Load::Test(_) | Load::Bank(_) | Load::Jobs { .. } => None,
         }
     }
 
@@ -190,6 +195,7 @@ impl Scenario {
                 vec![USUAL_KILL, USUAL_OUTAGE]
             }
             (Layout::Cluster { .. }, Load::Test(_)) => vec![USUAL_KILL, USUAL_BREAK, USUAL_OUTAGE],
+            (_, Load::Jobs { .. }) => vec![USUAL_KILL, USUAL_PARTITION],
             _ => vec![USUAL_KILL],
         }
     }

@@ -9,7 +9,9 @@ use tidings_checker::verdict::check;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 
+use crate::harness::jobs::ledger;
 use crate::verify::bank::{self, BankReport};
+use crate::verify::jobs::JobsReport;
 use crate::verify::report::{VerifyReport, VerifyResult};
 use crate::verify::setup::file_failed;
 
@@ -45,6 +47,19 @@ impl Recording<'_> {
         output.one(&report, BankReport::text)?;
         let details = "the books beside the history have the details; \
                        `tidings verify history FILE --bank` checks them again";
+        conclude(report.verdict, report.why(), details)
+    }
+
+    /// Audits the ledger of the jobs, which lies beside the history.
+    pub(super) fn judge_jobs(self, output: &Output) -> Result<(), CliError> {
+        let Self { history, doubts, repeat_command } = self;
+        let path = ledger::beside(history);
+        let entries = ledger::read(&path).map_err(|error| file_failed(&path, &error))?;
+        let mut report = JobsReport::new(history, &read_history(history)?, &entries, doubts);
+        report.repeat_command = repeat_command;
+        output.one(&report, JobsReport::text)?;
+        let details = "the ledger beside the history has the details; \
+                       `tidings verify history FILE --jobs` checks it again";
         conclude(report.verdict, report.why(), details)
     }
 }

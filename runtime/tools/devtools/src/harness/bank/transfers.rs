@@ -1,21 +1,16 @@
 //! The load of the bank: publishes debits, holds and captures, and repeats each until it is acknowledged.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use serde_json::json;
 use tidings::Event;
-use tidings_actors::telemetry::handler_journal::now_us;
-use tidings_checker::history::HistoryEvent;
-use tidings_client::PublishOutcome;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use crate::harness::bank::account::{Action, OPENING_CENTS, Posting};
 use crate::harness::bank::books::wall_ms;
 use crate::harness::load::{Address, Load, LoadClient};
-use crate::harness::publish::Acks;
+use crate::harness::publish::{Acks, until_stored};
 use crate::harness::recorder::Recorder;
 use crate::harness::workload::{Workload, id_of};
 
@@ -27,7 +22,6 @@ const CYCLE: u64 = 5;
 /// The number of hot accounts. The first accounts are hot: together they are a quarter of all payers and payees.
 const N_HOT: u64 = 4;
 const PUBLISHERS: u32 = 48;
-const REPEAT_AFTER: Duration = Duration::from_millis(20);
 
 /// The publishes of a run. Cheap to clone; all clones share the acknowledgements.
 #[derive(Clone)]
@@ -78,24 +72,11 @@ impl Transfers {
             let id = id_of(op);
             let key = posting.account.to_string();
             let body = json!({ "id": id, "type": Posting::TYPE, "key": key, "data": posting });
-            let (first, sent_us) = loop {
-                let sent_us = now_us();
-                self.recorder.record(
-                    match client.client.publish(Posting::TOPIC, false, body.to_string()).await {
-                        PublishOutcome::Stored { first } => break (first, sent_us),
-                        PublishOutcome::Refused { error } => HistoryEvent::Refused { op, error },
-                        PublishOutcome::Unknown { error } => HistoryEvent::Unknown { op, error },
-                    },
-                );
-                sleep(REPEAT_AFTER).await;
-                if !client.connect_elsewhere().await {
-                    return;
-                }
-            };
-            self.recorder.record(HistoryEvent::Published { op, first });
+            let stored =
+                until_stored(&mut client, op, Posting::TOPIC, &body, &self.recorder, &acks);
+            let Some(first) = stored.await else { return };
             let acknowledged = (cell, first as usize, posting);
             self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
-            acks.send_modify(|acks| acks.add(sent_us, 1));
         }
     }
 
