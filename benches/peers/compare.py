@@ -1,4 +1,4 @@
-"""Compares the libraries with Restate (counters and a fan-out) and JetStream (a Python consumer).
+"""Compares the libraries with Restate (counters, steps), DBOS (steps) and JetStream (a consumer).
 
 benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
 """
@@ -6,24 +6,30 @@ benches/README.md has the set-up and the method. The exit code is 1 if a target 
 import argparse
 import asyncio
 import functools
+import itertools
 import json
 import os
 import shutil
+import signal
 import socket
 import statistics
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any
 
 import nats
 import tidings
 from load import Exchange, Request, call, load
 from processes import Process, Processes, cpu_us, leave_network, memory_mib, ports, wait_until
+from step_programs import N_AT_ONCE, N_STEPS, make_job, results_of
 
 HERE = Path(__file__).resolve().parent
+SERVE_POSTGRES = HERE.parents[1] / "tests/postgres/serve"
+WORKLOADS = ("consumer", "counter", "fan-out", "steps", "python-steps")
 N_KEYS = 1_000
 N_ASKED = 10
 N_WARM_UP = 2_048
@@ -36,7 +42,11 @@ TARGETS = {
     "send, 64 callers: events/s": 8,
     "ask, 64 callers: events/s": 4,
     "ask ten keys, 64 callers: requests/s": 4,
+    "64 jobs at once: steps/s": 4,
+    "64 jobs in one process: steps/s": 5,
 }
+# The greatest ratio, for times.
+LIMITS = {"idle: one step, p50, µs": 1}
 
 Options = argparse.Namespace
 Figures = dict[str, float]
@@ -77,57 +87,29 @@ def serve_tidings(processes: Processes, options: Options) -> tuple[Process, int]
 
 
 @dataclass
-class Counter:
-    """A running system that keeps a counter for each key."""
+class Deployment:
+    """A running server, and a program in TypeScript that has a port for its progress."""
 
     server: Process
     handler: Process
     port: int
     progress_port: int
-    send: Callable[[str, int], Request]
-    ask: Callable[[str, int], Request]
-    # Adds one to each of some keys, and replies with their counts. The text names the request.
-    ask_all: Callable[[str, list[str]], Request]
-    reply_in: Callable[[bytes], Any]
-
-    def n_handled(self) -> int:
-        return int(call(self.progress_port, "/handled"))
-
-    def check_total(self, n_sent: int) -> None:
-        asks = (self.ask(f"k{number}", 0) for number in range(N_KEYS))
-        n_counted = sum(self.reply_in(exchange.body) for exchange in load(self.port, asks, 64, 60))
-        assert n_counted == n_sent, f"{n_sent} events were sent, but the counters have {n_counted}"
 
 
-def tidings_counter(processes: Processes, options: Options) -> Counter:
+def deploy_at_tidings(processes: Processes, options: Options, program: str) -> Deployment:
     server, port = serve_tidings(processes, options)
     progress = next(ports)
     handler = processes.spawn(
         "node",
-        HERE / "counter.mts",
+        HERE / program,
         progress,
         TIDINGS_CLIENT__SERVER=f"http://127.0.0.1:{port}",
         NODE_ENV="production",
     )
-
-    def send(key: str, by: int, query: str = "") -> Request:
-        event = {"type": "add.v1", "key": key, "data": {"key": key, "by": by}}
-        return f"/v1/topics/counts/events{query}", event
-
-    def ask(key: str, by: int) -> Request:
-        return send(key, by, "?reply_from=counter&wait_ms=30000")
-
-    def ask_all(key: str, keys: list[str]) -> Request:
-        event = {"type": "add_all.v1", "key": key, "data": {"key": key, "keys": keys}}
-        return "/v1/topics/sums/events?reply_from=fan-out&wait_ms=30000", event
-
-    def reply_in(body: bytes) -> Any:
-        return json.loads(body)["reply"]
-
-    return Counter(server, handler, port, progress, send, ask, ask_all, reply_in)
+    return Deployment(server, handler, port, progress)
 
 
-def restate_counter(processes: Processes, options: Options) -> Counter:
+def deploy_at_restate(processes: Processes, options: Options, program: str) -> Deployment:
     ingress, admin, fabric, service, progress = (next(ports) for _ in range(5))
     [binary] = options.restate.glob("@restatedev/restate-server-linux-*/bin/restate-server")
     server = processes.spawn(
@@ -146,7 +128,7 @@ def restate_counter(processes: Processes, options: Options) -> Counter:
     )
     handler = processes.spawn(
         "node",
-        HERE / "restate-counter.mts",
+        HERE / program,
         service,
         progress,
         NODE_PATH=options.restate,
@@ -155,6 +137,50 @@ def restate_counter(processes: Processes, options: Options) -> Counter:
     )
     wait_until(lambda: call(progress, "/handled"))
     wait_until(lambda: call(admin, "/deployments", {"uri": f"http://127.0.0.1:{service}"}))
+    return Deployment(server, handler, ingress, progress)
+
+
+@dataclass
+class Counter(Deployment):
+    """A running system that keeps a counter for each key."""
+
+    send: Callable[[str, int], Request]
+    ask: Callable[[str, int], Request]
+    # Adds one to each of some keys, and replies with their counts. The text names the request.
+    ask_all: Callable[[str, list[str]], Request]
+    reply_in: Callable[[bytes], Any]
+
+    def n_handled(self) -> int:
+        return int(call(self.progress_port, "/handled"))
+
+    def check_total(self, n_sent: int) -> None:
+        asks = (self.ask(f"k{number}", 0) for number in range(N_KEYS))
+        n_counted = sum(self.reply_in(exchange.body) for exchange in load(self.port, asks, 64, 60))
+        assert n_counted == n_sent, f"{n_sent} events were sent, but the counters have {n_counted}"
+
+
+def tidings_counter(processes: Processes, options: Options) -> Counter:
+    deployment = deploy_at_tidings(processes, options, "counter.mts")
+
+    def send(key: str, by: int, query: str = "") -> Request:
+        event = {"type": "add.v1", "key": key, "data": {"key": key, "by": by}}
+        return f"/v1/topics/counts/events{query}", event
+
+    def ask(key: str, by: int) -> Request:
+        return send(key, by, "?reply_from=counter&wait_ms=30000")
+
+    def ask_all(key: str, keys: list[str]) -> Request:
+        event = {"type": "add_all.v1", "key": key, "data": {"key": key, "keys": keys}}
+        return "/v1/topics/sums/events?reply_from=fan-out&wait_ms=30000", event
+
+    def reply_in(body: bytes) -> Any:
+        return json.loads(body)["reply"]
+
+    return Counter(**vars(deployment), send=send, ask=ask, ask_all=ask_all, reply_in=reply_in)
+
+
+def restate_counter(processes: Processes, options: Options) -> Counter:
+    deployment = deploy_at_restate(processes, options, "restate-counter.mts")
 
     def send(key: str, by: int) -> Request:
         return f"/counter/{key}/add/send", {"key": key, "by": by}
@@ -165,7 +191,7 @@ def restate_counter(processes: Processes, options: Options) -> Counter:
     def ask_all(key: str, keys: list[str]) -> Request:
         return "/fanOut/addAll", {"key": key, "keys": keys}
 
-    return Counter(server, handler, ingress, progress, send, ask, ask_all, json.loads)
+    return Counter(**vars(deployment), send=send, ask=ask, ask_all=ask_all, reply_in=json.loads)
 
 
 def measure_counter(counter: Counter, options: Options) -> Figures:
@@ -227,6 +253,92 @@ def measure_fan_out(counter: Counter, options: Options) -> Figures:
     figures |= named("ask ten keys, 64 callers", measure(64, 50_000, options.seconds))
     counter.check_total(n_sent)
     return figures
+
+
+@dataclass
+class Workflow(Deployment):
+    """A running system whose jobs have three steps, and reply with the results."""
+
+    request: Callable[[dict[str, str]], Request]
+    reply_in: Callable[[bytes], Any]
+
+
+def tidings_workflow(processes: Processes, options: Options) -> Workflow:
+    def request(job: dict[str, str]) -> Request:
+        event = {"type": "job.v1", "key": job["customer"], "data": job}
+        return "/v1/topics/jobs/events?reply_from=jobs&wait_ms=30000", event
+
+    deployment = deploy_at_tidings(processes, options, "steps.mts")
+    return Workflow(
+        **vars(deployment), request=request, reply_in=lambda body: json.loads(body)["reply"]
+    )
+
+
+def restate_workflow(processes: Processes, options: Options) -> Workflow:
+    deployment = deploy_at_restate(processes, options, "restate-steps.mts")
+    return Workflow(**vars(deployment), request=lambda job: ("/jobs/run", job), reply_in=json.loads)
+
+
+def measure_steps(workflow: Workflow, options: Options) -> Figures:
+    def take_tally() -> Any:
+        return json.loads(call(workflow.progress_port, "/tally"))
+
+    def run_at_once(n_jobs: int, seconds: float) -> Figures:
+        jobs: list[dict[str, str]] = []
+
+        def next_request() -> Request:
+            jobs.append(make_job())
+            return workflow.request(jobs[-1])
+
+        requests = itertools.islice(iter(next_request, None), n_jobs)
+        stopwatch = Stopwatch(workflow.server.pid, workflow.handler.pid)
+        exchanges = load(workflow.port, requests, N_AT_ONCE, seconds)
+        figures = stopwatch.figures(N_STEPS * len(exchanges), "step")
+        exchanges.sort(key=lambda exchange: exchange.began)
+        for job, exchange in zip(jobs, exchanges, strict=True):
+            assert workflow.reply_in(exchange.body) == results_of(job), f"wrong results of {job}"
+        assert take_tally()["calls"] == N_STEPS * len(jobs), "each step must be called once"
+        return figures | named("a job", latencies(exchanges))
+
+    wait_until(lambda: call(workflow.port, *workflow.request(make_job())))
+    take_tally()
+    run_at_once(options.warm_up, 60)  # warms up the JavaScript compiler, equally for both systems
+    figures = named("64 jobs at once", run_at_once(sys.maxsize, options.seconds))
+    end = perf_counter() + options.seconds
+    while perf_counter() < end:
+        sleep(0.02)
+        job = make_job()
+        assert workflow.reply_in(call(workflow.port, *workflow.request(job))) == results_of(job)
+    job_ms = statistics.median(take_tally()["jobMs"])
+    return figures | {"idle: one step, p50, µs": job_ms * 1e3 / N_STEPS}
+
+
+def run_python_steps(python: Path | str, library: str, port: int, options: Options) -> Figures:
+    command = [python, HERE / "step_programs.py", library, port, options.seconds]
+    figures = json.loads(subprocess.check_output(list(map(str, command)), timeout=300))
+    return named("64 jobs in one process", figures)
+
+
+def tidings_python_steps(options: Options) -> Figures:
+    with Processes() as processes:
+        _, port = serve_tidings(processes, options)
+        return run_python_steps(sys.executable, "tidings", port, options)
+
+
+def dbos_steps(options: Options) -> Figures:
+    def measure(library: str) -> Figures:
+        with Processes() as processes:
+            port = next(ports)
+            server = processes.spawn(SERVE_POSTGRES, "postgres", ".", port, "--fsync=on")
+            # Only this signal also ends the child processes before their folder is deleted.
+            processes.callback(server.wait)
+            processes.callback(server.send_signal, signal.SIGQUIT)
+            is_ready = ["pg_isready", "--quiet", "--host=127.0.0.1", f"--port={port}"]
+            wait_until(lambda: subprocess.call([*is_ready, "--username=postgres"]) == 0)
+            return run_python_steps(options.dbos, library, port, options)
+
+    results = map(measure, ("dbos-async", "dbos-threads"))
+    return max(results, key=lambda figures: figures["64 jobs in one process: steps/s"])
 
 
 class Job(tidings.Event, topic="jobs", type="job.v1", key=None):
@@ -308,6 +420,17 @@ def counter_round(
             yield measure(start(processes, options), options)
 
 
+def steps_round(options: Options) -> Iterator[Figures]:
+    for start in (tidings_workflow, restate_workflow):
+        with Processes() as processes:
+            yield measure_steps(start(processes, options), options)
+
+
+def python_steps_round(options: Options) -> Iterator[Figures]:
+    yield tidings_python_steps(options)
+    yield dbos_steps(options)
+
+
 def consumer_round(options: Options) -> Iterator[Figures]:
     for measure in (tidings_backlog, jetstream_backlog):
         figures: Figures = {}
@@ -335,6 +458,9 @@ def compare(
         if target := TARGETS.get(row):
             verdict = f"≥ {target}: {'met' if ratio >= target else 'MISSED'}"
             n_missed += ratio < target
+        elif limit := LIMITS.get(row):
+            verdict = f"≤ {limit}: {'met' if ratio <= limit else 'MISSED'}"
+            n_missed += ratio > limit
         print(f"| {row} | {ours:,.1f} | {theirs:,.1f} | {ratio:.2f} | {verdict} |", flush=True)
     return n_missed
 
@@ -346,14 +472,19 @@ def parse_options() -> Options:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tidings", type=absolute, help="a release build of the command")
     parser.add_argument("--restate", type=absolute, help="the node_modules that has Restate")
-    parser.add_argument("--only", choices=["counter", "fan-out", "consumer"])
+    # The interpreter of a virtual environment is a link, which must not be resolved.
+    parser.add_argument("--dbos", type=os.path.abspath, help="the Python that has DBOS")
+    parser.add_argument("--only", choices=WORKLOADS, nargs="+", default=WORKLOADS)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=3, help="of each load on the counters")
+    parser.add_argument("--seconds", type=float, default=3, help="of each load")
+    parser.add_argument("--warm-up", type=int, default=3_000, help="the first jobs in TypeScript")
     parser.add_argument("--backlog", type=int, default=30_000, help="the events for the consumer")
     options = parser.parse_args()
-    if options.only != "consumer" and not options.restate:
-        parser.error("the counter and the fan-out need --restate")
-    if options.only in (None, "consumer") and not shutil.which("nats-server"):
+    if {"counter", "fan-out", "steps"} & set(options.only) and not options.restate:
+        parser.error("the counter, the fan-out and the steps need --restate")
+    if "python-steps" in options.only and not (options.dbos and shutil.which("postgres")):
+        parser.error("the steps in Python need --dbos, and postgres on the PATH")
+    if "consumer" in options.only and not shutil.which("nats-server"):
         parser.error("the consumer needs nats-server on the PATH")
     return options
 
@@ -361,12 +492,16 @@ def parse_options() -> Options:
 def main() -> None:
     options, n_missed = parse_options(), 0
     leave_network()
-    if options.only in (None, "consumer"):
+    if "consumer" in options.only:
         n_missed += compare("a consumer in Python", "JetStream", consumer_round, options)
     for name, measure in (("counter", measure_counter), ("fan-out", measure_fan_out)):
-        if options.only in (None, name):
+        if name in options.only:
             one_round = functools.partial(counter_round, measure)
             n_missed += compare(f"a {name} in TypeScript", "Restate", one_round, options)
+    if "steps" in options.only:
+        n_missed += compare("steps in TypeScript", "Restate", steps_round, options)
+    if "python-steps" in options.only:
+        n_missed += compare("steps in Python", "DBOS", python_steps_round, options)
     sys.exit(1 if n_missed else 0)
 
 
