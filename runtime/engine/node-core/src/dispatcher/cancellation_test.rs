@@ -1,6 +1,9 @@
 //! A cancelled event never starts, and a running one keeps its key until its handler has ended, under any leader.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
+use tidings_core::declaration::{Declaration, Limit, TenantLimit};
 use tidings_types::id::WorkerId;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
@@ -11,13 +14,14 @@ use crate::dispatcher::driver_test::{NODE, World};
 const WORKERS: [WorkerId; 2] = [WorkerId::new(0), WorkerId::new(1)];
 
 /// A world whose first group runs the first of three events with one key. Returns the worker that runs it.
-fn running_world() -> (World, WorkerId) {
+fn running_world(declaration: Declaration) -> (World, WorkerId) {
     let mut world = World::new(7, 2);
     world.fail_percent = 0;
     world.has_plain_acks = true;
     world.is_strict = false;
-    world.lead();
     let group = world.groups[0];
+    world.declare(NODE, group, declaration);
+    world.lead();
     world.publish_keyed(world.topics[0], &["k"; 3]);
     while !world.reads.is_empty() {
         world.reply_to_read(false);
@@ -59,16 +63,32 @@ fn check_end(mut world: World, worker: WorkerId) {
 
 #[test]
 fn a_running_event_is_interrupted_and_a_waiting_event_never_starts() {
-    let (mut world, worker) = running_world();
+    let (mut world, worker) = running_world(Declaration::default());
     cancel(&mut world, &[1, 0]);
     check_end(world, worker);
 }
 
 #[test]
 fn a_new_leader_interrupts_an_event_that_was_cancelled_before_its_term() {
-    let (mut world, worker) = running_world();
+    let (mut world, worker) = running_world(Declaration::default());
     world.follow();
     cancel(&mut world, &[1, 0]);
     world.lead();
     check_end(world, worker);
+}
+
+#[test]
+fn under_a_new_leader_a_cancelled_handler_holds_up_its_key_but_no_other_tenant() {
+    let limit = Limit { concurrency: NonZeroU32::new(2), rate: None };
+    let tenant_limit = Some(TenantLimit { separator: ':', limit });
+    let (mut world, _) = running_world(Declaration { tenant_limit, ..Declaration::default() });
+    world.follow();
+    cancel(&mut world, &[1, 0]);
+    world.lead();
+    world.publish_keyed(world.topics[0], &["other"]);
+    while !world.reads.is_empty() {
+        world.reply_to_read(false);
+    }
+    let holder = |offset| world.holder(world.groups[0], world.topics[0], Offset::new(offset));
+    assert_eq!([holder(2), holder(3)], [None, Some(NODE)]);
 }

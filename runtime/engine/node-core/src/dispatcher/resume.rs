@@ -173,10 +173,7 @@ impl GroupDispatcher {
                 && self.is_settled_before_resume(at)
             {
                 cancelled.push(at);
-                // An event in flight whose tenant is not known would stop all tenants, and this event is never read.
-                let has_tenants =
-                    self.members.declarations().any(|(_, it)| it.tenant_limit.is_some());
-                if !taken_keys.contains(&event.key_hash) && !has_tenants {
+                if !taken_keys.contains(&event.key_hash) {
                     let id = self.scheduler.resume_settled(at, event.key_hash, member);
                     action = ResumeAction::New(id);
                 }

@@ -114,7 +114,8 @@ struct PoisonEvents {
 #[derive(Debug, Default)]
 struct UnreadEvents {
     n_events: usize,
-    /// How many of them are running. Their tenants are not known.
+    /// How many of them are running and not settled. All tenants wait until these are read, because their tenants are not
+    /// known. A settled event is never read.
     n_in_flight: usize,
 }
 
@@ -436,7 +437,9 @@ impl Scheduler {
             let tracked = self.table.events.get_mut(id);
             has_redriven |= tracked.redrive().is_some();
             tracked.is_settled = true;
-            if tracked.stage() != Stage::InFlight {
+            if tracked.stage() == Stage::InFlight {
+                self.unread.n_in_flight -= usize::from(tracked.order.is_none());
+            } else {
                 self.remove(id);
             }
         }
@@ -497,11 +500,11 @@ impl Scheduler {
     fn set_stage(&mut self, id: TrackedId, stage: Stage) {
         let tracked = self.get(id);
         let key = tracked.key;
-        let is_unread = tracked.order.is_none();
+        let awaits_read = tracked.order.is_none() && !tracked.is_settled;
         let starts = stage == Stage::InFlight;
         let ends = tracked.stage() == Stage::InFlight;
         self.table.set_stage(id, stage);
-        if is_unread {
+        if awaits_read {
             self.unread.n_in_flight =
                 self.unread.n_in_flight + usize::from(starts) - usize::from(ends);
         }
