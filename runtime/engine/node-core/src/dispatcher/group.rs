@@ -196,6 +196,9 @@ impl GroupDispatcher {
         let mut n_scanned = 0;
         let own_topics = self.scheduler.types.own_topics();
         let seeks_due = own_topics.iter().any(|&topic| self.scan.has_unread_in(topic));
+        if !own_topics.is_empty() {
+            self.scheduler.weigh_due_scan(may_deliver, self.scan.n_unread());
+        }
         while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0, seeks_due)
             && let Some(scanned) = self.scan.next(step)
         {

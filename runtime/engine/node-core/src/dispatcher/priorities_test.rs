@@ -9,7 +9,7 @@ use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
 use tidings_types::layout::records::{Records, single_event};
-use tidings_types::limits::READ_AHEAD_EVENTS;
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, READ_AHEAD_EVENTS};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 
@@ -204,6 +204,21 @@ fn a_tick_gets_the_next_free_worker_without_priorities() {
     subject.publish(TICK, 1);
     subject.run_for(WORK_MS);
     assert_eq!(subject.n_started(TICK), 1);
+}
+
+/// The backlog exceeds half of the reading limit.
+#[test]
+fn the_leader_reads_no_backlog_for_due_events_that_are_out_of_reach() {
+    for kind in [NORMAL, TICK] {
+        let mut world = World::new(7, 1);
+        world.set_pools(PAYLOAD_BYTES_DEFAULT, 10 * READ_AHEAD_EVENTS);
+        let mut subject = Subject::in_world(world, 1, without_priorities());
+        subject.publish(kind, 3 * READ_AHEAD_EVENTS);
+        subject.publish(TICK, 1);
+        subject.run_for(WORK_MS);
+        let n_read = subject.world.dispatcher.backlog(subject.group).unwrap().n_events;
+        assert!(n_read < READ_AHEAD_EVENTS as u64 + 512, "{n_read}");
+    }
 }
 
 #[test]

@@ -12,7 +12,8 @@
 //! | that can start, in a [priority class](crate::dispatcher::priority_classes) with few ready keys | one and a half times full; twice, for its first key |
 //!
 //! An event can overtake others only once it is read, and with it all earlier events, because one of them may have its
-//! key. So the scan reads as far as the budget allows if handlers have priorities, and up to each timer or tick.
+//! key. So the scan reads as far as the budget allows if handlers have priorities. Otherwise it reads up to each timer or
+//! tick, if [that is worth its cost](Scheduler::weigh_due_scan).
 
 use tidings_log::Block;
 use tidings_types::layout::records::Event;
@@ -32,6 +33,10 @@ use crate::task::{EventRead, ReadResult};
 
 /// The ready keys that a class may have although other classes fill the cache.
 const CLASS_RESERVE_KEYS: usize = 256;
+/// The largest backlog that the scan reads at once for the sake of a timer or a tick.
+const SMALL_BACKLOG_EVENTS: usize = 8 * READ_AHEAD_EVENTS;
+/// A group is slow if its cache takes this long to turn over. A second read of each event then costs it no throughput.
+const SLOW_TURNOVER_MS: u64 = 500;
 
 /// A read of a deferred event.
 #[derive(Debug)]
@@ -60,6 +65,10 @@ pub(super) struct Cache {
     turned_over_ms: u64,
     /// The time until which the cache is known to empty quickly by itself.
     flows_until_ms: u64,
+    /// When a group with a large backlog counts as slow, unless its cache turns over before.
+    slow_at_ms: Option<u64>,
+    /// Whether the scan may read past the cache for the sake of timers and ticks.
+    may_scan_for_due: bool,
 }
 
 impl Scheduler {
@@ -75,6 +84,24 @@ impl Scheduler {
     /// not count: they can start again only once the scan has reached them.
     pub(in crate::dispatcher) fn is_full(&self) -> bool {
         self.events().len() >= self.step.budget.n_events + self.unread.n_events
+    }
+
+    /// Decides whether timers and ticks may overtake a backlog with this number of unread events.
+    ///
+    /// The scan must reach them with half of the reading limit, so that it never causes a problem in the status. Most
+    /// events are then read twice, which a large backlog may cost only a slow group.
+    pub(in crate::dispatcher) fn weigh_due_scan(&mut self, may_deliver: bool, n_unread: u64) {
+        let n_events = self.events().len() as u64 + n_unread;
+        let is_in_reach = may_deliver && n_events < self.step.budget.n_events as u64 / 2;
+        let now_ms = self.step.now_ms;
+        let cache = &mut self.cache;
+        if is_in_reach && n_events > SMALL_BACKLOG_EVENTS as u64 {
+            let slow_at_ms = *cache.slow_at_ms.get_or_insert(now_ms + SLOW_TURNOVER_MS);
+            cache.may_scan_for_due = slow_at_ms <= now_ms;
+        } else {
+            cache.slow_at_ms = None;
+            cache.may_scan_for_due = is_in_reach;
+        }
     }
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
@@ -101,8 +128,7 @@ impl Scheduler {
         let reads_past = || {
             self.cache.flows_until_ms <= self.step.now_ms
                 && (self.tenants.separator().is_some()
-                    || seeks_due
-                    || hides_events_behind_due()
+                    || (self.cache.may_scan_for_due && (seeks_due || hides_events_behind_due()))
                     || needs_events())
         };
         !self.is_full()
@@ -122,6 +148,7 @@ impl Scheduler {
             cache.n_delivered = 0;
             cache.delivered_bytes = 0;
             cache.turned_over_ms = self.step.now_ms;
+            cache.slow_at_ms = None;
         }
     }
 
@@ -338,7 +365,34 @@ impl Scheduler {
     }
 
     /// The times at which a read that has to wait may start.
-    pub(in crate::dispatcher) const fn read_wakes_ms(&self) -> [u64; 2] {
-        [self.cache.load_after_ms, self.cache.flows_until_ms]
+    pub(in crate::dispatcher) fn read_wakes_ms(&self) -> [u64; 3] {
+        [self.cache.load_after_ms, self.cache.flows_until_ms, self.cache.slow_at_ms.unwrap_or(0)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatcher::budget::Budget;
+
+    fn may_scan_at(scheduler: &mut Scheduler, now_ms: u64, n_unread: u64) -> bool {
+        let budget = Budget { payload_bytes: 1 << 24, n_events: 1_000_000 };
+        scheduler.start_step(now_ms, now_ms, budget);
+        scheduler.weigh_due_scan(true, n_unread);
+        scheduler.cache.may_scan_for_due
+    }
+
+    #[test]
+    fn timers_overtake_a_large_backlog_only_in_a_slow_group() {
+        let mut scheduler = Scheduler::default();
+        assert!(may_scan_at(&mut scheduler, 0, 10_000));
+        for now_ms in (0..2_000).step_by(200) {
+            assert!(!may_scan_at(&mut scheduler, now_ms, 400_000));
+            scheduler.count_delivered(READ_AHEAD_EVENTS, 0);
+        }
+        assert!(!may_scan_at(&mut scheduler, 2_000, 400_000));
+        assert!(scheduler.read_wakes_ms().contains(&2_500));
+        assert!(may_scan_at(&mut scheduler, 2_500, 400_000));
+        assert!(!may_scan_at(&mut scheduler, 9_000, 500_000), "they are out of reach");
     }
 }
