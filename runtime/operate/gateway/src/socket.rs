@@ -291,14 +291,14 @@ impl<'a> Socket<'a> {
         Ok(())
     }
 
-    /// Begins a request, or refuses it. `body_memory` is the memory of a large message.
+    /// Begins a request, or refuses it. `body_memory` is the memory of a large message, or why it has got none.
     fn begin(
         &mut self,
         reply_to: ReplyTo,
         head: RequestHead,
         body: &[u8],
         n_message_bytes: usize,
-        body_memory: Option<HeldMemory>,
+        body_memory: Result<Option<HeldMemory>, Problem>,
     ) -> Result<(), End> {
         let mut request = match head.into_request(self.executor.headers) {
             Ok(request) => request,
@@ -308,6 +308,13 @@ impl<'a> Socket<'a> {
             }
         };
         let matched = Matched::of(request.method(), request.uri().path());
+        let body_memory = match body_memory {
+            Ok(memory) => memory,
+            Err(problem) => {
+                self.refuse(reply_to, matched.pattern, &problem);
+                return Ok(());
+            }
+        };
         let n_uncounted = n_message_bytes - body_memory.as_ref().map_or(0, |_| body.len());
         let admitted =
             RequestKind::of(matched).and_then(|kind| Ok((kind, self.admit(n_uncounted)?)));

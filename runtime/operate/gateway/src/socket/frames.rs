@@ -1,13 +1,19 @@
 //! Follows the lengths of the frames that a client sends (RFC 6455, section 5.2), and so the ends of its messages.
 //!
 //! The WebSocket library checks and decodes the frames, but says nothing about a message until it is complete. The
-//! memory of a message has to be counted before that.
+//! memory of a message has to be counted before that, and a refusal needs the id in its head.
+
+use tidings_http::limits::HEAD_BYTES_MAX;
+
+use crate::limits::SOCKET_BUFFER_BYTES;
 
 /// The header of a masked frame with a short length. Clients must mask.
 const HEADER_BYTES_MIN: usize = 6;
 const HEADER_BYTES_MAX: usize = 14;
 const FINAL_BIT: u8 = 0x80;
 const CONTROL_BIT: u8 = 0x08;
+const OPCODE_BITS: u8 = 0x0f;
+const TEXT_OPCODE: u8 = 0x01;
 const LENGTH_BITS: u8 = 0x7f;
 /// The values of the length bits that announce a length of 16 or of 64 bits.
 const LENGTH_16: u8 = 126;
@@ -23,12 +29,28 @@ pub(super) struct FrameCursor {
     /// Whether the current message has further frames.
     is_continued: bool,
     n_message_bytes: usize,
+    head: MessageHead,
+    /// The mask of the next bytes; `None` unless they belong to a message that may be large.
+    mask: Option<[u8; 4]>,
+}
+
+/// The first line of a message, as far as it has arrived.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct MessageHead {
+    pub(super) is_text: bool,
+    pub(super) bytes: Vec<u8>,
 }
 
 impl FrameCursor {
     /// The declared length of the current message's frames so far, or else of the last message.
     pub(super) const fn n_message_bytes(&self) -> usize {
-        self.n_message_bytes
+        let is_in_first_header = self.n_header_bytes > 0 && !self.is_continued;
+        if is_in_first_header { 0 } else { self.n_message_bytes }
+    }
+
+    /// Takes the head of the last message, which must have been large.
+    pub(super) fn take_head(&mut self) -> MessageHead {
+        std::mem::take(&mut self.head)
     }
 
     /// How many of the next bytes certainly belong to the current message; `None` between two messages.
@@ -44,13 +66,27 @@ impl FrameCursor {
         loop {
             let n_skipped = self.n_payload_bytes_missing.min(bytes.len());
             self.n_payload_bytes_missing -= n_skipped;
-            let Some((&byte, rest)) = bytes.split_at(n_skipped).1.split_first() else { return };
+            let (payload, after) = bytes.split_at(n_skipped);
+            self.keep_head(payload);
+            let Some((&byte, rest)) = after.split_first() else { return };
             bytes = rest;
             *self.header.get_mut(self.n_header_bytes).expect("a whole header is consumed") = byte;
             self.n_header_bytes += 1;
             if self.n_header_bytes == self.header_length() {
                 self.consume_header();
             }
+        }
+    }
+
+    fn keep_head(&mut self, payload: &[u8]) {
+        let Some(mask) = &mut self.mask else { return };
+        let head = &mut self.head.bytes;
+        for &byte in payload {
+            if head.last() == Some(&b'\n') || head.len() > HEAD_BYTES_MAX {
+                return;
+            }
+            head.push(byte ^ mask[0]);
+            mask.rotate_left(1);
         }
     }
 
@@ -63,6 +99,7 @@ impl FrameCursor {
     }
 
     fn consume_header(&mut self) {
+        let mask = self.header.split_at(self.header_length()).0.last_chunk::<4>().copied();
         let [flags, length, long_length @ .., _, _, _, _] = std::mem::take(&mut self.header);
         let n_bytes = match length & LENGTH_BITS {
             LENGTH_16 => u16::from_be_bytes([long_length[0], long_length[1]]).into(),
@@ -74,9 +111,17 @@ impl FrameCursor {
         // Control frames can stand between the frames of a message.
         let n_earlier = if self.is_continued { self.n_message_bytes } else { 0 };
         if flags & CONTROL_BIT == 0 {
+            let is_first = !self.is_continued;
+            if is_first {
+                let is_text = flags & OPCODE_BITS == TEXT_OPCODE;
+                self.head = MessageHead { is_text, bytes: Vec::new() };
+            }
             self.n_message_bytes = n_earlier.saturating_add(n_bytes);
             self.is_continued = flags & FINAL_BIT == 0;
+            self.mask =
+                mask.filter(|_| !is_first || self.is_continued || n_bytes > SOCKET_BUFFER_BYTES);
         } else {
+            self.mask = None;
             self.n_message_bytes = n_earlier;
         }
     }
@@ -98,6 +143,25 @@ mod tests {
         let mut frame = [vec![flags], length, vec![0xff; 4 + n_bytes]].concat();
         frame[1] |= 0x80;
         frame
+    }
+
+    #[test]
+    fn the_head_of_a_fragmented_message_is_unmasked() {
+        let masked = |flags: u8, payload: &[u8]| {
+            let mask = [flags, 2, 3, 4];
+            let payload: Vec<_> =
+                payload.iter().zip(mask.iter().cycle()).map(|(a, b)| a ^ b).collect();
+            [vec![flags, 0x80 | payload.len() as u8], mask.to_vec(), payload].concat()
+        };
+        let frames = [masked(0x01, b"the h"), masked(0x89, b"ping"), masked(0x80, b"ead\nbody")];
+        let mut cursor = FrameCursor::default();
+        frames.concat().chunks(3).for_each(|bytes| cursor.advance(bytes));
+        assert_eq!(
+            cursor.take_head(),
+            MessageHead { is_text: true, bytes: b"the head\n".to_vec() }
+        );
+        cursor.advance(&[0x81]);
+        assert_eq!(cursor.n_message_bytes(), 0, "the next message has no length yet");
     }
 
     proptest! {

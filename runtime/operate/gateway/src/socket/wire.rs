@@ -3,8 +3,8 @@
 //! The library does the framing, on a stream that meters it. Each direction has [`SOCKET_BUFFER_BYTES`] for free, and
 //! everything beyond counts as a body of the caller:
 //!
-//! - A large message is read only when there is room for it. Its last read ends exactly with it, so the library's
-//!   buffer, which never shrinks, is empty and can be replaced.
+//! - The last read of a large message ends exactly with it, so the library's buffer, which never shrinks, is empty and
+//!   can be replaced. Without room, the message is skipped below the library, and only its head is received.
 //! - The library writes into a buffer, which goes to the client only when the socket says so, in one system call.
 
 use std::future::poll_fn;
@@ -15,10 +15,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::{FutureExt, SinkExt, StreamExt};
-use tidings_http::limits::ROOM_WAIT;
 use tidings_http::responder::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, Take};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_websockets::{Config, Error, Limits, Message, ServerBuilder, WebSocketStream};
 
 use crate::api::Api;
@@ -26,10 +25,12 @@ use crate::body::HeldMemory;
 use crate::caller::Caller;
 use crate::limits::{PAGE_BYTES_MAX, SOCKET_BUFFER_BYTES, SOCKET_MESSAGE_BYTES_MAX};
 use crate::problem::Problem;
-use crate::socket::frames::FrameCursor;
+use crate::socket::frames::{FrameCursor, MessageHead};
 
 /// Largest response that needs no room, because the problem that would replace it is hardly smaller.
 const BRIEF_RESPONSE_BYTES_MAX: usize = 512;
+/// The size of the reads that skip a message.
+const SKIP_STEP_BYTES: usize = 8 << 10;
 
 /// One WebSocket.
 pub(super) struct Wire<'a> {
@@ -40,8 +41,8 @@ pub(super) struct Wire<'a> {
 /// A complete message from the client.
 pub(super) struct Received {
     pub(super) message: Message,
-    /// The memory of a large message.
-    pub(super) memory: Option<HeldMemory>,
+    /// The memory of a large message. After a refusal, the message has only its head.
+    pub(super) memory: Result<Option<HeldMemory>, Problem>,
 }
 
 /// The stream below the library.
@@ -57,8 +58,8 @@ struct Incoming {
     cursor: FrameCursor,
     /// The memory of the current message, if it is large.
     memory: Option<HeldMemory>,
-    /// The pause before the next attempt to get that memory.
-    pause: Option<Pin<Box<Sleep>>>,
+    /// Why the current message has got no memory, so that it is skipped.
+    refusal: Option<Problem>,
     heard_at: Instant,
     unfinished_since: Option<Instant>,
 }
@@ -78,7 +79,7 @@ impl<'a> Wire<'a> {
         let incoming = Incoming {
             cursor: FrameCursor::default(),
             memory: None,
-            pause: None,
+            refusal: None,
             heard_at: Instant::now(),
             unfinished_since: None,
         };
@@ -107,17 +108,45 @@ impl<'a> Wire<'a> {
         &mut self,
         ctx: &mut Context<'_>,
     ) -> Poll<Option<Result<Received, Error>>> {
-        let next = ready!(self.framed_mut().poll_next_unpin(ctx));
+        let Poll::Ready(next) = self.framed_mut().poll_next_unpin(ctx) else {
+            return self.poll_refused(ctx);
+        };
         self.encode_queued();
         Poll::Ready(next.map(|message| {
             let message = message?;
             let mut memory = None;
             if message.as_payload().len() > SOCKET_BUFFER_BYTES {
                 memory = self.metered_mut().incoming.memory.take();
-                self.framed = self.framed.take().map(|old| framed(old.into_inner()));
+                self.drop_read_buffer();
             }
-            Ok(Received { message, memory })
+            Ok(Received { message, memory: Ok(memory) })
         }))
+    }
+
+    /// Skips the rest of a refused message, and returns its head. It is pending if no message is refused.
+    fn poll_refused(&mut self, ctx: &mut Context<'_>) -> Poll<Option<Result<Received, Error>>> {
+        let metered = self.metered_mut();
+        if metered.incoming.refusal.is_none() {
+            return Poll::Pending;
+        }
+        let mut bytes = [0; SKIP_STEP_BYTES];
+        while metered.incoming.cursor.n_bytes_missing().is_some() {
+            let mut buffer = ReadBuf::new(&mut bytes);
+            let result = ready!(metered.poll_stream(ctx, &mut buffer));
+            if result.is_err() || buffer.filled().is_empty() {
+                return Poll::Ready(None);
+            }
+        }
+        let refusal = metered.incoming.refusal.take().expect("it was just checked");
+        let MessageHead { is_text, bytes: head } = metered.incoming.cursor.take_head();
+        let message = if is_text { Message::text(head) } else { Message::binary(head) };
+        self.encode_queued();
+        self.drop_read_buffer();
+        Poll::Ready(Some(Ok(Received { message, memory: Err(refusal) })))
+    }
+
+    fn drop_read_buffer(&mut self) {
+        self.framed = self.framed.take().map(|old| framed(old.into_inner()));
     }
 
     /// Takes the memory for a response that is about to be queued.
@@ -216,24 +245,38 @@ impl Outgoing {
 }
 
 impl Metered<'_> {
-    /// Waits until the current message has its memory. A refusal would end all requests of the socket, while the memory
-    /// is usually free again in a moment. A frame gets all of its memory at once, so that sockets with half a frame each
-    /// do not wait for each other.
-    fn poll_room(&mut self, ctx: &mut Context<'_>) -> Poll<()> {
-        let Incoming { cursor, memory, pause, .. } = &mut self.incoming;
+    /// Takes the memory for the current message, or refuses the message. A frame gets all of its memory at once, so that
+    /// sockets with half a frame each do not refuse each other.
+    fn take_room(&mut self) {
+        let Incoming { cursor, memory, refusal, .. } = &mut self.incoming;
         let n_bytes = cursor.n_message_bytes();
-        if cursor.n_bytes_missing().is_none() || n_bytes <= SOCKET_BUFFER_BYTES {
-            return Poll::Ready(());
+        if refusal.is_some() || cursor.n_bytes_missing().is_none() || n_bytes <= SOCKET_BUFFER_BYTES
+        {
+            return;
         }
-        let memory = memory.get_or_insert_with(|| self.api.memory_of(self.caller));
-        while memory.n_bytes() < n_bytes {
-            if let Some(pause) = pause {
-                ready!(pause.as_mut().poll(ctx));
-            }
-            let refusal = memory.grow(n_bytes - memory.n_bytes()).err();
-            *pause = refusal.map(|_| Box::pin(sleep(ROOM_WAIT)));
+        let held = memory.get_or_insert_with(|| self.api.memory_of(self.caller));
+        if held.n_bytes() < n_bytes
+            && let Err(problem) = held.grow(n_bytes - held.n_bytes())
+        {
+            *memory = None;
+            *refusal = Some(problem);
         }
-        Poll::Ready(())
+    }
+
+    /// Reads from the client, but never past the end of an incomplete message.
+    fn poll_stream(
+        &mut self,
+        ctx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Incoming { cursor, heard_at, unfinished_since, .. } = &mut self.incoming;
+        self.stream.set_limit(cursor.n_bytes_missing().unwrap_or(SOCKET_BUFFER_BYTES) as u64);
+        let n_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(ctx, buffer))?;
+        cursor.advance(buffer.filled().split_at(n_before).1);
+        *heard_at = Instant::now();
+        *unfinished_since = cursor.n_bytes_missing().and(unfinished_since.or(Some(*heard_at)));
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -244,15 +287,12 @@ impl AsyncRead for Metered<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.poll_room(ctx));
-        let Incoming { cursor, heard_at, unfinished_since, .. } = &mut this.incoming;
-        this.stream.set_limit(cursor.n_bytes_missing().unwrap_or(SOCKET_BUFFER_BYTES) as u64);
-        let n_before = buffer.filled().len();
-        ready!(Pin::new(&mut this.stream).poll_read(ctx, buffer))?;
-        cursor.advance(buffer.filled().split_at(n_before).1);
-        *heard_at = Instant::now();
-        *unfinished_since = cursor.n_bytes_missing().and(unfinished_since.or(Some(*heard_at)));
-        Poll::Ready(Ok(()))
+        this.take_room();
+        if this.incoming.refusal.is_some() {
+            // The wire skips the message next, which registers the waker.
+            return Poll::Pending;
+        }
+        this.poll_stream(ctx, buffer)
     }
 }
 

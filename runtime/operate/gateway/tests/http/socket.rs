@@ -267,24 +267,28 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
 }
 
 #[test]
-fn half_sent_messages_hold_only_the_share_of_their_credential_and_others_wait_for_room() {
+fn half_sent_messages_hold_only_the_share_of_their_credential_and_further_ones_are_refused() {
     let node = served();
     let [noise, quiet] = ["noise", "quiet"].map(|name| program(&node, name));
     let large = frame(TEXT, &vec![b' '; SHARE_BYTES / 8]);
     let begin = |_| Socket::open_with(&node, &noise.headers, &large[..1_000]);
     let stalled: Vec<_> = (0..40).map(begin).collect();
     wait_for_line(&node, "/v1/status", "Credential noise has reached its share");
-    let request = post(1, EVENTS, &event_of(40_000));
-    let mut waiting = Socket::open_with(&node, &noise.headers, &request);
+    let mut refused = Socket::open(&node, &noise.headers);
+    refused.send(&[post(1, EVENTS, &event_of(SHARE_BYTES / 8)), get(2, WHOAMI)].concat());
+    refused.expect(1, 429);
+    refused.expect(2, 200);
 
     let mut other = Socket::open(&node, &quiet.headers);
     other.send(&post(1, EVENTS, &event_of(900_000)));
     assert_eq!(other.expect(1, 201)["offset"], 0);
 
-    // A socket that waits for room would notice the end of its connection only once it has room.
     drop(stalled);
-    let response = waiting.read();
-    assert!(matches!(response.head["status"].as_u64(), Some(201 | 429)), "{response:?}");
+    let is_taken = |id| {
+        refused.send(&post(id, EVENTS, &event_of(40_000)));
+        refused.read().head["status"] == 201 || pause()
+    };
+    assert!((3..6_000).any(is_taken));
 }
 
 #[test]
