@@ -346,3 +346,42 @@ mod alone {
         wait_for(follower, "/v1/groups", |groups| *groups == json!([]));
     }
 }
+
+#[test]
+fn the_event_behind_a_cancelled_event_of_its_run_starts_again_without_that_state() {
+    let node = served();
+    let client = Client::new(&node, "a", json!({"workers": 1, "state_version": 1}));
+    client.warm_up();
+    publish(&node, &["ann", "ann", "ann"]);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "offset"), json!([12, 13, 14]));
+    let cancelled = node.post("/v1/groups/mail/cancellations", r#"{"topic":"users","offset":13}"#);
+    assert_eq!(cancelled.json()["outcome"], "cancelled");
+    let set = |state: u64| json!({"outcome": "ack", "state": state});
+    client.report(&lease, [(0, set(1)), (1, set(2)), (2, set(3))]);
+
+    let again = client.lease();
+    let event = &again["events"][0];
+    assert_eq!([&event["offset"], &event["attempt"], &event["state"]["value"]], [14, 1, 1]);
+    client.report(&again, [(0, set(4))]);
+    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| it["state"] == 4);
+}
+
+#[test]
+fn the_opening_of_steps_takes_the_later_events_of_the_run_back() {
+    let node = served();
+    let client = Client::new(&node, "a", json!({"workers": 1}));
+    client.warm_up();
+    publish(&node, &["ann", "ann", "bob"]);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "offset"), json!([12, 13, 14]));
+    let path = format!("/v1/leases/{}/steps/open", lease["lease"].as_str().unwrap());
+    assert_eq!(node.post(&path, r#"{"topic":"users","offset":12}"#).json()["steps"], json!([]));
+    assert_eq!(client.report(&lease, [(1, ack())])["open"], 1, "this ack must not count");
+
+    let other = Client::new(&node, "b", json!({"workers": 1})).lease();
+    assert_eq!([column(&other, "offset"), column(&other, "attempt")], [json!([14]), json!([1])]);
+    client.report(&lease, [(0, ack())]);
+    let next = client.lease();
+    assert_eq!([column(&next, "offset"), column(&next, "attempt")], [json!([13]), json!([1])]);
+}

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tidings_types::limits::STEP_RESULT_BYTES_MAX;
 
-use crate::common::{Answer, Served};
+use crate::common::{Answer, Served, pause};
 use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report, wait_for_group};
 
 const DEAD_LETTER: &str = "/v1/groups/mail/dead/users/0";
@@ -60,4 +60,33 @@ fn a_step_stays_with_its_key_until_an_operator_discards_it() {
     assert_eq!(anew["steps"], json!([]));
     assert_ne!(anew["key_prefix"], opened["key_prefix"]);
     assert_eq!(node.post(&discarded, &ack(0)).status, 200);
+}
+
+#[test]
+fn an_attempt_keeps_its_steps_and_records_more_under_a_new_leader() {
+    let nodes = Served::start_cluster();
+    let node = &nodes[0];
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let recorded = |name: &str, result: u64| {
+        let mut answers = (0..30).map(|_| record(node, &lease, name, &json!(result)));
+        answers.find(|it| it.status != 503).unwrap().json()
+    };
+    let opened = open(node, &lease);
+    assert_eq!(recorded("charge", 7), json!({}));
+
+    let successor = nodes.iter().map(|it| it.admin.node()).rfind(|it| !it.is_leader()).unwrap();
+    let transfer = || {
+        nodes.iter().for_each(|it| it.admin.node().control().transfer_leadership(successor.id()));
+        pause()
+    };
+    assert!((0..6_000).any(|_| successor.is_leader() || transfer()));
+    assert_eq!(recorded("charge", 8)["step"]["result"], 7);
+    assert_eq!(recorded("print", 1), json!({}));
+
+    assert_eq!(node.post(&lease, &report(0, json!({"outcome": "retry"}))).status, 200);
+    let again = open(node, &leased(&node.post(LEASE, ONE_EVENT)).0);
+    assert_eq!([&again["steps"][0]["name"], &again["steps"][1]["name"]], ["charge", "print"]);
+    assert_eq!(again["key_prefix"], opened["key_prefix"]);
 }
