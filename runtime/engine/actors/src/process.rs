@@ -213,9 +213,9 @@ impl ProcessHandle {
             .map(|failure| failure.to_string())
     }
 
-    /// Records an incident for operators.
+    /// Records an incident for operators. An instance keeps no incidents, so some kinds also become its last error.
     pub fn note_incident(&self, kind: IncidentKind, group: Option<&str>, message: String) {
-        if kind == IncidentKind::ServiceStopped {
+        if matches!(kind, IncidentKind::ServiceStopped | IncidentKind::StepsUnreached) {
             self.0.condition.note_error(message.clone());
         }
         self.0.incidents.incident(self.wall_ms(), kind, group, &message);

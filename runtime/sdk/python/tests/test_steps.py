@@ -9,7 +9,7 @@ from datetime import date
 from typing import Any, TypeVar, assert_type
 
 import pytest
-from fake_leases import leasing_to
+from fake_leases import leasing_to, problem
 from pydantic import BaseModel, SecretStr
 from support import Job, operate
 
@@ -147,6 +147,40 @@ async def test_a_race_keeps_its_winner(world: World) -> None:
     assert winners == ["rail", "rail"] and not world.is_unreached_reported
 
 
+async def test_an_inner_step_of_an_earlier_attempt_is_not_reported() -> None:
+    service = Service("worker")
+
+    @service.on
+    async def handle(job: Job, cx: Cx) -> None:
+        await cx.step("outer", lambda key: None)
+
+    async with leasing_to(service) as leases:
+        for attempt, name in enumerate(["inner", "outer"], 1):
+            times = {"started_ms": 10 * attempt, "duration_ms": 1}
+            leases.steps[0][name] = {"name": name, "result": None, "attempt": attempt} | times
+        outcome = await leases.handle(Job(), attempt=3)
+    assert outcome["outcome"] == "ack" and "unreached_steps" not in outcome
+
+
+async def test_an_outer_step_records_no_fallback_for_a_refusal() -> None:
+    service = Service("worker")
+
+    @service.on
+    async def handle(job: Job, cx: Cx) -> None:
+        async def outer(key: str) -> str:
+            leases.faults["L1/steps"] = problem(507)
+            with suppress(Exception):
+                await cx.step("inner", lambda key: "real")
+            leases.faults.clear()
+            return "fallback"
+
+        await cx.step("outer", outer)
+
+    async with leasing_to(service) as leases:
+        assert (await leases.handle(Job()))["outcome"] == "unavailable"
+    assert not leases.steps[0]
+
+
 @pytest.mark.parametrize("later_names", [["new"], []])
 async def test_a_renamed_or_removed_step_is_reported(world: World, later_names: list[str]) -> None:
     """Restate 1.8.1 retries with error 570, and DBOS 3.9.0 fails for good."""
@@ -188,6 +222,8 @@ async def test_the_first_run_gets_the_decoded_result(world: World) -> None:
         plain = await cx.step("plain", world.gives("plain", (1, date(2026, 1, 2))))
         annotated = assert_type(await cx.step("annotated", charge), Charge)
         named = await cx.step("named", world.gives("named", {"cents": 5}), returns=Charge)
+        assert_type(await cx.step("lambda", lambda key: charge(key)), Charge)
+        assert await cx.step("not async", lambda key: Charge(cents=1), returns=Charge)
         nothing: object = await cx.step("nothing", lambda key: do_nothing())
         seen.append([plain, annotated, assert_type(named, Charge), nothing])
         world.fail_once()
@@ -229,7 +265,7 @@ async def test_a_repeated_call_has_the_same_key(world: World) -> None:
         return Charge(cents=5)
 
     def handle(job: Job, cx: Cx) -> None:
-        assert assert_type(cx.step("pay", call), Charge) == Charge(cents=5)
+        assert cx.step("pay", call) == Charge(cents=5)
         cx.step("ship", call)
 
     assert await world.settle(handle) is None

@@ -334,6 +334,8 @@ function unrecordable(name: string): string {
 }
 
 function ranInside(inner: StoredStep, outer: StoredStep): boolean {
+  // The call of the outer step may have failed after the inner step, which a later attempt has then replayed.
+  if (inner.attempt < outer.attempt) return true;
   return (
     inner.attempt === outer.attempt &&
     inner.started_ms >= outer.started_ms &&

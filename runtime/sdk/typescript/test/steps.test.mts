@@ -186,9 +186,10 @@ suite("steps", { concurrency: true }, () => {
   test("an ack names the unreached steps, but not those inside a replayed step", async (t) => {
     const node = await running(t, (cx) => cx.offset === 0 && cx.step("outer", never));
     node.steps[0] = [
-      recorded("inner", { started_ms: 1 }),
-      recorded("outer", { duration_ms: 5 }),
-      recorded("renamed", { started_ms: 5 }),
+      recorded("inner of an earlier attempt", { started_ms: -9 }),
+      recorded("inner", { started_ms: 1, attempt: 2 }),
+      recorded("outer", { duration_ms: 5, attempt: 2 }),
+      recorded("renamed", { started_ms: 5, attempt: 2 }),
     ];
     assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, ["renamed"]);
     assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, []);

@@ -226,8 +226,8 @@ class Steps:
         else:
             record.result, copy = self._encode(name, adapter, value)
         record.duration_ms = math.ceil(self._now_ms()) - record.started_ms
-        if self._has_ended:
-            raise Interrupted
+        # The call may have caught the problem of an inner step, and then its result is a fallback.
+        self._check()
         earlier = await self._use_log(self._log.record(record))
         with self._lock:
             self._n_new += 1
@@ -339,7 +339,10 @@ def unrecordable(name: str) -> Unstorable:
 
 
 def _ran_inside(inner: Step, outer: Step) -> bool:
-    """Whether a step may be nested in another step, as far as their times tell."""
+    """Whether a step may be nested in another step, as far as their attempts and times tell."""
+    # The outer call may have failed after the inner step, which a later attempt has then replayed.
+    if inner.attempt < outer.attempt:
+        return True
     end_ms = outer.started_ms + outer.duration_ms
     return (
         inner.attempt == outer.attempt

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Any, Generic, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 
 import msgspec
 from typing_extensions import TypeVar
@@ -43,6 +43,21 @@ from .key import Key
 from .maps import BlockingKeyMap, KeyMap, Map, Name, Value
 from .state import State
 from .ticket import VOID, Ticket, typed_ticket
+
+if TYPE_CHECKING:
+    from collections.abc import Sized
+    from datetime import date
+    from decimal import Decimal
+    from enum import Enum
+    from uuid import UUID
+
+    from _typeshed import DataclassInstance
+    from pydantic import BaseModel
+
+    # With `object`, mypy would also forget the result of a lambda that returns a coroutine.
+    _PlainResult: TypeAlias = (
+        float | Sized | date | Decimal | Enum | UUID | BaseModel | DataclassInstance | None
+    )
 
 _Event = TypeVar("_Event")
 _Reply = TypeVar("_Reply")
@@ -229,7 +244,6 @@ class Cx(Generic[State, Db]):
             total = None if total is None else _plain_number(total)
             self._host.progress = Progress(_plain_number(done), total, message)
 
-    # A type checker tells the two kinds of handlers apart by the kind of the call.
     @overload
     def step(
         self,
@@ -249,6 +263,17 @@ class Cx(Generic[State, Db]):
         returns: object = ...,
         input: object = ...,
     ) -> Coroutine[Any, Any, _Result]: ...
+
+    # A plain function suits both kinds of handlers, and only an `async def` awaits its step.
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], "_PlainResult"],
+        *,
+        returns: object = ...,
+        input: object = ...,
+    ) -> Any: ...
 
     @overload
     def step(
@@ -284,7 +309,8 @@ class Cx(Generic[State, Db]):
             charge = await cx.step("charge", lambda key: bank.charge(cents, key), returns=Charge)
 
         A `def` handler writes the same without `await`. In an `async def`, give blocking code to
-        `asyncio.to_thread`. Steps can run concurrently, and can contain steps.
+        `asyncio.to_thread`. Steps can run concurrently, and can contain steps. To a type checker,
+        the result of a plain function is `Any`, so annotate its variable.
 
         Only the result is kept, so change the state and emit events after the step. An exception
         records nothing, except for `Fatal`: then this attempt and all later ones get `StepFailed`.

@@ -90,7 +90,10 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
                     probe.called(context.group(), event, &name);
                 }
                 let started_ms = context.publisher().wall_ms();
-                let result = match call(step_key(&earlier.key_prefix, &name)).await {
+                let returned = call(step_key(&earlier.key_prefix, &name)).await;
+                // The call may have swallowed the problem of a step inside it, and then its result is a fallback.
+                steps.check()?;
+                let result = match returned {
                     Ok(value) => encode(&name, &value).map_err(refuse)?,
                     Err(failure) if failure.action() == FailureAction::Fatal => {
                         let text = cut_message(&failure.to_string()).to_owned();
@@ -251,9 +254,13 @@ fn check_input(record: &Step, input_hash: Option<u64>) -> Handled {
     Ok(())
 }
 
-/// Whether a step may be nested in another step, as far as their times tell.
+/// Whether a step may be nested in another step, as far as their attempts and times tell.
 fn ran_inside(inner: &Step, outer: &Step) -> bool {
     let end_ms = |step: &Step| step.started_ms.saturating_add(step.duration_ms);
+    // The call of the outer step may have failed after the inner step, which a later attempt has then replayed.
+    if inner.attempt < outer.attempt {
+        return true;
+    }
     inner.attempt == outer.attempt
         && (outer.started_ms..end_ms(outer)).contains(&inner.started_ms)
         && end_ms(inner) <= end_ms(outer)

@@ -1,5 +1,7 @@
 //! The situations in which other systems with durable steps surprise their users.
 
+use std::sync::atomic::Ordering;
+
 use serde_json::json;
 use tidings::api::IncidentKind;
 use tidings::prelude::*;
@@ -123,6 +125,44 @@ async fn a_renamed_step_is_reported() {
     assert_eq!(settled.calls(), ["new-name 1", "old-name 1"]);
     let reports = unreached(&settled).await;
     assert!(reports.len() == 1 && reports[0].contains("reaching 1 of its"), "{reports:?}");
+    let is_new = settled.node.admin().node().condition().note_error(reports[0].clone());
+    assert!(!is_new, "it is also the last error, which is all that an instance can show");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_inner_step_of_an_earlier_attempt_is_not_reported() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let outer = cx.step("outer", |_| async move {
+                cx.step("inner", |_| gives(1)).await?;
+                world.fail_once()
+            });
+            outer.await?;
+            if world.n_runs.load(Ordering::Relaxed) == 2 {
+                return Err(Failure::retryable("the second run ends"));
+            }
+            Ok(())
+        })
+    })
+    .await;
+    settled.assert_done(&[]).await;
+    assert_eq!(settled.calls(), ["inner 1", "outer 2"]);
+    assert!(unreached(&settled).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_step_records_no_fallback_for_a_broken_rule() {
+    let settled = Settled::after(|_, _, cx| {
+        Box::pin(async move {
+            let outer = cx.step("outer", |_| async move {
+                Handled::Ok(cx.step("", |_| gives(1_u8)).await.unwrap_or(0))
+            });
+            outer.await.map(drop)
+        })
+    })
+    .await;
+    settled.assert_dead("the name of a step has 0 bytes", 1).await;
+    assert_eq!(settled.node.steps()[0].result, None);
 }
 
 /// A deploy that removes the last step never opens the steps, and is reported too.
