@@ -3,11 +3,14 @@
 import inspect
 import logging
 import os
+import sys
+import threading
 from asyncio import CancelledError, wrap_future
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from time import monotonic
+from types import TracebackType
 from typing import TypeAlias
 
 from msgspec import Raw
@@ -210,24 +213,39 @@ class Caller:
     async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
         threads = _django.current_thread.get() or self.threads
         is_quick, self._was_thread_quick = self._was_thread_quick, False
-        running = threads.call(self._call_timed, function, offered)
+        thread_ids: list[int] = []
+        running = threads.call(self._call_timed, function, offered, thread_ids)
         if is_quick and self.is_calm:
             # Waiting here saves three turns of the event loop, and a write to the node.
             with suppress(TimeoutError):
                 running.exception(_QUICK_WAIT)
         try:
             result = running.result() if running.done() else await wrap_future(running)
-        except CancelledError:
+        except CancelledError as cancellation:
             self.stragglers.add((cx._delivery for cx in _contexts(offered)), running)
+            if thread_ids and not running.done():
+                cancellation.__traceback__ = _frames_of_handler(thread_ids[0])
             raise
         # A decorator can hide an `async def` behind a plain function.
         return await result if result is not None and inspect.isawaitable(result) else result
 
-    def _call_timed(self, function: Function, offered: tuple[object, ...]) -> object:
+    def _call_timed(
+        self, function: Function, offered: tuple[object, ...], thread_ids: list[int]
+    ) -> object:
+        thread_ids.append(threading.get_ident())
         began = monotonic()
         result = function.call(*offered[function.taken])
         self._was_thread_quick = monotonic() < began + _QUICK
         return result
+
+
+def _frames_of_handler(thread_id: int) -> TracebackType | None:
+    """The place at which the thread of a `def` handler is now, for the trace of its timeout."""
+    frame, frames = sys._current_frames().get(thread_id), None
+    while frame and frame.f_code is not Caller._call_timed.__code__:
+        frames = TracebackType(frames, frame, frame.f_lasti, frame.f_lineno or 0)
+        frame = frame.f_back
+    return frames
 
 
 def _contexts(offered: tuple[object, ...]) -> list[Cx]:
