@@ -44,6 +44,12 @@ pub struct LeaseRequest {
     /// Whether the lease may have only events that were handed over to this client. It needs `plan.workers`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub only_resumed: bool,
+    /// The events of handed-over leases for which the client waits. The response names those that will not come.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<EventPlace>,
+    /// The events that a response has named as `cancelled`, and whose handlers have ended. Their keys go on.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<EventPlace>,
 }
 
 /// The process that asks. Operators see it as an instance.
@@ -120,6 +126,9 @@ pub struct LeaseInfo<E = Box<RawValue>> {
     // A node writes `LeasedEventInfo`. A client keeps the text, because serde cannot read a flattened `RawValue`.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<LeasedEventInfo>))]
     pub events: Vec<E>,
+    /// The `held` events of the request that were cancelled, sought past or erased. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cancelled: Vec<EventPlace>,
 }
 
 /// An event of a lease.

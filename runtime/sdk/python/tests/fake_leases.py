@@ -35,6 +35,8 @@ class Leases:
         self.faults: dict[str, Reply] = {}
         # Further fields of each response to a report.
         self.receipt: dict[str, object] = {}
+        # The held events that are cancelled.
+        self.cancelled: list[object] = []
         self._grants: asyncio.Queue[dict[str, object]] = asyncio.Queue()
         self._n_leases = 0
 
@@ -72,7 +74,8 @@ class Leases:
         body = json.loads(call.body or b"{}")
         if call.path.endswith("/lease"):
             self.requests.append(body)
-            grant: dict[str, object] = {"events": []}
+            cancelled = [it for it in body.get("held", ()) if it in self.cancelled]
+            grant: dict[str, object] = {"events": [], "cancelled": cancelled}
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
                     grant = await self._grants.get()

@@ -271,6 +271,24 @@ async def test_only_the_last_failure_is_an_error_with_a_trace(
         assert "was cut" in trace and len(trace.encode()) <= 16 * 1024
 
 
+async def test_the_trace_of_a_timeout_shows_where_the_thread_of_a_handler_is() -> None:
+    service, may_end = Service("worker", timeout=0.2), threading.Event()
+
+    def call_the_bank() -> None:
+        may_end.wait(60)
+
+    @service.on
+    def work(job: Job) -> None:
+        call_the_bank()
+
+    async with leasing_to(service) as leases:
+        assert (await leases.handle(Job(), is_last_attempt=True))["outcome"] == "overdue"
+        may_end.set()
+        await leases.kinds(2)
+    trace = leases.outcomes[1]["trace"]
+    assert trace.index(", in work\n") < trace.index(", in call_the_bank\n")
+
+
 @pytest.mark.parametrize("sign", ["notice", "error", "draining", "is_draining", "grant"])
 async def test_a_call_goes_on_in_the_lease_that_resumes_it(sign: str) -> None:
     job = LongJob()
@@ -351,6 +369,32 @@ async def test_a_call_that_is_not_resumed_is_cancelled(reason: str) -> None:
         leases.grant(Job(), is_resumed=reason != "not resumed")
         await until(lambda: len(job.trail) == 3)
         assert job.trail == ["waits", "cancelled", "waits"]
+
+
+async def test_a_held_call_is_cancelled_and_released_when_it_has_ended() -> None:
+    service, trail, may_end = Service("worker"), list[str](), asyncio.Event()
+
+    @service.on
+    async def work(job: Job) -> None:
+        trail.append("waits")
+        try:
+            await asyncio.sleep(60)
+        finally:
+            trail.append("cleans up")
+            await may_end.wait()
+
+    place = {"topic": "jobs", "offset": 0}
+    async with leasing_to(service) as leases:
+        leases.grant(Job())
+        await until(lambda: trail)
+        leases.cancelled = [place]
+        await leases.notify("handed_over", lease="L1", hold_ms=55_000)
+        await until(lambda: "cleans up" in trail)
+        n_requests = len(leases.requests)
+        await until(lambda: len(leases.requests) > n_requests)
+        assert not any("released" in request for request in leases.requests)
+        may_end.set()
+        await until(lambda: any(it.get("released") == [place] for it in leases.requests))
 
 
 async def test_a_stopping_instance_asks_only_for_its_own_events(

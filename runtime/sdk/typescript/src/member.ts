@@ -14,7 +14,7 @@ import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
 import { type LeaseResponse, type Notice, route } from "./protocol.js";
 import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
-import { Reservations } from "./reservations.js";
+import { type HeldEvents, Reservations } from "./reservations.js";
 import type { StepProbe } from "./steps.js";
 import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
@@ -228,6 +228,7 @@ export class Member implements LeaseHost {
       const isTimely = monotonicMs() - requestedAt < CURRENT_FOR_MS;
       this.#followReadModel(isTimely && !response.is_catching_up);
       if (!draining.aborted) this.#noteAnswer(response);
+      response.cancelled?.forEach((place) => this.reservations.cancelHeld(place));
       if (response.lease) this.#open(response, requestedAt);
     }
   }
@@ -239,9 +240,10 @@ export class Member implements LeaseHost {
 
   async #pollResumed(): Promise<void> {
     this.#isResuming = true;
-    const request = this.#newRequest(WAIT_MS, { only_resumed: true });
     let nFailures = 0;
     while (this.#mustResume) {
+      const news = this.reservations.takeNews();
+      const request = this.#newRequest(WAIT_MS, { only_resumed: true, ...news });
       const requestedAt = monotonicMs();
       try {
         const response = await this.transport.sendOnce<LeaseResponse>(
@@ -249,6 +251,7 @@ export class Member implements LeaseHost {
           WAIT_MS + PATIENCE_MS,
         );
         nFailures = 0;
+        response.cancelled?.forEach((place) => this.reservations.cancelHeld(place));
         if (response.lease) this.#open(response, requestedAt);
         else await sleep(RESUME_PAUSE_MS);
       } catch (error) {
@@ -273,7 +276,9 @@ export class Member implements LeaseHost {
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
     const waitMs = WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
     const reason = this.supervisor.crashReason;
-    if (reason) return this.#newRequest(waitMs, { crash: { reason, is_down: false } });
+    const news = this.reservations.takeNews();
+    if (reason) return this.#newRequest(waitMs, { crash: { reason, is_down: false }, ...news });
+    if (news) return this.#newRequest(waitMs, news);
     if (this.#lastRequest?.waitMs !== waitMs)
       this.#lastRequest = { waitMs, request: this.#newRequest(waitMs) };
     return this.#lastRequest.request;
@@ -281,7 +286,9 @@ export class Member implements LeaseHost {
 
   #newRequest(
     waitMs: number,
-    fields?: { crash: { reason: string; is_down: boolean } } | { only_resumed: true },
+    fields?: Partial<
+      HeldEvents & { crash: { reason: string; is_down: boolean }; only_resumed: true }
+    >,
   ): Request {
     const body = stringify({
       client: this.shared.identity,

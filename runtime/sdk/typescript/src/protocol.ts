@@ -139,6 +139,8 @@ export interface LeaseResponse {
   lease?: string;
   expires_in_ms?: number;
   events: LeasedEvent[];
+  /** The held events of the request that no lease will resume. */
+  cancelled?: Place[];
   /** The library adds this: the socket on which the lease has come. */
   origin?: { readonly isDraining: boolean };
 }

@@ -6,6 +6,7 @@ import { RequestError } from "./errors.js";
 import type { Lease } from "./lease.js";
 import type { LeasedEvent, Place } from "./protocol.js";
 import type { Finished, Run, RunOwner } from "./run.js";
+import type { Stragglers } from "./stragglers.js";
 
 interface Reservation {
   readonly event: LeasedEvent;
@@ -17,7 +18,14 @@ interface Reservation {
   expiresAt: number;
 }
 
+/** The fields of a request for a lease that concern hand-overs. */
+export interface HeldEvents {
+  held: Place[];
+  released: Place[];
+}
+
 interface ReservationHost {
+  readonly stragglers: Stragglers;
   wakeBy(time: number): void;
   /** Called when a reservation has ended. */
   noteIdle(): void;
@@ -25,6 +33,8 @@ interface ReservationHost {
 
 export class Reservations implements RunOwner {
   readonly #all = new Map<string, Reservation>();
+  /** The cancelled events whose handlers have ended, until a request has said so. */
+  readonly #released: Place[] = [];
 
   constructor(private readonly host: ReservationHost) {}
 
@@ -72,6 +82,24 @@ export class Reservations implements RunOwner {
   /** Gives up the events of a lease, or those that wait for one. */
   cancel(lease: Lease | undefined, reason: string): void {
     for (const reservation of this.of(lease)) this.#giveUp(reservation, reason);
+  }
+
+  /** The news for the next request for a lease, if there are any. */
+  takeNews(): HeldEvents | undefined {
+    if (this.isEmpty && this.#released.length === 0) return undefined;
+    const held = this.of(undefined).map(({ event: { topic, offset } }) => ({ topic, offset }));
+    return { held, released: this.#released.splice(0) };
+  }
+
+  /** Interrupts the handler of an event that was cancelled while it waited for a lease. */
+  cancelHeld(place: Place): void {
+    const reservation = this.#all.get(nameOf(place));
+    if (!reservation || reservation.lease) return;
+    this.#all.delete(nameOf(place));
+    reservation.work.run?.cancelEvent(place);
+    const ending = this.host.stragglers.endingOf(reservation.event);
+    void Promise.resolve(ending).then(() => this.#released.push(place));
+    this.host.noteIdle();
   }
 
   tick(now: number): void {

@@ -187,6 +187,23 @@ suite("long jobs", { concurrency: true }, () => {
     assert.match(cx.signal.reason.message, /no node has resumed/);
   });
 
+  test("a held event is cancelled, and released when its handler has ended", async (t) => {
+    const { node, cx, lease, finish } = await job(t);
+    const answer = { instance: "i1", group: "counter", now_ms: Date.now(), events: [] };
+    node.intercept = ({ body }) =>
+      body.held?.length > 0 && [200, { ...answer, cancelled: body.held }];
+    node.notify("handed_over", { lease, hold_ms: 55_000 });
+    await until(() => cx.signal.aborted);
+    assert.equal(cx.signal.reason.message, "the event was cancelled");
+    const released = () => node.requests.flatMap(({ body }) => body.released ?? []);
+    const nRequests = node.requests.length;
+    await until(() => node.requests.length > nRequests + 1);
+    assert.deepEqual(released(), []);
+    finish();
+    await until(() => released().length > 0);
+    assert.deepEqual(released(), [{ topic: "counts", offset: 0 }]);
+  });
+
   test("a resumed event can be cancelled", async (t) => {
     const { node, cx, lease, finish, refuse, handedOver } = await job(t);
     refuse();

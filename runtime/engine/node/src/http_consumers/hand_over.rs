@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_actors::delivery::worker_inbox::WorkerInbox;
 use tidings_actors::error::CommandError;
+use tidings_api::EventPlace;
 use tidings_state_machine::StateMachine;
 use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::GroupId;
@@ -11,6 +12,8 @@ use tidings_types::layout::command::Command;
 use tracing::warn;
 
 use crate::handle::NodeHandle;
+use crate::http_consumers::Leases;
+use crate::http_consumers::request::Consumer;
 
 /// How long a node drains before it hands over. Short handlers end meanwhile, and the libraries, which send a heartbeat
 /// each second, learn of the drain.
@@ -19,6 +22,61 @@ const HAND_OVER_AFTER: Duration = Duration::from_millis(1_200);
 const COMMIT_TIME: Duration = Duration::from_secs(3);
 /// How often a node tries to end hand-overs. If it fails, they expire.
 const END_ATTEMPTS: usize = 3;
+
+/// A hand-over whose event was settled before a lease has resumed it.
+struct SettledHandOver {
+    group: GroupId,
+    event: HandedOverEvent,
+    place: EventPlace,
+}
+
+impl Leases {
+    /// Returns the `held` events of a client that no lease will resume, because they are settled. Ends the hand-overs of
+    /// those settled events that the client has `released`.
+    pub async fn check_held(
+        &self,
+        consumer: &Consumer,
+        held: &[EventPlace],
+        released: &[EventPlace],
+    ) -> Vec<EventPlace> {
+        if held.is_empty() && released.is_empty() {
+            return Vec::new();
+        }
+        let settled = settled_hand_overs(&self.node, consumer).await;
+        let is_released = |it: &&SettledHandOver| released.contains(&it.place);
+        let ended: Vec<_> =
+            settled.iter().filter(is_released).map(|it| (it.group, it.event)).collect();
+        if !ended.is_empty() {
+            let is_ended =
+                move |group: GroupId, it: &HandedOverEvent| ended.contains(&(group, *it));
+            self.node.core().spawn(end(self.node.clone(), is_ended));
+        }
+        settled.into_iter().map(|it| it.place).filter(|place| held.contains(place)).collect()
+    }
+}
+
+/// The settled hand-overs of a consumer, as far as this node knows. Its client asks again with each request.
+async fn settled_hand_overs(node: &NodeHandle, consumer: &Consumer) -> Vec<SettledHandOver> {
+    let Some(client) = consumer.resuming_client() else { return Vec::new() };
+    let name = consumer.group.clone();
+    let find = move |state: &StateMachine| {
+        let own_group = state.group(&name).map(|group| group.id);
+        let mut settled = Vec::new();
+        for (group, &event) in state.handed_over() {
+            if Some(group) == own_group
+                && event.client == client
+                && !state.can_have_steps(group, event.event)
+                && let Some(topic) = state.topic_name(event.event.topic)
+            {
+                let offset = event.event.offset.get();
+                let place = EventPlace { topic: topic.clone().into(), offset };
+                settled.push(SettledHandOver { group, event, place });
+            }
+        }
+        settled
+    };
+    node.read_state(find).await.unwrap_or_default()
+}
 
 /// Whether a node that has drained for this long hands its leases over.
 ///

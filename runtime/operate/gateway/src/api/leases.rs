@@ -1,6 +1,7 @@
 //! Consumers in any language ask for events and stop: `POST /v1/groups/{group}/lease` and `POST /v1/clients/{client}`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::header::USER_AGENT;
 use tidings_actors::service::asks::wants_reply;
@@ -46,7 +47,11 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let credential = caller.credential().cloned();
     let raw = RawRequest { group: name, credential, user_agent, body: memory.bytes.clone() };
     let checked = check_request(&api, &caller, raw).await?;
-    let &CheckedRequest { ref body, ref consumer, terms } = &*checked;
+    let &CheckedRequest { ref body, ref consumer, mut terms } = &*checked;
+    let cancelled = api.leases().check_held(consumer, &body.held, &body.released).await;
+    if !cancelled.is_empty() {
+        terms.wait = Duration::ZERO;
+    }
     let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
     let crash = body.crash.as_ref();
     let notifier = notifier.as_ref();
@@ -76,6 +81,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         events: events
             .map(|(idx, event)| describe(event, consumer, cell, pages.take(idx)))
             .collect(),
+        cancelled,
     };
     // The type in the route table cannot borrow.
     let response = ok_cleared(clearance, &info)?;

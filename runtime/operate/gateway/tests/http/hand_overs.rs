@@ -134,3 +134,29 @@ fn the_stop_of_a_client_frees_its_events_at_once() {
     assert_eq!(event(&taken), json!([0, 1, false]));
     ack(&node, &taken, 1);
 }
+
+#[test]
+fn a_client_learns_that_a_held_event_is_cancelled_and_then_frees_its_key() {
+    let node = served();
+    publish(&node, &["ann"]);
+    lease(&node, &request("a"));
+    publish(&node, &["ann"]);
+    let node = node.restart();
+    let place = json!({"topic": "users", "offset": 0});
+    assert_eq!(node.post("/v1/groups/mail/cancellations", &place.to_string()).status, 200);
+    let ask = |client: &str, field: &str| {
+        let mut request = request(client);
+        request[field] = json!([place]);
+        request["only_resumed"] = true.into();
+        node.post(LEASE, &request.to_string()).json()
+    };
+    assert_eq!(ask("b", "held")["cancelled"], Value::Null);
+    assert_eq!(ask("a", "held")["cancelled"], json!([place]));
+    ask("b", "released");
+    assert_eq!(node.post(LEASE, &request("c").to_string()).json()["events"], json!([]));
+
+    ask("a", "released");
+    let mut other = request("c");
+    other["wait_ms"] = 30_000.into();
+    assert_eq!(event(&node.post(LEASE, &other.to_string()).json()), json!([1, 1, false]));
+}

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import lru_cache, partial
 from time import monotonic
@@ -19,7 +20,7 @@ from ._process import Process
 from ._signature import name_of
 from ._stragglers import CLEAN_UP
 from ._transport import PATIENCE
-from ._wire import Grant
+from ._wire import Grant, Place, TopicOffset
 from .errors import PlanError, Refused, Unavailable
 from .event import Event
 from .plan import Plan
@@ -61,6 +62,8 @@ class Consumer:
         self._supervisor = Supervisor(plan.group, plan.escalate_after)
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
         self._cached_request = lru_cache(maxsize=1)(self._encode_request)
+        # The events that were cancelled during a hand-over. Their keys wait for their handlers.
+        self._cancelled_held: set[Place] = set()
         self._instance: str | None = None
         self._is_draining = False
         self._has_drained = False
@@ -202,10 +205,23 @@ class Consumer:
             self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
 
     def _request(self, wait_ms: int, is_down: bool = False, only_resumed: bool = False) -> bytes:
-        return self._cached_request(wait_ms, self._supervisor.crash_reason(), is_down, only_resumed)
+        crash_reason = self._supervisor.crash_reason()
+        if monotonic() > self.process.drain_seen_at + HOLD:
+            return self._cached_request(wait_ms, crash_reason, is_down, only_resumed)
+        held = [place for lease in self.leases for place in lease.held()]
+        is_handling = self._caller.stragglers.is_handling
+        released = [place for place in self._cancelled_held if not is_handling(*place)]
+        self._cancelled_held.difference_update(released)
+        return self._encode_request(wait_ms, crash_reason, is_down, only_resumed, held, released)
 
     def _encode_request(
-        self, wait_ms: int, crash_reason: str, is_down: bool, only_resumed: bool
+        self,
+        wait_ms: int,
+        crash_reason: str,
+        is_down: bool,
+        only_resumed: bool,
+        held: Sequence[Place] = (),
+        released: Sequence[Place] = (),
     ) -> bytes:
         request = {
             "client": self.process.identity,
@@ -216,6 +232,10 @@ class Consumer:
         }
         if only_resumed:
             request["only_resumed"] = True
+        if held:
+            request["held"] = [TopicOffset(*place) for place in held]
+        if released:
+            request["released"] = [TopicOffset(*place) for place in released]
         if crash_reason:
             request["crash"] = {"reason": crash_reason, "is_down": is_down}
         return msgspec.json.encode(request)
@@ -228,6 +248,10 @@ class Consumer:
         )
         if self._is_read_model:
             self._follow_read_model(grant, asked_at)
+        if grant.cancelled:
+            self._cancelled_held.update((it.topic, it.offset) for it in grant.cancelled)
+            for earlier in self.leases:
+                earlier.give_up(self._cancelled_held)
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
             self._caller.is_calm = len(grant.events) == 1

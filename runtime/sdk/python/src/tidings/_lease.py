@@ -116,6 +116,13 @@ class Lease:
         """Whether the event loop is blocked, and all its calls are beyond their timeouts."""
         return self.is_loop_silent and not any(run.is_within_timeout for run in self._runs)
 
+    def held(self) -> list[Place]:
+        """The events that wait for a lease that resumes them."""
+        if not self.is_handed_over:
+            return []
+        running = [it for run in self._runs for it in run.running_for(self)]
+        return [*((it.topic, it.offset) for it in running), *self._unreported()]
+
     def abandon(self) -> None:
         """Lets the lease expire, which the node counts as a crash."""
         self._is_lost = True
@@ -149,10 +156,12 @@ class Lease:
         self.report_soon()
 
     def give_up(self, places: Collection[Place]) -> None:
-        """Ends the calls of events that have come again without being resumed."""
+        """Ends the calls of events that are cancelled, or have come again without being resumed."""
         for run in self._runs:
             if any((it.topic, it.offset) in places for it in run.running_for(self)):
                 run.cancel()
+                # At its end, the lease would cancel the handler again, which may be cleaning up.
+                self._runs = [other for other in self._runs if other is not run]
                 self.report_soon()
         if self.is_handed_over:
             self._passed_on = self._passed_on.union(self._unreported().keys() & places)

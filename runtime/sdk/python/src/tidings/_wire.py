@@ -242,6 +242,7 @@ class Grant(Response):
     lease: str | None = None
     expires_in_ms: int | None = None
     is_catching_up: bool = False
+    cancelled: "tuple[TopicOffset, ...]" = ()
 
 
 class Outcome(Struct, omit_defaults=True, gc=False):

@@ -151,6 +151,8 @@ impl Consumer<'_> {
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
             only_resumed: false,
+            held: Vec::new(),
+            released: Vec::new(),
         };
         let leased = match self.call(|| Lease::request(group, &body)).await {
             Ok(leased) => leased,
