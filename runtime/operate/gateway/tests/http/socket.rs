@@ -103,8 +103,8 @@ fn each_request_has_the_role_of_the_upgrade_also_if_another_node_answers() {
     wait_for_line(node, "/v1/topics/tidings.audit/events", r#""by":"bob""#);
 
     let path = "/v1/credentials/bob/permissions";
-    let changed =
-        node.ask("PUT", path, "content-type: application/json\r\n", r#"{"role":"viewer"}"#);
+    let viewer = r#"{"consume":{},"publish":[],"role":"viewer"}"#;
+    let changed = node.ask("PUT", path, "content-type: application/json\r\n", viewer);
     assert_eq!(changed.status, 200);
     socket.send(&post(3, "/v1/groups/mail/resume", "{}"));
     socket.expect(3, 403);

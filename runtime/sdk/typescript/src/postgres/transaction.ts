@@ -86,7 +86,7 @@ export class Transaction {
       const cut = new Promise((_, reject) => signal.addEventListener("abort", reject));
       result = this.#start(own, timeoutMs).then(() => this.#runBody(body));
       await Promise.race([result, cut]);
-      if (!this.#shouldCommit) throw new TransactionError("tidings rolls this transaction back");
+      if (!this.#shouldCommit) throw new TransactionError("this transaction is rolled back");
     };
     let failure: { cause: unknown } | undefined;
     try {

@@ -30,6 +30,6 @@ async function transactionOn(client: unknown, db: Drizzle<unknown>): Promise<unk
   };
   const tx = await session.transaction(async (tx: unknown) => tx);
   session.client = client;
-  if (clientOf(tx) !== client) throw new Error("tidings does not support this version of Drizzle");
+  if (clientOf(tx) !== client) throw new Error("this version of Drizzle is not supported");
   return tx;
 }
