@@ -2,17 +2,19 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{NodeId, ProducerId, Sequence};
+use tidings_types::layout::cancellation::CancelEvents;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::offset::LogIndex;
 
 use crate::state::StateMachine;
-use crate::support_test::{TOPIC, apply, command, with_events};
+use crate::support_test::{GROUP, TOPIC, apply, command, with_events};
 
 fn erase(state: &mut StateMachine, keys: Range<u32>) -> Result<CommandReply, Refused> {
     let keys = keys.map(|key| KeyDigest::of(&key.to_le_bytes())).collect();
@@ -94,4 +96,18 @@ fn repeated_batch_of_an_erased_key_needs_another_wipe() {
     publish(&mut state, 7, 0);
     assert!(!state.has_wiped(NodeId::new(1), &state.erasures()[0]));
     assert_eq!(report(&mut state, &[true]), 0);
+}
+
+#[test]
+fn late_cancellation_of_a_timer_of_an_erased_key_needs_another_wipe() {
+    let mut state = with_events(1);
+    erase(&mut state, 7..8).unwrap();
+    report(&mut state, &[true]);
+    for (key, n_pending) in [(8_u32, 0), (7, 1)] {
+        let timer_key = Bytes::copy_from_slice(&key.to_le_bytes());
+        let events = Vec::new();
+        let cancel = CancelEvents { group: GROUP, by: None, key_hash: 0, timer_key, events };
+        command(&mut state, Command::Cancel(cancel)).unwrap();
+        assert_eq!(state.erasures().len(), n_pending, "key {key}");
+    }
 }

@@ -76,6 +76,14 @@ fn dropped_keys(
             let transactions = KeyTransactions::parse(body).ok()?.transactions;
             return Some(transactions.iter().map(|it| KeyDigest::of(&it.key)).collect());
         }
+        (
+            SectionKind::Command,
+            [Effect::CommandApplied { reply: Ok(CommandReply::Cancelled { .. }), .. }],
+        ) => {
+            let Ok(Command::Cancel(cancel)) = command::parse(state, 0, &body) else { return None };
+            let key = cancel.timer_key;
+            return (!key.is_empty()).then(|| BTreeSet::from([KeyDigest::of(&key)]));
+        }
         (SectionKind::Command, [.., Effect::CommandApplied { reply, .. }])
             if reply.as_ref().map_or(true, has_duplicates) =>
         {
