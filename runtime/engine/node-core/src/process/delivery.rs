@@ -22,6 +22,9 @@ impl<R> NodeProcess<R> {
     /// Does the next piece of delivery work. `false` if there is none.
     pub fn deliver(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> bool {
         let Some(work) = self.delivery.work.pop_front() else { return false };
+        // The work of members comes once for each opening, and commits nothing.
+        let may_end_openings =
+            !matches!(work, Work::StepCall(_) | Work::FromMember(..) | Work::MemberTurn);
         match work {
             Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
             Work::ProposalApplied(token) => {
@@ -76,7 +79,10 @@ impl<R> NodeProcess<R> {
         }
         self.exchange_delivery_messages(now, out);
         self.exchange_messages(now, out);
-        self.continue_openings(now, out);
+        if may_end_openings {
+            self.continue_openings(now, out);
+        }
+        self.hurry_openings(now, out);
         true
     }
 

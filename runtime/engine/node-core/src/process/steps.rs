@@ -91,14 +91,15 @@ impl<R> NodeProcess<R> {
         None
     }
 
-    /// Answers the openings whose wait has ended, and hurries the acks for which the others wait.
+    /// Answers the openings whose wait has ended.
     pub(super) fn continue_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
-        if self.steps.openings.is_empty() {
-            return;
-        }
         for call in mem::take(&mut self.steps.openings).into_values() {
             self.take_step_call(now, call, out);
         }
+    }
+
+    /// Hurries the acks for which openings wait.
+    pub(super) fn hurry_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
         if !self.steps.openings.is_empty() && self.replica.hurry_acks() {
             self.step_replica(now, ReplicaInput::Wake, out);
         }
