@@ -12,6 +12,7 @@ use tidings_core::worker_batches::{Delivery, RunningEvent};
 use tidings_types::derived_id::event_identity;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
+use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{EVENT_STEPS_BYTES_MAX, STEP_OVERHEAD_BYTES};
 use tidings_types::offset::TopicOffset;
 pub use tidings_types::step::OpenSteps;
@@ -246,7 +247,8 @@ impl fmt::Debug for StepClient {
 
 /// Reports that the handler of an event has succeeded without reaching these recorded steps, or without opening them.
 pub fn note_unreached(process: &ProcessHandle, group: &str, event: &str, names: &[String]) {
-    let steps = names.get(..NAMED_STEPS_MAX).unwrap_or(names);
+    // A client over HTTP can send names of any length.
+    let steps: Vec<_> = names.iter().take(NAMED_STEPS_MAX).map(|name| cut_message(name)).collect();
     warn!(group, event, ?steps, "the handler has succeeded without reaching recorded steps");
     let label = GroupLabel { group: group.to_owned() };
     process.metrics().steps_unreached.get_or_create(&label).inc();

@@ -22,7 +22,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::row::row_hash;
-use tidings_types::limits::BATCH_WORK;
+use tidings_types::limits::{BATCH_STACK_TRACE_BYTES_MAX, BATCH_WORK};
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::SplitMix;
 use tidings_types::stack_trace::StackTrace;
@@ -239,8 +239,11 @@ impl ClientWorker {
         self.run.iter_mut().for_each(|run| run.renew_attempts(event.delivery.address()));
     }
 
-    /// Takes the stack trace that comes with the outcome of a leased event.
-    pub(super) fn set_trace(&mut self, event: &LeasedEvent, trace: StackTrace) {
+    /// Takes the stack trace that comes with the outcome of a leased event. The waiting traces get no more room than
+    /// those of a report.
+    pub(super) fn set_trace(&mut self, event: &LeasedEvent, mut trace: StackTrace) {
+        let held_bytes: usize = self.stack_traces.values().map(StackTrace::n_bytes).sum();
+        trace.shorten(BATCH_STACK_TRACE_BYTES_MAX.saturating_sub(held_bytes));
         self.stack_traces.insert(event.position, trace);
     }
 
