@@ -284,9 +284,7 @@ impl WorkerBatches {
 
     /// Whether a handler runs only for cancelled events. A handler of several events goes on for the sake of the others.
     pub fn must_interrupt(&self) -> bool {
-        let is_cancelled = |RunningEvent { delivery, .. }: &RunningEvent| {
-            self.cancelled.contains(&TopicOffset::new(delivery.topic, delivery.offset))
-        };
+        let is_cancelled = |it: &RunningEvent| self.cancelled.contains(&it.delivery.address());
         !self.running.is_empty() && self.running.iter().all(is_cancelled)
     }
 

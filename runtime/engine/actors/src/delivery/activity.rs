@@ -57,7 +57,7 @@ impl RunningCall {
     /// A call whose handler has said nothing yet.
     pub fn new(delivery: &Delivery, since: Duration) -> Self {
         Self {
-            event: TopicOffset::new(delivery.topic, delivery.offset),
+            event: delivery.address(),
             key_hash: delivery.event.key_hash,
             attempt: delivery.attempt,
             since,

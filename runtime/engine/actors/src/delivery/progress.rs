@@ -26,7 +26,7 @@ impl ProgressSink {
 
     /// The reporter for the call that handles this delivery.
     pub fn reporter(&self, delivery: &Delivery) -> ProgressReporter {
-        let event = TopicOffset::new(delivery.topic, delivery.offset);
+        let event = delivery.address();
         ProgressReporter { sink: self.clone(), event, attempt: delivery.attempt }
     }
 }

@@ -137,7 +137,7 @@ impl<O> Run<O> {
 
     /// The first event that the client has, as of the last [`Self::advance`].
     pub(super) fn first_leased(&self) -> Option<&Delivery> {
-        self.batches.peek().filter(|it| self.is_leased(TopicOffset::new(it.topic, it.offset)))
+        self.batches.peek().filter(|it| self.is_leased(it.address()))
     }
 
     /// The number of events that return to the leader now. Released events must not wait behind a slow handler. Only

@@ -6,7 +6,7 @@ use tidings_actors::cluster::{CancelError, CancelTarget, Cancelled, SparedEvent}
 
 use super::Cx;
 use crate::publish::Position;
-use crate::publish::cancel::{Canceller, id_target, key_target, offset_target};
+use crate::publish::cancel::{id_target, key_target, offset_target};
 
 impl Cx {
     /// As [`Publisher::cancel_key`](crate::publish::Publisher::cancel_key), but the event of this handler stays. So a
@@ -58,6 +58,6 @@ impl Cx {
     ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a> {
         let publisher = self.publisher().clone();
         let own = SparedEvent { topic: self.topic().to_owned(), offset: self.offset() };
-        async move { publisher.cancel_as(Canceller::Handler(own), service, target?).await }
+        async move { publisher.cancel_except(service, target?, Some(own)).await }
     }
 }

@@ -36,7 +36,7 @@ impl Publisher {
         service: &str,
         event: impl Into<Position<'_>>,
     ) -> Result<Cancelled, CancelError> {
-        self.cancel_as(Canceller::Publisher, service, offset_target(event.into())?).await
+        self.cancel_except(service, offset_target(event.into())?, None).await
     }
 
     /// As [`cancel_event`](Self::cancel_event), for the newest event of `topic` with this id.
@@ -49,7 +49,7 @@ impl Publisher {
         topic: &str,
         id: &str,
     ) -> Result<Cancelled, CancelError> {
-        self.cancel_as(Canceller::Publisher, service, id_target(topic, id)?).await
+        self.cancel_except(service, id_target(topic, id)?, None).await
     }
 
     /// As [`cancel_event`](Self::cancel_event), for all stored events with this key that the service has not settled. The
@@ -66,31 +66,20 @@ impl Publisher {
         key: impl Display,
     ) -> Result<Cancelled, CancelError> {
         let target = key_target(key);
-        self.cancel_as(Canceller::Publisher, service, target).await
+        self.cancel_except(service, target, None).await
     }
 
-    pub(crate) async fn cancel_as(
+    pub(crate) async fn cancel_except(
         &self,
-        canceller: Canceller,
         service: &str,
         target: CancelTarget,
+        except: Option<SparedEvent>,
     ) -> Result<Cancelled, CancelError> {
         let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
         let group = GroupName::new(service).map_err(missing)?;
-        let except = match canceller {
-            Canceller::Publisher => None,
-            Canceller::Handler(own) => Some(own),
-        };
         let request = CancelRequest { group, target, except, by: None, is_operator: false };
         self.handle.cancel(request).await
     }
-}
-
-/// The caller of a cancellation.
-pub(crate) enum Canceller {
-    Publisher,
-    /// The handler of this event.
-    Handler(SparedEvent),
 }
 
 pub(crate) fn offset_target(event: Position<'_>) -> Result<CancelTarget, CancelError> {
