@@ -118,6 +118,26 @@ async def test_the_earlier_and_later_events_of_a_run_are_reported_before_the_ope
     assert first == [(0, "ack"), (2, "release")]
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blocking: bool) -> None:
+    service = Service("worker")
+
+    def work(add: Add, cx: Cx) -> None:
+        if add.by == 1:
+            cx.blocking_cancel_key(service, cx.key)
+
+    async def work_async(add: Add, cx: Cx) -> None:
+        if add.by == 1:
+            await cx.cancel_key(service, cx.key)
+
+    service.on(work if is_blocking else work_async)
+    async with leasing_to(service) as leases:
+        leases.grant(Add(by=0), Add(by=1))
+        await leases.kinds(2)
+    ends = [call.path.rpartition("/")[2] for call in leases.node.calls]
+    assert ends.index("L1") < ends.index("open") < ends.index("cancellations")
+
+
 @pytest.mark.parametrize(
     ("status", "retry", "kind"),
     [

@@ -8,7 +8,7 @@ import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Unstorable } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
-import type { Key } from "./key.js";
+import { type Key, keyText } from "./key.js";
 import { type Log, type Logger, logWith } from "./log.js";
 import type { MapType } from "./map.js";
 import { bytesOf } from "./payload.js";
@@ -213,7 +213,13 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       : this.client.cancelEvent(service, event, { except });
   }
 
-  cancelKey(service: ServiceRef, key: Key, options?: { topic?: string }): Promise<Cancelled> {
+  async cancelKey(service: ServiceRef, key: Key, options?: { topic?: string }): Promise<Cancelled> {
+    // A cancellation of its own key must not reach the events that ran before this call.
+    const isOwn = nameOf(service) === this.service && keyText(key) === this.key;
+    if (isOwn && !this.#call.isBatch && !this.event.given_up) {
+      this.#steps ??= new Steps(this.#host, this.#call, this);
+      await this.#steps.whenEarlierCommitted();
+    }
     return this.client.cancelKey(service, key, { topic: options?.topic, except: this.event });
   }
 

@@ -121,6 +121,11 @@ export class Steps {
     return result;
   }
 
+  /** Resolves once the earlier events of the key are committed, which an opening ensures. */
+  whenEarlierCommitted(): Promise<void> {
+    return (this.#opening ??= this.#open());
+  }
+
   async #run(name: string, call: StepCall, options: AnyStepOptions | undefined): Promise<unknown> {
     if (this.call.hasReturned && this.#nPending === 0) {
       const text = `the step "${name}" was not run, because its handler had ended; is an await missing?`;

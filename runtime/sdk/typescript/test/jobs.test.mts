@@ -118,6 +118,19 @@ suite("long jobs", { concurrency: true }, () => {
     ]);
   });
 
+  test("a handler cancels its own key only once the earlier events are committed", async (t) => {
+    const { node, cx } = await job(t);
+    node.intercept = ({ path }) =>
+      path.endsWith("/cancellations") && [200, { outcome: "too_late", cancelled: 0 }];
+    await cx.cancelKey("counter", "b");
+    await cx.cancelKey("counter", "a");
+    const ends = node.requests.map(({ path }) => path.split("/").at(-1)!);
+    assert.deepEqual(
+      ends.filter((end) => ["open", "cancellations"].includes(end)),
+      ["cancellations", "open", "cancellations"],
+    );
+  });
+
   test("a handler and its steps go on through two hand-overs", async (t) => {
     const { node, calls, cx, lease, finish, refuse, handedOver } = await job(t);
     await cx.step("before", () => 1);

@@ -141,6 +141,10 @@ class Steps:
         step = self._unawaited[name] = self._run_in_task(name, call, adapter, hash)
         return step
 
+    async def wait_for_earlier_events(self) -> None:
+        """Returns once the earlier events of the key are committed, which an opening ensures."""
+        await self._use_log(self._open())
+
     def check_awaited(self) -> None:
         """An ack must not hide that the handler has forgotten an `await`."""
         for name, step in self._unawaited.items():

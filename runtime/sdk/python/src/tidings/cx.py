@@ -14,6 +14,7 @@ import msgspec
 from typing_extensions import TypeVar
 
 from . import _tracing, cancellation
+from ._blocking_io import complete
 from ._entries import Entries, Fetch
 from ._row import MapDraft, Row
 from ._steps import Host, MemoryHost, Steps
@@ -322,7 +323,9 @@ class Cx(Generic[State, Db]):
         self, service: str | ServiceRef, key: Key, *, topic: str | None = None
     ) -> Cancelled:
         """Cancels the unsettled events of a key at once, except for the handled event."""
-        return await self._cancel(service, self._sparing(cancellation.of_key(key, topic)))
+        request = cancellation.of_key(key, topic)
+        await self._commit_handled_events(service, request)
+        return await self._cancel(service, self._sparing(request))
 
     def blocking_cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
@@ -334,7 +337,9 @@ class Cx(Generic[State, Db]):
         self, service: str | ServiceRef, key: Key, *, topic: str | None = None
     ) -> Cancelled:
         """The `cancel_key` for `def` handlers."""
-        return self._cancel_blocking(service, self._sparing(cancellation.of_key(key, topic)))
+        request = cancellation.of_key(key, topic)
+        complete(self._commit_handled_events(service, request))
+        return self._cancel_blocking(service, self._sparing(request))
 
     def now(self) -> datetime:
         """The time on which the nodes agree. In a test, `advance` moves it."""
@@ -534,6 +539,14 @@ class Cx(Generic[State, Db]):
         # The call may have ended in another thread, which has not seen these steps.
         self.raise_if_cancelled()
         return self._steps
+
+    async def _commit_handled_events(
+        self, service: str | ServiceRef, request: Cancellation
+    ) -> None:
+        """A cancellation of its own key must not reach the events that ran before this call."""
+        is_own = name_of_service(service) == self.service and request.key == self._delivery.key
+        if is_own and not isinstance(self, Item) and not self._delivery.given_up:
+            await (self._steps or self._begin_steps()).wait_for_earlier_events()
 
     def _sparing(self, request: Cancellation) -> Cancellation:
         request.spared = TopicOffset(self.topic, self.offset)

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use tidings_actors::cluster::{CancelError, CancelTarget, Cancelled, SparedEvent};
+use tidings_actors::service::steps::StepLogError;
 
 use super::Cx;
 use crate::publish::Position;
@@ -10,7 +11,7 @@ use crate::publish::cancel::{id_target, key_target, offset_target};
 
 impl Cx {
     /// As [`Publisher::cancel_key`](crate::publish::Publisher::cancel_key), but the event of this handler stays. So a
-    /// handler can cancel the other events of its own key.
+    /// handler can cancel the later events of its own key. It then first waits until the earlier ones are committed.
     ///
     /// Unlike [`emit`](Self::emit), it acts at once, and stays in effect if the handler fails afterwards.
     ///
@@ -21,7 +22,21 @@ impl Cx {
         service: &'a str,
         key: K,
     ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a, K> {
-        self.cancel_target(service, Ok(key_target(key)))
+        let key = key.to_string();
+        let is_own =
+            service == self.context.group() && key.as_bytes() == self.metadata.delivery.event.key();
+        // The earlier events of the key are handled, but may not even be reported. Opening the steps commits them.
+        let log = (is_own && !self.emitted.is_for_dead_letter).then(|| self.step_log.clone());
+        let cancelling = self.cancel_target(service, Ok(key_target(key)));
+        async move {
+            if let Some(log) = log {
+                match log.open().await {
+                    Ok(_) | Err(StepLogError::NoRoom(_)) => {}
+                    Err(error) => return Err(CancelError::unfinished(error)),
+                }
+            }
+            cancelling.await
+        }
     }
 
     /// As [`Publisher::cancel_event`](crate::publish::Publisher::cancel_event), and at once. For the event of this handler

@@ -26,6 +26,7 @@ enum Script {
     Fail,
     /// The handler waits for a second, and then cancels its own key.
     CancelOthers,
+    CancelOthersAtOnce,
     /// The handler sets a timer, whose handler hangs.
     SetTimer,
 }
@@ -83,6 +84,9 @@ impl Jobs {
             Script::Fail => Err::<(), _>(std::io::Error::other("not yet")).retry_in(1.hours())?,
             Script::CancelOthers => {
                 sleep(1.secs()).await;
+                cx.cancel_key(JOBS, &job.key).await?;
+            }
+            Script::CancelOthersAtOnce => {
                 cx.cancel_key(JOBS, &job.key).await?;
             }
             Script::SetTimer => cx.set_timer("later", 1.secs()),
@@ -201,6 +205,21 @@ async fn a_handler_that_cancels_its_own_key_goes_on() {
     node.wait_until_settled(JOBS).await;
     assert_eq!(calls.all(), [1]);
     assert_eq!(node.state::<Jobs>("ann").await, Some(vec![1]));
+}
+
+#[tokio::test]
+async fn a_handler_that_cancels_its_own_key_keeps_the_handled_events_of_its_batch() {
+    let calls = Calls::default();
+    let node = calls.service().start().await;
+    // A service whose handlers are fast gets several events of a key in one batch.
+    for _ in 0..50 {
+        node.publish(Booked { key: "bob".to_owned() }).await;
+        node.wait_until_settled(JOBS).await;
+    }
+    let jobs = [job(1, Script::Finish), job(2, Script::CancelOthersAtOnce), job(3, Script::Finish)];
+    node.publisher().publish_all(jobs.as_slice()).await.unwrap();
+    node.wait_until_settled(JOBS).await;
+    assert_eq!(node.state::<Jobs>("ann").await, Some(vec![1, 2]));
 }
 
 #[tokio::test]
