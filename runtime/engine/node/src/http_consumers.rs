@@ -63,6 +63,7 @@ const QUEUED_REQUESTS_MAX: usize = 4_096;
 pub struct Leases {
     node: NodeHandle,
     tasks: Arc<watch::Sender<Tasks>>,
+    step_requests: Arc<steps::StepRequests>,
 }
 
 type Tasks = BTreeMap<GroupName, Vec<Task>>;
@@ -80,7 +81,7 @@ struct Task {
 
 impl Leases {
     pub fn new(node: NodeHandle) -> Self {
-        Self { node, tasks: Arc::default() }
+        Self { node, tasks: Arc::default(), step_requests: Arc::default() }
     }
 
     /// Waits for events of a group, which is created or subscribed to the topics if necessary.
