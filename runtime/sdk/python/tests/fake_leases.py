@@ -77,6 +77,8 @@ class Leases:
                 async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
                     grant = await self._grants.get()
             return 200, {"instance": "i", "group": "worker", "now_ms": 10**12} | grant
+        if call.path.endswith("/cancellations"):
+            return 200, {"outcome": "too_late", "cancelled": 0, "was_running": False, "refused": 0}
         if not call.path.startswith("/v1/leases/"):
             return 200, {}
         path = call.path.removeprefix("/v1/leases/")

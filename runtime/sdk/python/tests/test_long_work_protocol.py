@@ -133,7 +133,7 @@ async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blockin
     service.on(work if is_blocking else work_async)
     async with leasing_to(service) as leases:
         leases.grant(Add(by=0), Add(by=1))
-        await leases.kinds(2)
+        assert await leases.kinds(2) == [("L1", 0, "ack"), ("L1", 1, "ack")]
     ends = [call.path.rpartition("/")[2] for call in leases.node.calls]
     assert ends.index("L1") < ends.index("open") < ends.index("cancellations")
 
