@@ -174,7 +174,7 @@ class Lease:
         for other in others:
             if other._is_lost:
                 continue
-            runs = (run for run in other._runs if not run.has_left(other))
+            runs = (run for run in other._runs if run.lease_of(event) is other)
             if run := next((run for run in runs if run.move(place, self)), None):
                 if run not in self._runs:
                     self._runs.append(run)
