@@ -501,7 +501,7 @@ impl Attacker<'_> {
     fn declare(&mut self) {
         let group = self.group();
         let declaration = self.declaration();
-        self.send_as(self.id, ToLeader::ServiceUp { group, declaration });
+        self.send_as(self.id, ToLeader::ServiceUp { group, declaration: Box::new(declaration) });
     }
 
     fn break_link(&mut self) {

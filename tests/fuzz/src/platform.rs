@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_core::declaration::Declaration;
 use tidings_core::producer::OpenBatches;
 use tidings_core::session::ToMember;
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
@@ -115,7 +114,7 @@ impl Platform {
         }
         platform.step(
             HONEST,
-            Input::JoinGroup { group: AUDIT, declaration: Declaration::default(), reply: () },
+            Input::JoinGroup { group: AUDIT, declaration: Box::default(), reply: () },
         );
         platform.step(
             HONEST,

@@ -28,7 +28,7 @@ pub enum Input<R> {
     JoinGroup {
         group: GroupId,
         /// The event types and limits of the service in this process.
-        declaration: Declaration,
+        declaration: Box<Declaration>,
         /// The caller, which is returned in [`Output::Reply`](crate::Output::Reply) once the process has joined. Then
         /// its workers may start.
         reply: R,

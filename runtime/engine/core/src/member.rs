@@ -218,7 +218,7 @@ impl Member {
         if self.is_draining {
             return self.drain(now, group, out);
         }
-        self.send(ToLeader::ServiceUp { group, declaration });
+        self.send(ToLeader::ServiceUp { group, declaration: Box::new(declaration) });
     }
 
     /// Handles an input of a service or a worker.

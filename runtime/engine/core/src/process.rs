@@ -270,7 +270,7 @@ impl<R> Process<R> {
             Input::Compressed(batch) => self.producer.batch_compressed(now.mono, batch),
             Input::Request { request, reply } => self.request(now, request, reply, out),
             Input::JoinGroup { group, declaration, reply } => {
-                self.join_group(now, group, declaration, reply, out);
+                self.join_group(now, group, *declaration, reply, out);
             }
             Input::Member(input) => self.service_input(input),
             Input::HandlersBlocked(group) => self.handlers_blocked(group),

@@ -55,7 +55,7 @@ pub enum ToLeader {
     /// A part of the member's state. Opens a session.
     Resume(Resume),
     /// A service has started, or has resumed after a drain. Its process is a member of the group.
-    ServiceUp { group: GroupId, declaration: Declaration },
+    ServiceUp { group: GroupId, declaration: Box<Declaration> },
     /// A service is stopping: deliver nothing more to its workers.
     ServiceDraining { group: GroupId },
     /// The number of workers that can take batches has changed.

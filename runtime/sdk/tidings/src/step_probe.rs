@@ -17,8 +17,11 @@ use crate::metadata::Metadata;
 pub struct TestStep {
     /// The name of the service.
     pub service: String,
+    /// The topic of the event whose handler has the step.
     pub topic: String,
+    /// The id of that event.
     pub event_id: String,
+    /// The name that the handler has given the step.
     pub name: String,
     /// How often its call has started. An attempt that gets the recorded result does not count.
     pub n_calls: u32,

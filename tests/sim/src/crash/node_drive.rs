@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use tidings_core::declaration::Declaration;
 use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_core::{CommandResult, Input, Leader, Message, Output, Parts, member};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
@@ -148,11 +147,8 @@ impl<'a> Node<'a> {
 
     /// Joins the group and starts its worker.
     pub(crate) fn serve(&mut self, group: GroupId) -> Result<(), Stop> {
-        let joined = self.command(Input::JoinGroup {
-            group,
-            declaration: Declaration::default(),
-            reply: (),
-        })?;
+        let joined =
+            self.command(Input::JoinGroup { group, declaration: Box::default(), reply: () })?;
         joined.map_err(|failure| Stop::wrong(format!("the service cannot join: {failure:?}")))?;
         self.input(Input::Member(member::Input::WorkerUp { group, worker: WORKER }))
     }

@@ -23,7 +23,10 @@ impl Simulation {
                 let declaration =
                     self.plan.workload.declaration(self.version(at), self.plan.has_state(group));
                 let reply = Caller::Service(group);
-                self.send_input(at, Input::JoinGroup { group, declaration, reply });
+                self.send_input(
+                    at,
+                    Input::JoinGroup { group, declaration: Box::new(declaration), reply },
+                );
             }
         }
     }

@@ -42,7 +42,8 @@ impl PubSubClient {
             let cancellable = declaration.cancellable.clone();
             self.run(Command::DeclareCancellable { group, handled, cancellable }).await?;
         }
-        self.submit(|reply| Input::JoinGroup { group, declaration, reply }).await
+        self.submit(|reply| Input::JoinGroup { group, declaration: Box::new(declaration), reply })
+            .await
     }
 
     /// Gives the process an input that has no result.

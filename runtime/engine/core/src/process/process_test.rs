@@ -110,7 +110,7 @@ fn process_ticks_only_while_it_has_something_to_repeat() {
     instance.step(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(instance.process.wake_at(), PING_INTERVAL);
     let group = GroupId::new(1);
-    instance.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
+    instance.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
     assert_eq!(instance.process.wake_at(), TICK);
 }
 
@@ -138,7 +138,7 @@ fn busy_process_leaves_no_group_early() {
     instance.step(Input::Wake);
     instance.step(Input::Message { from: PEER, message: Message::IsLeader });
     let group = GroupId::new(1);
-    instance.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
+    instance.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
     instance.process.work.push_back(Work::Joined(group, Declaration::default()));
     instance.step(Input::Member(member::Input::Drain));
     instance.now = Duration::from_millis(1_200);

@@ -331,7 +331,7 @@ fn foreign_groups_and_topics_are_refused() {
     ));
     let group = FOREIGN;
     let done = [DeliveryResult::Done];
-    let service_up = ToLeader::ServiceUp { group, declaration: Declaration::default() };
+    let service_up = ToLeader::ServiceUp { group, declaration: Box::default() };
     for message in [
         report(group, &done),
         resume(group, &done),

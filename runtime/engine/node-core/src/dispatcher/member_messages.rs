@@ -245,7 +245,7 @@ fn apply_group_message(
     match message {
         ToLeader::ServiceUp { declaration, .. } => {
             check_declaration(&declaration)?;
-            group.members.declare(member_idx, Some(declaration));
+            group.members.declare(member_idx, Some(*declaration));
             group.update_declarations();
             if group.members.was_removed(member_idx, step.sessions) {
                 group.members.send_removed(member_idx, step);

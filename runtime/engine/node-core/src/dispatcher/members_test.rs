@@ -171,10 +171,9 @@ fn service_that_starts_after_its_removal_joins_again() {
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     let resume = Resume { is_last: true, ..Resume::default() };
     let now = world.clocks();
-    for message in [
-        ToLeader::Resume(resume),
-        ToLeader::ServiceUp { group, declaration: Declaration::default() },
-    ] {
+    for message in
+        [ToLeader::Resume(resume), ToLeader::ServiceUp { group, declaration: Box::default() }]
+    {
         world.dispatcher.member_message(now, NODE, session, message).unwrap();
     }
     let removed = ToMember::Removed { group, n_removals: 1 };

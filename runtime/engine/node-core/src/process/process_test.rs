@@ -16,7 +16,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_core::declaration::Declaration;
 use tidings_core::producer::OpenBatches;
 use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_core::{CommandFailure, Input, Leader, Message, Note, Output, Parts, member};
@@ -156,7 +155,7 @@ impl Node {
     /// A group that reads the topic, with one worker.
     fn join(&mut self) -> GroupId {
         let group = self.create_group();
-        self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
+        self.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
         self.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
         while self.deliver() {}

@@ -1,4 +1,5 @@
 //! A cancelled event commits nothing, its handler ends at once, and its key goes on.
+#![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
 //! Steps, on whole nodes in memory.
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
 mod limits;
 mod peers;

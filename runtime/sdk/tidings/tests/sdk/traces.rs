@@ -1,4 +1,5 @@
 //! The stack traces of dead letters.
+#![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;

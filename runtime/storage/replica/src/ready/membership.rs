@@ -182,10 +182,9 @@ impl Consensus {
             let is_damaged = disk.is_damaged;
             (!is_full, !is_damaged, raft.prs().get(node).map(|progress| progress.matched))
         };
-        let others =
-            self.conf().voters.iter().filter(|&&node| {
-                node != raft.id && !except.iter().any(|it| node == it.get().into())
-            });
+        let others = self.conf().voters.iter().filter(|&&node| {
+            node != raft.id && !except.iter().any(|it| node == u64::from(it.get()))
+        });
         others.filter(|&&node| self.responds(node)).max_by_key(rank).copied().map(wire::node)
     }
 

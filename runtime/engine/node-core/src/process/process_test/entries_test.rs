@@ -56,7 +56,7 @@ impl Subject {
         let Some((1, Ok(CommandReply::Group(group)))) = node.reply() else { panic!("no group") };
         let handled = ["t.v1", EXPIRY_TYPE].into_iter().map(EventFilter::of_type).collect();
         let declaration = Declaration { handled: Some(handled), ..Declaration::default() };
-        node.step(Input::JoinGroup { group, declaration, reply: 2 });
+        node.step(Input::JoinGroup { group, declaration: Box::new(declaration), reply: 2 });
         assert!(matches!(node.reply(), Some((2, Ok(_)))));
         node.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
         let mut subject = Self { node, group, delivered: None, reads: Vec::new() };
