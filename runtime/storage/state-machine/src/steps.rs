@@ -87,7 +87,7 @@ impl StateMachine {
     /// The steps of an event for a handler that has got it with this `identity`.
     ///
     /// # Errors
-    /// If the event is settled, or if it has no steps and its group has no room for any.
+    /// If the event is settled, or if its group has no room for its next step.
     pub fn open_steps(
         &self,
         group: GroupId,
@@ -95,10 +95,10 @@ impl StateMachine {
         identity: EventIdentity,
     ) -> Result<OpenSteps, StepRefused> {
         let found = self.unsettled_in(group, event)?;
-        let steps = found.steps.of(event).to_vec();
-        if steps.is_empty() && found.steps.free_bytes(&self.quota) == 0 {
+        if !found.steps.may_open(event, &self.quota) {
             return Err(StepRefused::NoRoom);
         }
+        let steps = found.steps.of(event).to_vec();
         let published = found.dead_letters.redriven_original(event).cloned().and_then(only_event);
         let prefix = KeyPrefix {
             service: service_of(found.name.as_str()).0,

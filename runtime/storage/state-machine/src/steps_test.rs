@@ -238,6 +238,8 @@ fn a_lack_of_room_stops_new_events_first_and_never_all_events() {
     }
     assert!(offset > 2 * n_within_share);
     assert_eq!(add(&mut state, 1, "b"), Err(StepRefused::NoRoom.into()));
+    assert_eq!(open(&state, 1, b"1"), Err(StepRefused::NoRoom), "a retry would repeat its call");
+    assert!(open(&state, 0, b"1").is_ok());
     assert_eq!(add(&mut state, 0, "c"), NEW);
     assert!(state.free_step_bytes(GroupId::new(2)) > 0);
 
