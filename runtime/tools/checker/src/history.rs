@@ -144,7 +144,7 @@ pub enum HistoryEvent {
     /// An event was cancelled in a group. A [`HistoryEvent::Settled`] follows, which needs no handler. A worker that has
     /// the event may still handle it, but its outcome does not count.
     Cancelled { group: u32, topic: u32, offset: u64 },
-    /// A group may reject the outcomes of this event and handle it again, for example because an operator has changed
+    /// A stateful group may reject the outcomes of this event and handle it again, for example because an operator has changed
     /// the state of its key, or has cancelled an earlier event of its key.
     Invalidated { group: u32, topic: u32, offset: u64 },
     /// A node reported a group's ack floor on a topic.

@@ -189,10 +189,6 @@ impl Simulation {
     fn event_settled(&mut self, group: u32, place: Place, is_dead: bool) {
         if self.plan.has_state(GroupId::new(group)) {
             self.stateful_event_settled(place, is_dead);
-        } else if self.cancellations.contains(GroupId::new(group), place)
-            || (is_dead && self.forced.contains(&(group, place.topic, place.offset)))
-        {
-            self.invalidate_key_of(GroupId::new(group), place);
         }
         if self.scheduling.poison_events.remove(&(group, place)) {
             self.disturb();
@@ -225,18 +221,6 @@ impl Simulation {
         self.stats.exhaustion_checks += 1;
         let result = check_exhausted(results, from_us);
         self.report_violation(group, result);
-    }
-
-    /// Records that an operator has settled an event of a group without state. If its outcome was on its way to the log,
-    /// the leader drops the later outcomes of its key in the same batch.
-    fn invalidate_key_of(&mut self, group: GroupId, place: Place) {
-        let Some(model) = self.group_model(group) else { return };
-        let Some(event) = model.get(place) else { return };
-        let places = model.places_of_key(event.key);
-        let places: Vec<_> = places.filter(|&it| !self.cancellations.contains(group, it)).collect();
-        for Place { topic, offset } in places {
-            self.record(HistoryEvent::Invalidated { group: group.get(), topic, offset });
-        }
     }
 
     /// A handler starts on an event.

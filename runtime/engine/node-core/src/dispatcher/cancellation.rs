@@ -40,7 +40,7 @@ impl GroupDispatcher {
                 Stage::InFlight => {
                     in_flight.insert(id);
                 }
-                Stage::Reported => self.void_later_results(id),
+                Stage::Reported if self.is_stateful() => self.void_later_results(id),
                 _ => {}
             }
         }
