@@ -178,7 +178,7 @@ pub(crate) struct EventFacts {
     /// Line at which an outcome was committed.
     pub(crate) settled: Option<usize>,
     pub(crate) is_settled_dead: bool,
-    /// Line at which an operator gave it up or cancelled it.
+    /// Line at which an operator gave it up.
     pub(crate) forced: Option<usize>,
     /// Line at which it was cancelled.
     pub(crate) cancelled: Option<usize>,
@@ -416,7 +416,7 @@ impl Facts<'_> {
         }
     }
 
-    /// The line at which an operator gave up or cancelled the event.
+    /// The line at which an operator gave up the event.
     pub(crate) fn forced_at(&self, handling: &Handling) -> Option<usize> {
         let subscription = self.subscriptions.get(handling.subscription)?;
         subscription.event_facts.get(handling.place)?.forced

@@ -43,7 +43,6 @@ impl Builder<'_> {
             }
             HistoryEvent::Cancelled { group, topic, offset } => {
                 if let Some(event_facts) = self.event_facts(GroupEvent { group, topic, offset }) {
-                    event_facts.forced.get_or_insert(at);
                     event_facts.cancelled.get_or_insert(at);
                 }
             }

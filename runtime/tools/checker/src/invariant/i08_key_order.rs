@@ -9,7 +9,7 @@
 //! cannot be stopped remotely. From then on it does not block other handlers, and its success
 //! releases the next event only if no other handler has started the event.
 //! A handler that *starts* after the removal is a violation. Handlers
-//! end with their worker and process. And the handler of an event that an operator gives up or cancels
+//! end with their worker and process. And the handler of an event that an operator gives up
 //! does not block other handlers: perhaps it hangs.
 //!
 //! A handler can also take several events as one batch, which has them in their order.

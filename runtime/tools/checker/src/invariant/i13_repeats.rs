@@ -85,8 +85,8 @@ enum Cause {
 fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Cause, &'static str> {
     let subscription = facts.subscriptions.get(handling.subscription);
     let slot = subscription.and_then(|subscription| subscription.event_facts.get(handling.place));
-    // An operator can give up an event that a worker already has.
-    let is_forced = facts.forced_at(handling).is_some();
+    // An operator can give up or cancel an event that a worker already has.
+    let is_forced = slot.is_some_and(|slot| slot.forced.or(slot.cancelled).is_some());
     let settled = slot.and_then(|slot| slot.settled).filter(|_| !is_forced);
     if settled.is_some_and(|settled| settled < handling.line) {
         return Err("the log had its outcome");

@@ -29,11 +29,21 @@ fn only_a_cancelled_event_is_settled_without_a_handler() {
 fn the_success_of_a_cancelled_event_has_no_place_in_the_order() {
     let mut story = with_cancelled_event();
     story.handled(1, 0);
+    story.handled(1, 2);
+    story.handled(2, 1);
+    story.finish();
+    story.breaks(&[]);
+}
+
+#[test]
+fn the_handler_of_a_cancelled_event_holds_its_key() {
+    let mut story = with_cancelled_event();
+    story.handled(1, 0);
     story.started(2, 1, 1);
     story.handled(1, 2);
     story.ended(2, 1, HandlerOutcome::Done);
     story.finish();
-    story.breaks(&[]);
+    story.breaks(&[I8]);
 }
 
 #[test]
