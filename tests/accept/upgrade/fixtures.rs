@@ -55,6 +55,7 @@ fn check(node: &Node, answers: &BTreeMap<String, Value>, secret: &str) {
         });
         check_entries(node, prefix);
         check_open_requests(node, prefix);
+        check_jobs(node, prefix);
         node.run(&format!("dead redrive {prefix} --all"));
         assert_eq!(node.run(&format!("service show {prefix}"))["redriven"], 2);
     }
@@ -83,6 +84,28 @@ fn check_open_requests(node: &Node, prefix: &str) {
         {"key": "bob", "outcome": "timeout"},
     ]);
     assert_includes(&node.json(&path), &json!({"context": "bob", "items": items}), &path);
+}
+
+/// A publisher can still cancel a job, and the job that has begun keeps its steps and its idempotency keys.
+fn check_jobs(node: &Node, prefix: &str) {
+    let topic = format!("{prefix}.jobs");
+    let secret = node.command(&format!("-q credential rotate {prefix} --keep-old 1h")).text();
+    let words = format!("-o json event cancel {topic}@3 --service {prefix}-jobs --token-file");
+    let mut cancel = node.command(&words);
+    assert_eq!(cancel.arg(node.folder.write("publisher", secret.trim())).json()["cancelled"], 1);
+
+    let post = |path: &str, body: Value| -> Value {
+        node.post(path, "application/json", body.to_string()).unwrap().json().unwrap()
+    };
+    let lease = || {
+        let grant = post(&format!("/v1/groups/{prefix}-jobs/lease"), json!({"topics": [topic]}));
+        grant["lease"].as_str().map(str::to_owned).ok_or(grant)
+    };
+    let lease = eventually(secs(60), lease);
+    let open =
+        post(&format!("/v1/leases/{lease}/steps/open"), json!({"topic": topic, "offset": 2}));
+    assert!(open["key_prefix"].is_string(), "{open}");
+    assert_eq!(open["steps"][0]["result"], open["key_prefix"]);
 }
 
 /// A newer release may answer with further fields.
