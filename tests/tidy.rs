@@ -157,8 +157,8 @@ const EDGES: [&str; 13] = [
 const CHECKED: &str = "runtime services cluster-config tests benches docs Cargo.toml README.md \
     ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md clippy.toml rustfmt.toml deny.toml";
 
-/// The folders that builds and package managers fill.
-const GENERATED: [&str; 5] = ["target", "node_modules", "dist", "venv", "__pycache__"];
+/// The folders that builds, generators and package managers fill.
+const GENERATED: [&str; 6] = ["target", "node_modules", "dist", "generated", "venv", "__pycache__"];
 
 /// The extensions of Python and TypeScript.
 const SCRIPTS: [&str; 3] = ["py", "ts", "mts"];

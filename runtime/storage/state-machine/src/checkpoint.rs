@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 371]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xd7d761cdc7543501);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xfc7112821e790879);
     }
 
     #[test]

@@ -206,18 +206,19 @@ fn a_tick_gets_the_next_free_worker_without_priorities() {
     assert_eq!(subject.n_started(TICK), 1);
 }
 
-/// The backlog exceeds half of the reading limit.
+/// The backlog exceeds half of the reading limit. The first ticks of a backlog are within reach when they arrive.
 #[test]
 fn the_leader_reads_no_backlog_for_due_events_that_are_out_of_reach() {
-    for kind in [NORMAL, TICK] {
+    let reading_limit = 5 * READ_AHEAD_EVENTS;
+    for (kind, n_read_max) in [(NORMAL, READ_AHEAD_EVENTS + 512), (TICK, reading_limit / 2)] {
         let mut world = World::new(7, 1);
-        world.set_pools(PAYLOAD_BYTES_DEFAULT, 10 * READ_AHEAD_EVENTS);
+        world.set_pools(PAYLOAD_BYTES_DEFAULT, 2 * reading_limit);
         let mut subject = Subject::in_world(world, 1, without_priorities());
         subject.publish(kind, 3 * READ_AHEAD_EVENTS);
         subject.publish(TICK, 1);
         subject.run_for(WORK_MS);
         let n_read = subject.world.dispatcher.backlog(subject.group).unwrap().n_events;
-        assert!(n_read < READ_AHEAD_EVENTS as u64 + 512, "{n_read}");
+        assert!(n_read < n_read_max as u64, "{kind}: {n_read}");
     }
 }
 

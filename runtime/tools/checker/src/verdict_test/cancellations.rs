@@ -30,7 +30,8 @@ fn the_success_of_a_cancelled_event_has_no_place_in_the_order() {
     let mut story = with_cancelled_event();
     story.handled(1, 0);
     story.handled(1, 2);
-    story.handled(2, 1);
+    story.started(2, 1, 1);
+    story.ended(2, 1, HandlerOutcome::Done);
     story.finish();
     story.breaks(&[]);
 }

@@ -91,7 +91,8 @@ async fn the_hook_sees_each_call_and_log_lines_name_their_event() {
     let views = node.publisher().publish_all(&[Viewed, Viewed]).await.unwrap();
     node.wait_until_settled("hooked").await;
     let later: Vec<_> = own_lines().skip(expected.len()).collect();
-    let [hook, reaction] = &later[..] else { panic!("{later:?}") };
+    let [hook, failure, reaction] = &later[..] else { panic!("{later:?}") };
+    assert!(failure.starts_with("ERROR last attempt failed"), "{failure}");
     assert!(hook.ends_with("n_events=2}: in the hook: 2 of order.viewed.v1: Ok(())"), "{hook}");
     assert!(reaction.contains(views[1].id.as_str()), "{reaction}");
     assert!(reaction.ends_with("in the reaction: fatal: the last one is bad"), "{reaction}");
