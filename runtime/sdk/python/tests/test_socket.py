@@ -25,7 +25,9 @@ RAW = RawEvent("jobs", "job.v1", {})
 SLOW = RawEvent("slow", "job.v1", {})
 
 INTERRUPTED = """
-import sys, tidings
+import signal, sys, tidings
+# The background jobs of a shell inherit an ignored SIGINT.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 client = tidings.Client()
 try:
     client.publish(tidings.RawEvent("slow", "job.v1", {}))

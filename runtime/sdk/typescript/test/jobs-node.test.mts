@@ -97,7 +97,8 @@ suite("steps", () => {
     const mail = (name: string) => (cx: Cx) => cx.step(name, () => "sent");
     assert.equal(await handleOne(node, "renamed", deployed(mail("mial"), mail("mail"))), undefined);
     assert.equal(node.stepCalls("mail"), 1);
-    await until(async () => JSON.stringify(await get("/v1/incidents")).includes("mial"));
+    const report = /renamed has handled [^"]* without reaching 1 of its recorded steps/;
+    await until(async () => report.test(JSON.stringify(await get("/v1/incidents"))));
   });
 
   test("a result that cannot be encoded makes a dead letter at once, where Restate 1.8.1 and DBOS 3.9.0 repeat the effect", async () => {
