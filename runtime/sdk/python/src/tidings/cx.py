@@ -64,8 +64,6 @@ if TYPE_CHECKING:
 _Event = TypeVar("_Event")
 _Reply = TypeVar("_Reply")
 _Result = TypeVar("_Result")
-# What `returns` can convert. If it included coroutines, mypy would give an awaited step no type.
-_Data = BaseModel | Mapping[Any, object] | Sequence[object] | float | None
 Db = TypeVar("Db", default=Any, covariant=True)
 
 SERVICE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
@@ -278,16 +276,6 @@ class Cx(Generic[State, Db]):
         returns: object = ...,
         input: object = ...,
     ) -> Any: ...
-
-    @overload
-    def step(
-        self,
-        name: str,
-        call: Callable[[str], _Data],
-        *,
-        returns: type[_Result],
-        input: object = ...,
-    ) -> _Result: ...
 
     @overload
     def step(
