@@ -391,6 +391,19 @@ async def test_a_call_that_is_not_resumed_is_cancelled(reason: str) -> None:
         assert job.trail == ["waits", "cancelled", "waits"]
 
 
+async def test_an_event_that_comes_again_ends_its_earlier_call() -> None:
+    """After a restart of the service or the crash of a node, it can outrun the next heartbeat."""
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        await until(lambda: leases.reports)
+        leases.grant(Job())
+        await until(lambda: job.trail.count("waits") == 2)
+        assert job.trail == ["waits", "cancelled", "waits"]
+        job.may_go_on.set()
+        assert sorted(await leases.kinds(2)) == [("L1", 0, "release"), ("L2", 0, "ack")]
+
+
 async def test_a_held_call_is_cancelled_and_released_when_it_has_ended() -> None:
     service, trail, may_end = Service("worker"), list[str](), asyncio.Event()
 

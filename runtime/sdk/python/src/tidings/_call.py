@@ -24,7 +24,7 @@ from ._steps import Fenced, Host, Steps
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
-from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind
+from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind, Place
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
@@ -56,6 +56,8 @@ class Caller:
         self.plan = plan
         self.threads = HandlerThreads(plan.group, plan.workers)
         self.stragglers = Stragglers()
+        # The events whose calls have been running for a while, each with the number of its run.
+        self.slow_events: dict[Place, int] = {}
         self.is_traced = False
         # The latest lease had only one event, so no backlog waits for the event loop.
         self.is_calm = False

@@ -255,7 +255,7 @@ class Consumer:
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
             self._caller.is_calm = len(grant.events) == 1
-            if asked_at < self.process.drain_seen_at + HOLD:
+            if asked_at < self.process.drain_seen_at + HOLD or self._repeats_slow_event(grant):
                 new = {(it.topic, it.offset) for it in grant.events if not it.is_resumed}
                 for earlier in self.leases:
                     earlier.give_up(new)
@@ -273,6 +273,11 @@ class Consumer:
             if self._is_draining or self._awaited_read_model():
                 lease.release_unstarted()
         return grant
+
+    def _repeats_slow_event(self, grant: Grant) -> bool:
+        """The event of a lost lease can come again before a heartbeat has told of the loss."""
+        slow = self._caller.slow_events
+        return bool(slow) and any((it.topic, it.offset) in slow for it in grant.events)
 
     async def _register_schemas(self, group: str) -> None:
         for handler in self.plan.handlers:

@@ -48,6 +48,7 @@ class Run:
     # Few runs need these, so the others do not pay for setting them.
     _resumed_by: "dict[Place, Lease] | None" = None
     _is_cancelled = False
+    _slow_events: tuple[Place, ...] = ()
 
     def __init__(self, deliveries: list[Delivery], lease: "Lease") -> None:
         self.has_several_events = len(deliveries) > 1
@@ -183,6 +184,9 @@ class Run:
         finally:
             if self._timer:
                 self._timer.cancel()
+                for place in self._slow_events:
+                    if caller.slow_events.get(place) == self._number:
+                        del caller.slow_events[place]
             self.release_unstarted()
             if self._is_interrupted:
                 self._end_interrupted(cancellation=sys.exception())
@@ -257,6 +261,8 @@ class Run:
 
     def _on_slow(self) -> None:
         self.release_unstarted()
+        self._slow_events = tuple((event.topic, event.offset) for event in self._running)
+        self._lease.caller.slow_events.update(dict.fromkeys(self._slow_events, self._number))
         self._lease.report_soon()
         self._set_timeout()
 
