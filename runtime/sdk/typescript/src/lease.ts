@@ -106,6 +106,13 @@ export class Lease implements RunOwner {
     return event.is_resumed === true && this.#unconfirmed().some((one) => isAt(one.event, event));
   }
 
+  /** Ends the handlers of the events that a newer lease has brought again. */
+  giveUp(events: readonly LeasedEvent[]): void {
+    for (const { event, run } of this.#running())
+      if (events.some((again) => isAt(again, event)))
+        run.giveUp(event, "the event was delivered again");
+  }
+
   /** Starts the runs from this index on. Between handlers that block, the event loop gets a turn. */
   start(first = 0): void {
     const startedAt = monotonicMs();

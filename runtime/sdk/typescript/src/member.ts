@@ -347,6 +347,8 @@ export class Member implements LeaseHost {
     for (const older of this.#leases) {
       if ((hasResumed || older.isPromised) && events.some((event) => older.isReplacedBy(event)))
         older.handOver();
+      // The event of a lost lease can come again before a heartbeat has told of the loss.
+      else older.giveUp(events);
     }
     const lease = new Lease(this, response, requestedAt);
     this.#leases.add(lease);

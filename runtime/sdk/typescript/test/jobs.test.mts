@@ -193,6 +193,13 @@ suite("long jobs", { concurrency: true }, () => {
     assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);
   });
 
+  test("an event that comes again before its lease is known to be lost cancels the old call", async (t) => {
+    const { node, calls, cx } = await job(t);
+    node.grantAgain(0, add("a", 1));
+    assert.deepEqual(await node.settled(), ["retry"]);
+    assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);
+  });
+
   test("a handler that no lease resumes is cancelled when its hold has passed", async (t) => {
     const { node, cx, lease } = await job(t);
     node.notify("handed_over", { lease, hold_ms: 100 });
