@@ -136,6 +136,16 @@ fn records_end_with_their_limit_with_a_seek_and_with_an_erasure() {
 
 /// A cancellable catch-all must not expose the events of a handler that is not cancellable.
 #[test]
+fn records_end_with_their_topic() {
+    let mut state = with_events(1);
+    command(&mut state, cancel([0])).unwrap();
+    command(&mut state, Command::Unsubscribe { group: GROUP, topic: TOPIC }).unwrap();
+    assert_eq!(remembered(&state), [0]);
+    command(&mut state, Command::RemoveTopic { topic: TOPIC }).unwrap();
+    assert_eq!(state.cancellations(GROUP).count(), 0);
+}
+
+#[test]
 fn the_handler_of_an_event_decides_and_a_version_speaks_only_for_its_own_handlers() {
     let mut state = with_events(1);
     let create = Command::CreateGroup {

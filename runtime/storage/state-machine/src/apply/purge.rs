@@ -173,6 +173,10 @@ pub(super) fn remove_topic(
     for group in state.groups.values_mut().filter(|it| it.left_topics.contains_key(&topic)) {
         Arc::make_mut(group).left_topics.remove(&topic);
     }
+    // These records have the results of steps, and no erasure can name the topic any more.
+    for group in state.groups.values_mut().filter(|it| !it.cancellations.is_empty()) {
+        Arc::make_mut(group).cancellations.forget(|it| it.event.topic == topic);
+    }
     state.schemas.remove(topic, |_| true, false);
     state.recent_ids.remove_topic(topic, |other| state.topics.get(other).is_some());
     state.schedule.remove_topic(topic, state.applied, effects);
