@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from support import Add, Done, Job, operate, until
@@ -117,6 +118,21 @@ async def test_a_handler_cancels_a_thread_and_the_waiting_events_of_its_key(
     last = await node.publish(Job(action="quick"))
     await node.wait_until_settled()
     assert started == [first.offset, last.offset]
+
+
+@pytest.mark.parametrize("key", [7, UUID(int=7)])
+async def test_a_key_can_be_given_as_the_value_of_its_field(
+    tidings_node: StartNode, key: int | UUID
+) -> None:
+    service = Service("worker")
+
+    @service.on(cancellable=True)
+    async def work(job: Job) -> None:
+        await asyncio.Event().wait()
+
+    node = await tidings_node(service)
+    await node.publish(Job(key=str(key)))
+    assert (await node.cancel_key(service, key)).count == 1
 
 
 async def test_an_asking_handler_learns_of_a_cancellation(tidings_node: StartNode) -> None:

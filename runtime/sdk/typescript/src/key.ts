@@ -7,8 +7,8 @@ export const KEY_FIELDS_MAX = 8;
 /** A field of a key. A number must be an integer. */
 export type KeyPart = string | number | bigint;
 
-/** A key, or the fields of a key that has several. */
-export type Key = string | readonly KeyPart[];
+/** A key, the value of its only field, or the fields of a key that has several. */
+export type Key = KeyPart | readonly KeyPart[];
 
 /**
  * The key with these fields: their texts with `/` between them. In a field, `%` becomes `%25` and `/` becomes `%2F`.
@@ -34,7 +34,7 @@ export function keyText(key: Key): string {
 
 /** The text that begins all keys with this text, or with these first fields. */
 export function prefixText(prefix: Key): string {
-  return typeof prefix === "string" ? prefix : joinKey([...prefix, ""]);
+  return typeof prefix === "string" ? prefix : joinKey([prefix, ""].flat());
 }
 
 export function isKeyPart(value: unknown): value is KeyPart {

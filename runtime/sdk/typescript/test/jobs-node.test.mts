@@ -197,6 +197,13 @@ suite("long jobs", () => {
     assert.deepEqual([await node.state(jobs, "a"), started.length], [undefined, 1]);
   });
 
+  test("a key can be given as a number", async () => {
+    const { Own, jobs, started } = await startJobs("numbered");
+    await node.publish(Own, { key: "7", by: 1 });
+    await until(() => started.length === 1);
+    assert.equal((await node.cancelKey(jobs, 7)).count, 1);
+  });
+
   test("a dead letter has the trace of its last attempt, with the causes", async () => {
     function sendInvoice(cx: Cx) {
       throw new Error(`attempt ${cx.attempt}`, { cause: new RangeError("no such customer") });

@@ -6,8 +6,8 @@ from uuid import UUID
 
 KEY_FIELDS_MAX = 8
 
-# A key as a text, or as the values of its fields.
-Key: TypeAlias = str | tuple[str | int | UUID, ...]
+# A key as a text, as the value of its only field, or as the values of its fields.
+Key: TypeAlias = str | int | UUID | tuple[str | int | UUID, ...]
 
 
 def join_key(*parts: object) -> str:
@@ -32,9 +32,11 @@ def split_key(key: str) -> list[str]:
 
 def text_of_key(key: Key) -> str:
     """The key as a node takes it."""
-    return join_key(*key) if isinstance(key, tuple) else key
+    return join_key(*key) if isinstance(key, tuple) else text_of_field(key)
 
 
 def text_of_prefix(prefix: Key) -> str:
     """The start of all keys with these first fields. A text stays as it is."""
-    return join_key(*prefix, "") if isinstance(prefix, tuple) else prefix
+    if isinstance(prefix, str):
+        return prefix
+    return join_key(*prefix, "") if isinstance(prefix, tuple) else join_key(prefix, "")
