@@ -172,7 +172,8 @@ async def test_the_last_attempt_is_an_error_and_leaves_its_trace(
     await node.publish(Job())
     await node.advance(minutes=1)
     [dead] = await node.dead_letters(service)
-    assert dead.trace and ", in work\n" in dead.trace and "ValueError: attempt 2" in dead.trace
+    assert dead.trace and "ValueError: attempt 2" in dead.trace
+    assert dead.trace.splitlines()[1].endswith(", in work")
     assert [it.levelname for it in caplog.records if it.exc_info] == ["WARNING", "ERROR"]
 
 

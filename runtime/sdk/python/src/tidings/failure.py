@@ -6,6 +6,7 @@ Any other exception retries the event with back-off, until its attempts are used
 import traceback
 from asyncio import CancelledError
 from dataclasses import dataclass
+from types import TracebackType
 
 from pydantic import ValidationError
 
@@ -100,11 +101,20 @@ def describe(error: BaseException) -> str:
 
 def trace_of(error: BaseException) -> str:
     """The stack trace with all causes, as a dead letter keeps it."""
-    trace = "".join(traceback.format_exception(error)).encode(errors="replace")
+    lines = traceback.format_exception(type(error), error, _from_handler(error.__traceback__))
+    trace = "".join(lines).encode(errors="replace")
     if len(trace) <= _TRACE_BYTES_MAX:
         return trace.decode()
     half = (_TRACE_BYTES_MAX - len(_TRACE_GAP)) // 2
     return _TRACE_GAP.join(part.decode(errors="ignore") for part in (trace[:half], trace[-half:]))
+
+
+def _from_handler(frames: TracebackType | None) -> TracebackType | None:
+    """Leaves out the frames in which this library calls the handler, unless there are no others."""
+    first = frames
+    while first and first.tb_frame.f_globals.get("__package__") == __package__:
+        first = first.tb_next
+    return first or frames
 
 
 def unwrap(error: BaseException) -> BaseException:
