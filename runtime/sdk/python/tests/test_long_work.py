@@ -175,6 +175,7 @@ async def test_the_last_attempt_is_an_error_and_leaves_its_trace(
     assert dead.trace and "ValueError: attempt 2" in dead.trace
     assert dead.trace.splitlines()[1].endswith(", in work")
     assert [it.levelname for it in caplog.records if it.exc_info] == ["WARNING", "ERROR"]
+    assert "worker reports the last failed attempt for jobs@0" in caplog.text
 
 
 async def test_a_job_outlasts_a_graceful_restart_of_its_node(tmp_path: Path) -> None:

@@ -269,7 +269,8 @@ def failed(
     is_last = kind in _FINAL or (kind in _COUNTED and delivery.is_last_attempt and is_counted)
     level = logging.ERROR if is_last else logging.INFO if kind == "skip" else logging.WARNING
     place = f"{delivery.topic}@{delivery.offset}"
-    log.log(level, "%s reports %s for %s: %s", scope.group, kind, place, reason, exc_info=crash)
+    what = "the last failed attempt" if is_last and kind in _COUNTED else kind
+    log.log(level, "%s reports %s for %s: %s", scope.group, what, place, reason, exc_info=crash)
     trace = trace_of(crash) if crash is not None and is_last else None
     return Outcome(delivery.topic, delivery.offset, kind, reason, trace=trace)
 
