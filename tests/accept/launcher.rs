@@ -38,7 +38,10 @@ fn nodes_are_killed_and_revived() {
     assert_eq!(rows("chaos kill n1")[0]["pid"], up[0]["pid"]);
     assert_eq!(rows("chaos kill n1")[0]["done"], "not_running");
     shows("state", json!("stopped"));
-    assert_eq!(rows("chaos revive 1")[0]["done"], "started");
+    let revived = rows("chaos revive 1");
+    assert_eq!(revived[0]["done"], "started");
+    assert_ne!(rows("restart n1")[0]["pid"], revived[0]["pid"]);
+    shows("state", json!("ready"));
 
     assert_eq!(rows("down")[0]["signal"], "TERM");
     shows("pid", Value::Null);

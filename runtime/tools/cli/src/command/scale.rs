@@ -1,4 +1,4 @@
-//! `tidings scale` and `restart`: change the instances of a project while it runs.
+//! `tidings scale` and `restart`: change the instances of a project while it runs, or restart nodes.
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -6,9 +6,10 @@ use tidings_command::output::{Output, count_noun};
 use tidings_launcher::cluster::Cluster;
 use tidings_launcher::deployment::Deployment;
 use tidings_launcher::instance::Instance;
-use tidings_launcher::readiness::ProcessReport;
+use tidings_launcher::readiness::{self, ProcessReport};
 
 use crate::command::cluster_flags::{ClusterFlags, find_instances, project_of, show, tell_step};
+use crate::command::up::restart_node;
 
 const SCALE_ABOUT: &str = "\
 Set the number of instances of services in a project
@@ -17,7 +18,7 @@ Surplus instances finish their handlers before they stop. Their logs and data di
 next `tidings up` returns to the numbers in the project file.";
 
 const RESTART_ABOUT: &str = "\
-Restart the instances of services in a project, one after the other
+Restart the instances of a project, or nodes, one after the other
 
 Each instance stops gracefully, and starts with the current program and project file. The next \
 instance waits until it is ready. If it does not become ready, the other instances keep running.
@@ -38,7 +39,7 @@ pub(crate) struct ScaleArgs {
 #[derive(Debug, clap::Args)]
 #[command(about = RESTART_ABOUT.lines().next(), long_about = RESTART_ABOUT)]
 pub(crate) struct RestartArgs {
-    /// A service or an instance, such as billing or billing.2
+    /// Services and instances, such as billing or billing.2; or nodes, such as n1
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
     #[command(flatten)]
@@ -80,11 +81,33 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
 pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
     let cluster = &args.cluster.open(context)?;
     let output = &context.output;
+    let nodes = cluster.nodes();
+    if args.names.iter().all(|name| nodes.iter().any(|node| node.daemon().name.matches(name))) {
+        return restart_nodes(output, cluster, &args.names).await;
+    }
     let project = &project_of(cluster)?;
     let instances = find_instances(cluster, &args.names)?;
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
     deployment.restart(&instances).await?;
     show_instances(output, cluster, &instances).await?;
+    suggest(output, cluster);
+    Ok(())
+}
+
+async fn restart_nodes(
+    output: &Output,
+    cluster: &Cluster,
+    names: &[String],
+) -> Result<(), CliError> {
+    for node in cluster.nodes() {
+        if names.iter().any(|name| node.daemon().name.matches(name)) {
+            output.hint(&format!("restarting {}", node.id));
+            restart_node(cluster, node).await?;
+        }
+    }
+    let mut reports = readiness::reports(cluster).await?;
+    reports.retain(|report| names.iter().any(|name| report.name.matches(name)));
+    show(output, &reports)?;
     suggest(output, cluster);
     Ok(())
 }

@@ -214,10 +214,16 @@ async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<()
             "restarting {}, because its outboxes or webhooks have changed",
             node.id
         ));
-        let settings = node.config()?;
-        node::stop(slice::from_ref(&node), drop).await?;
-        wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
+        restart_node(cluster, node).await?;
     }
+    Ok(())
+}
+
+/// Stops a node gracefully, starts it again, and waits until it is ready.
+pub(super) async fn restart_node(cluster: &Cluster, node: ClusterNode) -> Result<(), CliError> {
+    let settings = node.config()?;
+    node::stop(slice::from_ref(&node), drop).await?;
+    wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
     Ok(())
 }
 
