@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from support import Add, Done, Job, operate, until
@@ -119,6 +120,21 @@ async def test_a_handler_cancels_a_thread_and_the_waiting_events_of_its_key(
     assert started == [first.offset, last.offset]
 
 
+@pytest.mark.parametrize("key", [7, UUID(int=7)])
+async def test_a_key_can_be_given_as_the_value_of_its_field(
+    tidings_node: StartNode, key: int | UUID
+) -> None:
+    service = Service("worker")
+
+    @service.on(cancellable=True)
+    async def work(job: Job) -> None:
+        await asyncio.Event().wait()
+
+    node = await tidings_node(service)
+    await node.publish(Job(key=str(key)))
+    assert (await node.cancel_key(service, key)).count == 1
+
+
 async def test_an_asking_handler_learns_of_a_cancellation(tidings_node: StartNode) -> None:
     asker, worker, started = Service("asker", state=int), Service("worker"), asyncio.Event()
 
@@ -156,8 +172,10 @@ async def test_the_last_attempt_is_an_error_and_leaves_its_trace(
     await node.publish(Job())
     await node.advance(minutes=1)
     [dead] = await node.dead_letters(service)
-    assert dead.trace and ", in work\n" in dead.trace and "ValueError: attempt 2" in dead.trace
+    assert dead.trace and "ValueError: attempt 2" in dead.trace
+    assert dead.trace.splitlines()[1].endswith(", in work")
     assert [it.levelname for it in caplog.records if it.exc_info] == ["WARNING", "ERROR"]
+    assert "worker reports the last failed attempt for jobs@0" in caplog.text
 
 
 async def test_a_job_outlasts_a_graceful_restart_of_its_node(tmp_path: Path) -> None:
