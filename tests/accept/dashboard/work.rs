@@ -126,6 +126,9 @@ fn an_edit_asks_about_the_steps(browser: &mut Browser) {
     // The step has run again, with the new payload.
     go_to(browser, "at/exports/2");
     wait_for_one(browser, ".timeline details", &["query", "rows for hang"]);
+    // A redriven event is no part of the lag, but it is work.
+    go_to(browser, "");
+    browser.wait_for_text("1 event is running.");
 }
 
 fn a_whole_key_is_cancelled(browser: &mut Browser, admin: &Admin) {

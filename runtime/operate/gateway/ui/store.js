@@ -236,15 +236,16 @@ export const isDown = (group) =>
 
 const runningIn = (group) => group.backlog?.running ?? 0;
 
-/** The lag of a group without the events that run or retry. */
-const waitingIn = (group) => Math.max(0, group.lag - runningIn(group) - group.retrying);
+/** The unsettled events of a group that neither run nor retry. Redriven events are no part of the lag. */
+const waitingIn = (group) =>
+  Math.max(0, group.lag + group.redriven - runningIn(group) - group.retrying);
 
 /** Work that is younger comes and goes within a second, and would only make the page jump. */
 export const LASTING_MS_MIN = 2000;
 
 /** Whether the service has events that run or wait for long enough to be named. */
-export const hasLastingWork = ({ running, waiting, oldest }) =>
-  running + waiting > 0 && oldest >= LASTING_MS_MIN;
+export const hasLastingWork = ({ running, waiting, oldest, redriven }) =>
+  running + waiting > 0 && (oldest >= LASTING_MS_MIN || redriven > 0);
 
 function describe(name, groups) {
   const { topics, problems } = state.tick;
@@ -280,6 +281,7 @@ function describe(name, groups) {
     running: total(runningIn),
     waiting: total(waitingIn),
     retrying: total((it) => it.retrying),
+    redriven: total((it) => it.redriven),
     dead: total((it) => it.dead_letters),
     restarts: total((it) => it.restarts),
     rate: bridge ? bridge.copied_per_second : total((it) => it.handled_per_second),
