@@ -157,7 +157,7 @@ function traceView({ topic, event, groups, stored_at: storedAt }) {
   const start = Date.parse(storedAt);
   const times = groups.flatMap((group) => [
     ...group.attempt_history.map((attempt) => attempt.at),
-    group.next_attempt_at ?? storedAt,
+    group.next_attempt_at ?? group.cancelled_at ?? storedAt,
     group.state === 'running'
       ? new Date(group.since_ms + group.duration_ms).toISOString()
       : storedAt,
@@ -175,7 +175,7 @@ function traceView({ topic, event, groups, stored_at: storedAt }) {
     [3600e3, '1 h'],
     [86400e3, '1 day'],
   ];
-  const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 97);
+  const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 93);
   const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, start, left));
   const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
@@ -208,6 +208,8 @@ function groupRow(topic, event, group, start, left) {
   };
   const { tone = 'soft', help } = resultOf(group);
   const isRunning = group.state === 'running';
+  const showsNextAttempt =
+    failed.length > 0 && group.next_attempt_at && group.waits_for?.reason === 'retry';
   const letter =
     group.state === 'dead'
       ? get(`/v1/groups/${group.group}/dead/${topic}/${offsetOf(event)}`, 5000).value
@@ -233,6 +235,13 @@ function groupRow(topic, event, group, start, left) {
               style: { left: `${left(Date.parse(group.next_attempt_at) - start)}%` },
             })
           : null,
+        group.cancelled_at
+          ? h('i.attempt.cancelled', {
+              key: 'cancelled',
+              title: 'cancelled',
+              style: { left: `${left(Date.parse(group.cancelled_at) - start)}%`, width: '0.7%' },
+            })
+          : null,
       ),
       h('span', { class: tone }, durationOrResult(group)),
     ),
@@ -253,7 +262,7 @@ function groupRow(topic, event, group, start, left) {
           )
         : null,
       group.progress ? progressView(group.progress) : null,
-      group.waits_for ? waitView(group.waits_for) : null,
+      group.waits_for && !showsNextAttempt ? waitView(group.waits_for) : null,
       group.cancelled_at
         ? h(
             'p',

@@ -20,7 +20,14 @@ import {
 import { eventsPerDot } from './map-motion.js';
 import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
-import { byAttention, isPassive, prepositionOf, resultOf, resultView } from './results.js';
+import {
+  byAttention,
+  isPassive,
+  prepositionOf,
+  resultOf,
+  resultsLine,
+  resultView,
+} from './results.js';
 import {
   canRead,
   colour,
@@ -318,7 +325,8 @@ function resultsOf(groups) {
 function shortResult(results) {
   const groups = [...results.values()];
   const open = groups.filter((group) => group.state !== 'settled');
-  if (open.length) return open.map((group) => resultView(group, group.service));
+  if (open.length && map.width <= 900) return open.map((group) => resultView(group, group.service));
+  if (open.length) return resultsLine(open);
   const active = groups.filter((group) => !isPassive(group));
   const shown = (active.length ? active : groups).toSorted(byAttention);
   return [...Map.groupBy(shown, (group) => resultOf(group).text)].map(([text, alike]) => {

@@ -252,6 +252,8 @@ function serviceCard(service, common) {
   const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
   const handler = service.main.handler_ms;
   const running = sum(service.places, (place) => place.running);
+  // With only its rate, such a service would look idle.
+  const hasLongJob = service.running > 0 && hasLastingWork(service) && handled < 1;
   const status = problem
     ? h(
         'span.ink',
@@ -290,7 +292,7 @@ function serviceCard(service, common) {
     map.isSmall ? null : workersLine(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
     map.isSmall && !problem
-      ? h('p.soft', rate(handled))
+      ? h('p.soft', hasLongJob ? `${short(service.running)} running` : rate(handled))
       : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null),
   );
 }

@@ -41,7 +41,11 @@ export const stackView = (trace) =>
         'details.stack',
         { key: 'stack', open: true },
         h('summary', 'Stack trace of the last attempt'),
-        h('pre', { tabindex: 0 }, trace),
+        h(
+          'pre',
+          { tabindex: 0 },
+          trace.split(/(?<=\n)/).map((line) => h('span', line)),
+        ),
       )
     : null;
 

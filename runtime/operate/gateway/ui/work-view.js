@@ -199,7 +199,9 @@ function detailsOf({
   const line = (text, tone) => h('div.cut', { class: tone, title: text }, text);
   const recorded = nSteps ? `${count(nSteps, 'step')} recorded` : '';
   const last = steps?.length && state !== 'done' ? `, the last is ${steps.at(-1).name}` : '';
-  const stepText = step ? [`step ${step}`, recorded].filter(Boolean).join(', ') : recorded + last;
+  const stepText = step
+    ? [`in step ${step}`, recorded].filter(Boolean).join(' · ')
+    : recorded + last;
   return [
     progress ? progressView(progress) : null,
     error ? line(error, state === 'dead' ? 'code bad' : 'code warn') : null,
