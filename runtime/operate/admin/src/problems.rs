@@ -293,8 +293,7 @@ fn of_service(
             severity: 1,
             kind: ProblemKind::Retrying,
             title: format!("{service}: {n_events} retrying"),
-            detail: "They are retried with back-off, which blocks only events with the same key."
-                .to_owned(),
+            detail: "Retries use back-off, which blocks only events with the same key.".to_owned(),
             ..base
         });
     }

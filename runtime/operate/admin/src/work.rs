@@ -285,6 +285,10 @@ impl Admin {
         for item in items {
             if let Some(attempt) = attempts.iter().find(|attempt| attempt.event() == item.event) {
                 item.set_attempt(attempt);
+                // The state has no error for a redriven event that fails again.
+                if item.info.state == WorkState::Retrying && item.info.error.is_none() {
+                    item.info.error = attempt.message.as_deref().map(str::to_owned);
+                }
             }
         }
     }

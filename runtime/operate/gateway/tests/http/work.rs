@@ -58,3 +58,22 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     assert_eq!([of_mail(0, "settled_as"), of_mail(1, "state")], ["handled", "dead"]);
     assert_eq!(node.get("/v1/topics/users/results?offsets=x").status, 400);
 }
+
+#[test]
+fn a_redriven_event_that_fails_again_shows_its_error() {
+    let node = Served::start_in_memory();
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let dead = report(0, json!({"outcome": "dead_letter", "error": "no address"}));
+    assert_eq!(node.post(&lease, &dead).status, 200);
+    wait_for(&node, WORK, "/items/0/state", &json!("dead"));
+    let which = r#"{"events":[{"topic":"users","offset":0}]}"#;
+    assert_eq!(node.post("/v1/groups/mail/dead/redrive", which).status, 200);
+
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let retry = report(0, json!({"outcome": "retry", "error": "no server", "delay_ms": 3_600_000}));
+    assert_eq!(node.post(&lease, &retry).status, 200);
+    wait_for(&node, WORK, "/items/0/error", &json!("no server"));
+    wait_for(&node, WORK, "/items/0/waits_for/text", &json!("its next attempt"));
+}
