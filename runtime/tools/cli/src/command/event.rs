@@ -14,7 +14,7 @@ use tidings_client::ClientError;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{Output, count, shell_quote};
+use tidings_command::output::{Output, shell_quote};
 use tidings_types::name::TopicName;
 
 use crate::command::answers::FirstAnswers;
@@ -199,9 +199,9 @@ pub(crate) fn tell(attempt: &AttemptInfo) -> String {
     let AttemptInfo { at, attempt: number, node, worker, duration_us, outcome, message } = attempt;
     let message =
         message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
-    let duration = match outcome {
+    let time = match outcome {
         AttemptOutcome::Ignored => String::new(),
-        _ => format!(" in {} µs", count(*duration_us)),
+        _ => format!(" in {}", duration(Duration::from_micros(*duration_us))),
     };
-    format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{duration}{message}")
+    format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{time}{message}")
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::value::RawValue;
-use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, printable};
+use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, WaitReason, printable};
 use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 
@@ -87,8 +87,9 @@ pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
         0 => String::new(),
         n_uncounted => format!(" ({n_uncounted} not counted)"),
     };
-    let waits = history.waits_for.as_ref().map(|wait| format!("; waits for {}", wait.text));
-    let waits = waits.unwrap_or_default();
+    let wait = history.waits_for.as_ref();
+    let wait = wait.filter(|wait| next.is_empty() || wait.reason != WaitReason::Retry);
+    let waits = wait.map(|wait| format!("; waits for {}", wait.text)).unwrap_or_default();
     format!("{group}: {}{failed}{uncounted}{next}{waits}", word_for(history))
 }
 
@@ -109,6 +110,8 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use tidings::api::WaitInfo;
+
     use super::*;
 
     fn line(state: &str, settled_as: Option<SettledAs>, failed_attempts: u32) -> String {
@@ -135,6 +138,21 @@ mod tests {
         };
         let expected = r"mail: running on i1 for 1m 1s, attempt 2; 7 done; in step a\nb";
         assert_eq!(status_line(&running), expected);
+    }
+
+    #[test]
+    fn the_next_attempt_is_named_once() {
+        let line = |reason| {
+            status_line(&GroupDeliveryInfo {
+                group: "mail".to_owned(),
+                state: "retrying".into(),
+                next_attempt_at: Some("noon".to_owned()),
+                waits_for: Some(WaitInfo::new(reason, None)),
+                ..GroupDeliveryInfo::default()
+            })
+        };
+        assert_eq!(line(WaitReason::Retry), "mail: retrying, next attempt at noon");
+        assert!(line(WaitReason::FreeWorker).ends_with("noon; waits for a free worker"));
     }
 
     /// An event that no handler finished must not look as if it had been handled.
