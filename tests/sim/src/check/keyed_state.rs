@@ -262,7 +262,9 @@ impl KeyedState {
         let mut edited_keys = Vec::new();
         for (key, row) in rows {
             let old = self.row(key);
-            let mut is_edited = self.removes_cancelled_timer(key, &row);
+            // The removal of a timer that was replaced meanwhile writes the same row without compression.
+            let is_rewritten = row != old && row == parse(&old).encode();
+            let mut is_edited = is_rewritten || self.removes_cancelled_timer(key, &row);
             for (edit, is_applied) in &mut self.edits {
                 if key_number(&edit.key) == key && edited(&old, edit) == row {
                     *is_applied = true;
