@@ -430,6 +430,86 @@ async def test_a_held_call_is_cancelled_and_released_when_it_has_ended() -> None
         await until(lambda: any(it.get("released") == [place] for it in leases.requests))
 
 
+@pytest.mark.parametrize("kind", ["async", "def", "parallel"])
+async def test_a_stopping_instance_starts_no_step_that_it_would_interrupt(
+    kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    service, trail, is_stopping = Service("worker"), list[str](), threading.Event()
+
+    async def work_async(job: Job, cx: Cx) -> None:
+        async def outer(key: str) -> None:
+            trail.append("outer")
+            await asyncio.to_thread(is_stopping.wait)
+            await asyncio.sleep(0.1)
+            await cx.step("inner", lambda key: None)
+
+        async def late() -> None:
+            await asyncio.to_thread(is_stopping.wait)
+            await cx.step("late", trail.append)
+
+        try:
+            if kind == "parallel":
+                await asyncio.gather(cx.step("outer", outer), late(), return_exceptions=True)
+            else:
+                await cx.step("outer", outer)
+                await cx.step("slow", trail.append)
+                await late()
+            trail.append("went on")
+        finally:
+            await asyncio.sleep(0.01)
+            trail.append("cleaned up")
+
+    def work(job: Job, cx: Cx) -> None:
+        def outer(key: str) -> None:
+            trail.append("outer")
+            is_stopping.wait()
+            cx.step("inner", lambda key: None)
+
+        try:
+            cx.step("outer", outer)
+            cx.step("slow", trail.append)
+            cx.step("late", trail.append)
+        except tidings.Interrupted:
+            trail.append("cleaned up")
+            raise
+
+    if kind == "def":
+        service.on(work)
+    else:
+        service.on(work_async)
+    async with fake_leases() as leases:
+        slow = {"name": "slow", "started_ms": 0, "duration_ms": 40_000, "attempt": 1}
+        leases.steps[0]["slow"] = slow
+        async with Instance(service, server=leases.node.url, drain_timeout=60):
+            leases.grant(Job())
+            await until(lambda: trail)
+            began = time.monotonic()
+            asyncio.get_running_loop().call_later(0.1, is_stopping.set)
+        assert await leases.kinds(1) == [("L1", 0, "release")] and time.monotonic() < began + 20
+    await until(lambda: len(trail) > 1)
+    assert trail == ["outer", "cleaned up"]
+    assert list(leases.steps[0]) == ["slow", "inner", "outer"]
+    assert not [it for it in caplog.records if it.levelno >= logging.WARNING]
+
+
+async def test_a_stopping_instance_finishes_a_job_whose_steps_fit_into_the_drain() -> None:
+    service, is_stopping, trail = Service("worker"), asyncio.Event(), list[int]()
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        trail.append(cx.offset)
+        await is_stopping.wait()
+        for name in "abc":
+            await cx.step(name, lambda key: asyncio.sleep(0.01))
+
+    async with fake_leases() as leases:
+        async with Instance(service, server=leases.node.url, drain_timeout=60):
+            leases.grant(Job())
+            await until(lambda: trail)
+            asyncio.get_running_loop().call_later(0.1, is_stopping.set)
+        assert await leases.kinds(1) == [("L1", 0, "ack")]
+
+
 async def test_a_stopping_instance_asks_only_for_its_own_events(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

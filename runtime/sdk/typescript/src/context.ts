@@ -3,9 +3,10 @@
 import type { AsyncLocalStorage } from "node:async_hooks";
 import { builtin } from "#platform";
 
-/** Both are set on first use, because a program that only publishes may have no such module. */
+/** They are set on first use, because a program that only publishes may have no such module. */
 let hooks: typeof import("node:async_hooks") | undefined;
 let inHandler: AsyncLocalStorage<true> | undefined;
+let inStep: AsyncLocalStorage<string> | undefined;
 
 /** Otherwise `enterWith` of an `AsyncLocalStorage` would change the context in which the library calls later handlers. */
 export function inOwnContext<T>(work: () => T): T {
@@ -22,4 +23,15 @@ export function asHandler<T>(call: () => T): T {
 /** Whether the running code belongs to a handler, whichever client that code uses. */
 export function isInHandler(): boolean {
   return inHandler?.getStore() === true;
+}
+
+/** Runs the call of a step. Everything that it starts belongs to it. */
+export function asStep<T>(name: string, call: () => T): T {
+  inStep ??= new (builtin("node:async_hooks").AsyncLocalStorage)();
+  return inStep.run(name, call);
+}
+
+/** The name of the step to whose call the running code belongs. */
+export function enclosingStep(): string | undefined {
+  return inStep?.getStore();
 }

@@ -57,6 +57,7 @@ export interface Shared {
 export class Member implements LeaseHost {
   group: string;
   journal: Journal | undefined;
+  drainDeadline = Infinity;
   readonly resources = {};
   readonly client: Client;
   readonly transport: Transport;
@@ -175,6 +176,7 @@ export class Member implements LeaseHost {
 
   /** Gives unstarted events back, and lets running handlers finish until the deadline. */
   async drain(deadline: number): Promise<void> {
+    this.drainDeadline = deadline;
     for (const lease of this.#leases) lease.drain();
     await endsWithin(LAST_ANSWER_MS, Promise.allSettled([this.#polling]));
     if (!this.#isIdle) {

@@ -3,6 +3,7 @@
 // A step costs one request and one hash, or two with an input. It has no timer and no listener of its own.
 
 import { builtin, utf8Length } from "#platform";
+import { asStep, enclosingStep } from "./context.js";
 import {
   Fatal,
   RequestError,
@@ -23,12 +24,16 @@ const NAME_BYTES_MAX = 128;
 const RESULT_BYTES_MAX = 256 << 10;
 const STEPS_MAX = 1_000;
 const BACKOFF_MS_MAX = 500;
+/** The part of a drain that is kept for the record of a step and for the report. */
+const DRAIN_MARGIN_MS = 250;
 
-/** The place where steps are recorded. Each method makes one try, and rejects with a `RequestError`. */
+/** The place where steps are recorded. Each request makes one try, and rejects with a `RequestError`. */
 export interface StepLog {
   openSteps(event: LeasedEvent): Promise<OpenedSteps>;
   /** `step` is the JSON of a {@link NewStep}. The response has a step if another record of its name counts. */
   recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }>;
+  /** Cancels the running call, and releases its event without using an attempt. */
+  giveBack?(event: LeasedEvent): void;
 }
 
 /** The means by which a test watches steps. */
@@ -41,6 +46,8 @@ export interface StepProbe {
 export interface StepHost {
   readonly group: string;
   readonly probe?: StepProbe | undefined;
+  /** When the stop of the instance interrupts the running handlers. */
+  readonly drainDeadline?: number;
   now(): Date;
 }
 
@@ -73,11 +80,14 @@ export class Steps {
   /** The steps of earlier attempts in the order of their records, once they are opened. */
   #earlier: Map<string, StoredStep> | undefined;
   #nRecorded = 0;
+  #longestMs = 0;
   /** The steps whose promises are not settled. */
   #nPending = 0;
   /** The requests that have failed, and are being repeated. */
   #nStalled = 0;
   #idle: PromiseWithResolvers<void> | undefined;
+  /** Resolves when the last running step has ended. */
+  #noneRunning: PromiseWithResolvers<void> | undefined;
 
   constructor(
     private readonly host: StepHost,
@@ -195,6 +205,23 @@ export class Steps {
     );
     this.#keyPrefix = key_prefix;
     this.#earlier = new Map(steps.map((step) => [step.name, step]));
+    this.#longestMs = Math.max(0, ...steps.map((step) => step.duration_ms));
+  }
+
+  /** Whether the end of a drain would probably interrupt a new outermost step. */
+  get #isTooLate(): boolean {
+    const leftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
+    if (leftMs >= 2 * this.#longestMs + DRAIN_MARGIN_MS) return false;
+    const enclosing = enclosingStep();
+    return enclosing === undefined || !this.#running.includes(enclosing);
+  }
+
+  /** Cancels the handler once the running steps have recorded their results, and rejects with that cancellation. */
+  async #giveBack(): Promise<void> {
+    if (this.#running.length > 0) await (this.#noneRunning ??= Promise.withResolvers()).promise;
+    this.#check();
+    this.call.stepLog.giveBack?.(this.cx.event);
+    this.#check();
   }
 
   /** Runs the call of a step, and returns the record that counts. */
@@ -207,6 +234,7 @@ export class Steps {
     const { group, probe } = this.host;
     const { event } = this.cx;
     this.#check();
+    if (this.#isTooLate) await this.#giveBack();
     if (this.#earlier!.size + this.#nRecorded + this.#running.length >= STEPS_MAX) {
       throw this.#refuse(
         `the step "${name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
@@ -219,7 +247,8 @@ export class Steps {
       let value: unknown;
       let fatal: Fatal | undefined;
       try {
-        value = await call(sha256(`${this.#keyPrefix}\n${name}`).slice(0, 32));
+        const key = sha256(`${this.#keyPrefix}\n${name}`).slice(0, 32);
+        value = await asStep(name, () => call(key));
       } catch (error) {
         if (!(error instanceof Fatal) || error instanceof Unstorable) throw error;
         fatal = error;
@@ -237,12 +266,14 @@ export class Steps {
       const json = `${JSON.stringify(own).slice(0, -1)},"${field}":${text}}`;
       const { step } = await this.#send(() => this.call.stepLog.recordStep(event, json), name);
       this.#nRecorded += 1;
+      this.#longestMs = Math.max(this.#longestMs, own.duration_ms);
       const counting = step ?? Object.assign(own, { [field]: parse(text), fatal });
       probe?.recorded(group, event, counting);
       if (!probe?.mustCrash) return counting;
       throw this.#fail("release", `the test crashes the handler after the step "${name}"`);
     } finally {
       this.#running.splice(this.#running.lastIndexOf(name), 1);
+      if (this.#running.length === 0) this.#noneRunning?.resolve();
     }
   }
 

@@ -208,6 +208,37 @@ suite("steps", { concurrency: true }, () => {
     assert.equal((await outcomeOf(node)).unreached_steps, undefined);
   });
 
+  test("a stopping instance starts no step that it would interrupt", async (t) => {
+    for (const duration_ms of [40_000, 10]) {
+      const node = await ScriptedNode.listen(t);
+      const stopping = Promise.withResolvers<void>();
+      const trail: string[] = [];
+      const jobs = service("counter").on(Add.withoutReply(), async (_, cx) => {
+        const outer = cx.step("outer", async () => {
+          trail.push("outer");
+          await stopping.promise;
+          await sleep(50);
+          await cx.step("inner", () => trail.push("inner"));
+        });
+        await stopping.promise;
+        await cx.step("earlier", never);
+        await Promise.all([outer, cx.step("late", () => trail.push("late"))]);
+      });
+      const instance = node.start(jobs, { drainTimeout: "1m" });
+      node.steps[0] = [recorded("earlier", { duration_ms })];
+      node.grant(add("a", 1, { has_steps: true }));
+      await until(() => trail[0]);
+      const stopped = instance.stop();
+      stopping.resolve();
+      await stopped;
+      const fits = duration_ms === 10;
+      assert.deepEqual(await node.settled(), [fits ? "ack" : "release"]);
+      assert.deepEqual(trail, fits ? ["outer", "late", "inner"] : ["outer", "inner"]);
+      assert.ok(node.steps[0].some(({ name }) => name === "outer"));
+      assert.doesNotMatch(node.logger.text, /failed|ended early/);
+    }
+  });
+
   test("the hook of a batch has no steps", async (t) => {
     const node = await ScriptedNode.listen(t);
     const batches = service("counter").onBatch(Add.withoutReply(), () => {});

@@ -27,6 +27,8 @@ class Process:
     report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
     n_lazy_reports: int = 0
     is_stopping: bool = False
+    # When the running handlers of a stopping instance are interrupted.
+    drain_deadline: float = math.inf
     read_models: ReadModels = field(default_factory=ReadModels)
     step_probe: StepProbe | None = None
     # When a node has last shown that it drains. That promises the hand-over of its leases.

@@ -32,6 +32,13 @@ class LeasedStepLog:
         self.loop = run.task.get_loop()
         self.probe = run.lease_of(delivery).process.step_probe
 
+    @property
+    def drain_deadline(self) -> float:
+        return self._run.lease_of(self._delivery).process.drain_deadline
+
+    def give_back(self) -> None:
+        self._run.give_back((self._delivery.topic, self._delivery.offset))
+
     async def open(self) -> OpenSteps:
         """A step may rest on the earlier events of its run, so their outcomes go first."""
         if self._run.has_several_events:

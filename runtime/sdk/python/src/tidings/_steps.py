@@ -11,9 +11,11 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field, is_dataclass
 from time import monotonic
-from typing import Any, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec import Raw
 from pydantic import BaseModel
@@ -36,6 +38,13 @@ _Result = TypeVar("_Result")
 
 _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
+# The seconds of a drain that are kept for the record of a step and for the report.
+_DRAIN_MARGIN = 0.25
+# The seconds between two looks at the steps that must end before their event is given back.
+_GIVE_BACK_PAUSE = 0.01
+
+# The name of the step to whose call the running code belongs.
+_enclosing_step = ContextVar[str | None]("tidings_step", default=None)
 
 
 class Fenced(Unavailable):
@@ -64,6 +73,13 @@ class StepLog(Protocol):
     @property
     def probe(self) -> StepProbe | None: ...
 
+    @property
+    def drain_deadline(self) -> float:
+        """When the stop of the instance interrupts the call. It is infinite before a stop."""
+
+    def give_back(self) -> None:
+        """Interrupts the call, and releases its event without using an attempt."""
+
     async def open(self) -> OpenSteps: ...
 
     async def record(self, step: Step) -> Step | None:
@@ -90,6 +106,10 @@ class MemoryHost:
     progress: Progress | None = None
     step: str | None = None
     loop: None = None
+    drain_deadline: float = math.inf
+
+    def give_back(self) -> None:
+        raise AssertionError("a test without a node never drains")
 
     def step_log(self, delivery: Delivery) -> StepLog:
         return self
@@ -119,6 +139,7 @@ class Steps:
         self._names: set[str] = set()
         self._running: list[str] = []
         self._n_new = 0
+        self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
         self._tasks: list[asyncio.Task[Any]] = []
         self._has_ended = False
@@ -193,7 +214,10 @@ class Steps:
             self._check()
         if record := self._earlier.get(name):
             return self._replay(record, adapter, hash)
+        if self._is_too_late():
+            await self._use_log(self._give_back())
         self._start(name)
+        enclosing = _enclosing_step.set(name)
         try:
             return await self._call(name, call, adapter, hash)
         finally:
@@ -201,6 +225,29 @@ class Steps:
                 self._running.remove(name)
                 if not self._has_ended:
                     self._host.step = self._running[-1] if self._running else None
+            # The garbage collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                _enclosing_step.reset(enclosing)
+
+    def _is_too_late(self) -> bool:
+        """Whether the end of a drain would probably interrupt a new outermost step."""
+        time_left = self._log.drain_deadline - monotonic()
+        is_short = time_left < 2 * self._longest_ms / 1000 + _DRAIN_MARGIN
+        return is_short and _enclosing_step.get() not in self._running
+
+    async def _give_back(self) -> NoReturn:
+        """Interrupts the handler once the running steps have recorded their results."""
+        try:
+            while self._running:
+                await asyncio.sleep(_GIVE_BACK_PAUSE)
+        finally:
+            # A timeout of the handler's own may end the wait, and must not fail the attempt.
+            if not self._has_ended:
+                self._has_ended = True
+                self._log.give_back()
+        # If this is the task of the handler, its cancellation arrives here and spares its clean-up.
+        await asyncio.sleep(0)
+        raise Interrupted
 
     async def _open(self) -> None:
         async with self._opening:
@@ -208,6 +255,7 @@ class Steps:
             if self._key_prefix is None:
                 opened = await self._log.open()
                 self._earlier = {step.name: step for step in opened.steps}
+                self._longest_ms = max((step.duration_ms for step in opened.steps), default=0)
                 self._key_prefix = opened.key_prefix
 
     async def _call(
@@ -235,6 +283,7 @@ class Steps:
         earlier = await self._use_log(self._log.record(record))
         with self._lock:
             self._n_new += 1
+            self._longest_ms = max(self._longest_ms, record.duration_ms)
         self.has_recorded = True
         if probe and probe.must_crash:
             self._refuse(Fenced(f"the test crashes the handler after the step {name!r}"))
