@@ -282,6 +282,12 @@ impl WorkerBatches {
         self.recall(batch, Recall::Always, now)
     }
 
+    /// Treats a running event like a [cancelled](Self::cancel) one, so that its handler is interrupted.
+    pub fn give_back(&mut self, event: TopicOffset, now: Duration) -> Option<BatchReport> {
+        let batch = self.batch?;
+        self.cancel(batch, &[event], now)
+    }
+
     /// Whether a handler runs only for cancelled events. A handler of several events goes on for the sake of the others.
     pub fn must_interrupt(&self) -> bool {
         let is_cancelled = |it: &RunningEvent| self.cancelled.contains(&it.delivery.address());

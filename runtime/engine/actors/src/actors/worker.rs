@@ -128,7 +128,7 @@ impl Actor for WorkerActor {
             }
         }
         drop(cleared);
-        info!(group = %self.context.group, "handler interrupted, because its event is cancelled");
+        info!(group = %self.context.group, "handler interrupted, because its event is cancelled or given back");
         events.finish_interrupted();
         // The handler may be half-changed, as after a timeout. It goes first, because it may hold what its successor needs.
         state.handler = None;

@@ -127,6 +127,17 @@ impl WorkerInbox {
         owner.iter().for_each(|owner| owner.cancel(events));
     }
 
+    /// Interrupts the handler of a running event as a cancellation does. The event is delivered again.
+    pub(crate) fn give_back(
+        &self,
+        event: TopicOffset,
+        now: Duration,
+        send: impl FnOnce(BatchReport),
+    ) {
+        self.with_batches(|batches| batches.give_back(event, now).map(send));
+        self.cancellations.notify_one();
+    }
+
     /// Returns once the handler runs only for cancelled events.
     pub(crate) async fn interruption(&self) {
         loop {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorCell, ActorRef};
@@ -176,8 +176,6 @@ pub struct ProcessActors {
     supervisors: Vec<ActorRef<supervisor::Msg>>,
     /// Gives each supervisor its seed.
     rng: SplitMix,
-    /// When the drain gives up, once it has begun.
-    drain_deadline: OnceLock<Instant>,
 }
 
 impl fmt::Debug for ProcessActors {
@@ -241,10 +239,7 @@ impl ProcessActors {
         });
         let pubsub = spawn(&thread, PubSubActor::<R>::new(), new_role).await.get_cell();
         let (process, value) = created.await.expect("the actor has started");
-        (
-            Self { process, pubsub, supervisors: Vec::new(), rng, drain_deadline: OnceLock::new() },
-            value,
-        )
+        (Self { process, pubsub, supervisors: Vec::new(), rng }, value)
     }
 
     /// Starts the tasks that watch over handlers and read models, and then the supervisor of each service.
@@ -266,10 +261,7 @@ impl ProcessActors {
 
     /// The time that the drain has left; zero if none has begun.
     pub fn drain_time_left(&self) -> Duration {
-        self.drain_deadline
-            .get()
-            .map(|at| at.saturating_duration_since(Instant::now()))
-            .unwrap_or_default()
+        self.process.condition().drain_time_left().unwrap_or_default()
     }
 
     /// [Drains](Self::drain) the process, and warns if that takes longer than `waited`.
@@ -287,7 +279,7 @@ impl ProcessActors {
             return false;
         }
         let began = Instant::now();
-        self.drain_deadline.get_or_init(|| began + wait);
+        self.process.condition().set_drain_deadline(began + wait);
         let is_idle = matches!(tokio::time::timeout(wait, idle).await, Ok(Ok(())));
         let for_stop_hooks = wait.saturating_sub(began.elapsed()).min(WORKER_STOP_TIMEOUT);
         let deadline = Instant::now() + for_stop_hooks + SUPERVISOR_TIMEOUT;

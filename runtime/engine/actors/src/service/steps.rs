@@ -113,6 +113,17 @@ impl StepLog {
         Ok(earlier.unwrap_or(step))
     }
 
+    /// The time until the stop of this process interrupts the handler; `None` if no drain has begun.
+    pub fn drain_time_left(&self) -> Option<Duration> {
+        self.parts.process.condition().drain_time_left()
+    }
+
+    /// Lets the worker drop the handler at its next await point, and return the event without using an attempt.
+    pub fn give_back(&self) {
+        let WorkerParts { inbox, reports, worker, clock, .. } = &*self.parts;
+        inbox.give_back(self.event, clock.now(), |report| reports.send(*worker, report));
+    }
+
     /// Reports recorded steps that a successful handler has not reached. Without names, it has never opened its steps.
     pub fn note_unreached(&self, names: &[String]) {
         let WorkerParts { process, publisher, slot, .. } = &*self.parts;

@@ -1,12 +1,14 @@
 //! The condition of a process as a whole: whether it has a leader, is stopping, or has failed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_core::Leader;
 use tidings_types::seam::Clock;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::status::blockage::Blockage;
 use crate::status::failure::ServiceFailure;
@@ -28,6 +30,8 @@ pub struct Condition {
     /// The result of the last check for blocked handlers.
     blockage: Mutex<Blockage>,
     is_draining: watch::Sender<bool>,
+    /// When the drain gives up, once it has begun.
+    drain_deadline: OnceLock<Instant>,
     is_drained: AtomicBool,
     /// Whether the log has the events that ran when the last process crashed.
     is_crash_reported: watch::Sender<bool>,
@@ -45,6 +49,7 @@ impl Condition {
             clock_status: Mutex::default(),
             blockage: Mutex::default(),
             is_draining: watch::Sender::new(false),
+            drain_deadline: OnceLock::new(),
             is_drained: AtomicBool::new(false),
             is_crash_reported: watch::Sender::new(!has_crash_to_report),
             last_error: Mutex::default(),
@@ -93,6 +98,16 @@ impl Condition {
     pub async fn wait_for_draining(&self) {
         let mut draining = self.is_draining.subscribe();
         draining.wait_for(|is_draining| *is_draining).await.expect("the sender is still here");
+    }
+
+    /// The time that running handlers have left; `None` if no drain has begun.
+    pub(crate) fn drain_time_left(&self) -> Option<Duration> {
+        self.drain_deadline.get().map(|at| at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Notes when the drain gives up. Only the first deadline counts.
+    pub(crate) fn set_drain_deadline(&self, deadline: Instant) {
+        self.drain_deadline.get_or_init(|| deadline);
     }
 
     /// Whether all events of its services are settled, and it has handed over.

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::future::pending;
 use std::panic::Location;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,11 +16,22 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
 use tidings_types::step::{Step, StepResult, step_key};
 use tokio::sync::OnceCell;
+use tokio::time::sleep;
 
 use crate::codec::{Json, to_json};
 use crate::context::ServiceContext;
 use crate::failure::{Failure, FailureAction, Handled, StepFailed};
 use crate::metadata::Metadata;
+
+/// The part of a drain that is kept for the record of a step and for the report.
+const DRAIN_MARGIN: Duration = Duration::from_millis(250);
+/// The time between two looks at the steps that must end before their event is given back.
+const GIVE_BACK_PAUSE: Duration = Duration::from_millis(10);
+
+tokio::task_local! {
+    /// Set while the call of a step runs.
+    static IN_STEP: ();
+}
 
 /// The call of a step, which takes the idempotency key.
 pub(crate) type StepFn<'a, T> = Box<dyn FnOnce(String) -> BoxFuture<'a, Handled<T>> + Send + 'a>;
@@ -45,6 +58,8 @@ struct Usage {
     /// The steps whose calls run, the newest last.
     running: Vec<String>,
     n_recorded: usize,
+    /// The duration of the longest step that this call has recorded.
+    longest_ms: u64,
     /// The first broken rule, or refusal of the log. It fails the call, even if the handler has swallowed its error.
     problem: Option<Failure>,
 }
@@ -84,13 +99,17 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
             Some(record) => record.clone(),
             None => {
                 steps.check()?;
+                if steps.is_too_late(earlier) {
+                    steps.give_back().await;
+                }
                 let running = steps.start(&name, earlier).map_err(refuse)?;
                 let probe = context.step_probe();
                 if let Some(probe) = probe {
                     probe.called(context.group(), event, &name);
                 }
                 let started_ms = context.publisher().wall_ms();
-                let returned = call(step_key(&earlier.key_prefix, &name)).await;
+                let called = call(step_key(&earlier.key_prefix, &name));
+                let returned = IN_STEP.scope((), called).await;
                 // The call may have swallowed the problem of a step inside it, and then its result is a fallback.
                 steps.check()?;
                 let result = match returned {
@@ -186,6 +205,28 @@ impl CallSteps {
         self.earlier.get_or_try_init(open).await
     }
 
+    /// Whether the end of a drain would probably interrupt a new outermost step.
+    fn is_too_late(&self, earlier: &EarlierSteps) -> bool {
+        let Some(time_left) = self.log.drain_time_left() else { return false };
+        let own_ms = self.usage().longest_ms;
+        let longest_ms = earlier.by_name.values().map(|it| it.duration_ms).fold(own_ms, u64::max);
+        let is_outermost = IN_STEP.try_with(|_| ()).is_err();
+        is_outermost && time_left < Duration::from_millis(longest_ms) * 2 + DRAIN_MARGIN
+    }
+
+    /// Interrupts the handler once the running steps have recorded their results. It never returns.
+    async fn give_back(&self) {
+        while self.has_running_steps() {
+            sleep(GIVE_BACK_PAUSE).await;
+        }
+        self.log.give_back();
+        pending::<()>().await;
+    }
+
+    fn has_running_steps(&self) -> bool {
+        !self.usage().running.is_empty()
+    }
+
     /// Takes one of the event's steps for a call that is about to run.
     fn start<'a>(&'a self, name: &'a str, earlier: &EarlierSteps) -> Handled<RunningStep<'a>> {
         let mut usage = self.usage();
@@ -206,6 +247,13 @@ impl CallSteps {
     }
 }
 
+impl Usage {
+    fn note_recorded(&mut self, duration_ms: u64) {
+        self.n_recorded += 1;
+        self.longest_ms = self.longest_ms.max(duration_ms);
+    }
+}
+
 impl fmt::Debug for CallSteps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CallSteps").finish_non_exhaustive()
@@ -219,7 +267,7 @@ impl RunningStep<'_> {
             StepLogError::TooLarge(reason) => unrecordable(self.name, &reason),
             other => refusal(&other),
         })?;
-        self.steps.usage().n_recorded += 1;
+        self.steps.usage().note_recorded(counting.duration_ms);
         Ok(counting)
     }
 }

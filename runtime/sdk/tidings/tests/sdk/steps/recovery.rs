@@ -92,6 +92,37 @@ async fn a_step_outlasts_a_power_failure() {
     assert_eq!((keys.len(), &keys[0], node.step_calls("charge")), (2, &keys[1], 0));
 }
 
+/// Has twelve steps of 7 s, which exceed the minute that a test node has for its drain.
+const PAGING: Script = |world, _, cx| {
+    Box::pin(async move {
+        for n in 0..12_u32 {
+            cx.step(format!("page-{n}"), |_| async move {
+                world.note(n.to_string());
+                sleep(7.secs()).await;
+                gives(()).await
+            })
+            .await?;
+        }
+        Ok(())
+    })
+};
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_starts_no_step_that_it_would_interrupt() {
+    let world = Arc::default();
+    let node = shop(&world, PAGING).start().await;
+    node.publish(order("ann", 950)).await;
+    until_charged(&world).await;
+    let stopped = node.stop().await;
+    assert!((2..12).contains(&world.notes().len()), "{:?}", world.notes());
+
+    let node = shop(&world, PAGING).start_on(stopped).await;
+    sleep(60.secs()).await;
+    node.wait_until_settled("shop").await;
+    let pages: Vec<String> = (0..12_u32).map(|n| n.to_string()).collect();
+    assert_eq!(world.notes(), pages);
+}
+
 /// Charges, and makes the order a dead letter in the first run.
 const GIVING_UP: Script = |world, order, cx| {
     Box::pin(async move {
