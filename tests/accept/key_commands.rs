@@ -148,9 +148,14 @@ fn a_large_state_is_the_only_new_problem(node: &Node) {
 }
 
 fn an_erasure_counts_asks_and_entries(node: &Node) {
-    let erased = node.printed("erase --key rome --key oslo");
-    let erased = erased.split_whitespace().collect::<Vec<_>>().join(" ");
-    for row in ["asks - trips 2", "entries - trips 24"] {
+    let report = |flags| {
+        let printed = node.printed(&format!("erase --key rome --key oslo {flags}"));
+        printed.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    assert_contains(&report("--dry-run"), "asks - trips 2");
+    // Once the dead letter is gone, the leader may discard its ask before the erasure counts it.
+    let erased = report("");
+    for row in ["asks - trips", "entries - trips 24"] {
         assert_contains(&erased, row);
     }
     assert_contains(&node.command("state get trips oslo").error(), "does not exist");
