@@ -25,6 +25,7 @@ use crate::instances::links::{InstanceEvent, InstanceLink, InstanceLinks};
 use crate::instances::relay::Relay;
 
 /// A message to the PubSub actor of a node that comes from an instance.
+#[expect(clippy::large_enum_variant, reason = "few values of it exist at a time")]
 pub(crate) enum FromInstance {
     /// From the link of an instance to this node.
     Linked {
