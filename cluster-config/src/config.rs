@@ -15,6 +15,7 @@ use tidings_types::limits::{
 use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
+use crate::mapping::{Location, MessageFormat, ProtobufIndexes};
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
@@ -459,6 +460,42 @@ pub struct BridgeConfig {
     /// Whether NATS stores a batch of events completely or not at all.
     #[serde(with = "value")]
     pub atomic: bool,
+    #[serde(with = "value")]
+    pub format: MessageFormat,
+    /// Where a message has the type of its event; `None`: where its format has it.
+    #[serde(with = "value")]
+    pub type_from: Option<Location>,
+    /// The same for the id.
+    #[serde(with = "value")]
+    pub id_from: Option<Location>,
+    /// The same for each field of the key.
+    #[serde(with = "value")]
+    pub key_from: Vec<Location>,
+    /// The same for the payload.
+    #[serde(with = "value")]
+    pub payload_from: Option<Location>,
+    pub registry: RegistryConfig,
+}
+
+/// The schema registry with which a bridge decodes records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[doc(hidden)]
+pub struct RegistryConfig {
+    /// The base of Confluent's API; empty: the bridge does not decode.
+    pub url: String,
+    pub user: String,
+    pub password: Secret,
+    /// A file with that password, instead of `password`. It is read for each connection to the broker.
+    #[serde(with = "value")]
+    pub password_file: PathBuf,
+    /// A bearer token, instead of a user.
+    pub token: Secret,
+    /// PEM file with the authorities that the registry is checked against; empty: the system's authorities.
+    #[serde(with = "value")]
+    pub ca_file: PathBuf,
+    #[serde(with = "value")]
+    pub protobuf_indexes: ProtobufIndexes,
 }
 
 /// Publishes the rows that services insert into the outbox of a PostgreSQL database.

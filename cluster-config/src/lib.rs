@@ -21,6 +21,9 @@ pub mod nodes;
 
 mod value;
 
+#[doc(hidden)]
+pub mod mapping;
+
 pub mod config;
 
 #[doc(hidden)]

@@ -478,6 +478,36 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_mapping_of_a_bridge_is_checked() {
+        let text = "[bridge.a]\nurl = \"kafka://a:9092\"\nread = \"orders\"\ntopic = \"orders\"\n\
+                    key_from = [\"/seller\", \"key:/id\"]\n[bridge.a.registry]\nurl = \"http://a\"\n";
+        let (_dir, options) = with_file(text);
+        let set = [("TIDINGS_BRIDGE__A__REGISTRY__TOKEN", "sesame")];
+        let loaded = load_from(&options, &variables(&set)).unwrap();
+        assert_eq!(loaded.config.bridges["a"].key_from[1].to_string(), "key:/id");
+        assert!(!format!("{loaded:?} {:?}", loaded.rows()).contains("sesame"));
+        let (_written, again) = with_file(&file_of(&loaded.config));
+        assert_eq!(load_from(&again, &[]).unwrap().config, loaded.config);
+
+        for (name, value, expected) in [
+            ("TYPE_FROM", "$.type", "type_from: \"$.type\" is no place in a message"),
+            ("ID_FROM", "schema", "id_from: the name of a schema can only be the type"),
+            ("KEY_FROM", "/a,/b,/c,/d,/e,/f,/g,/h,/i", "key_from: 9 fields exceed the 8"),
+            ("PAYLOAD_FROM", "header:a", "payload_from: must be a JSON pointer"),
+            ("FORMAT", "avro", "format: for avro, set only the url"),
+            ("WRITE", "orders", "key_from: only bridges that read have it"),
+            ("REGISTRY__URL", "a:8081", "registry.url: must be a URL"),
+            ("REGISTRY__URL", "http://me:sesame@a", "registry.url: set user and password"),
+            ("REGISTRY__USER", "me", "registry.password: set either"),
+            ("REGISTRY__PASSWORD", "sesame", "registry.user: a password needs a user"),
+        ] {
+            let text = complaint(&options, &[(&format!("TIDINGS_BRIDGE__A__{name}"), value)]);
+            assert!(text.contains(&format!("bridge.a.{expected}")), "{text}");
+            assert!(!text.contains("sesame"), "{text}");
+        }
+    }
+
     const OUTBOX_AND_WEBHOOK: &str = r#"
         [outbox.catalog]
         url = "postgres://relay:sesame@db/catalog"

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use tidings_types::credential::TopicPattern;
 use tidings_types::id::NodeId;
+use tidings_types::key::KEY_FIELDS_MAX;
 use tidings_types::limits::ID_BYTES_MAX;
 use tidings_types::name::TopicName;
 
-use crate::config::{BridgeConfig, Config, OutboxConfig, Secret, WebhookConfig};
+use crate::config::{BridgeConfig, Config, OutboxConfig, RegistryConfig, Secret, WebhookConfig};
+use crate::mapping::{Location, MessageFormat};
 use crate::quantity::show_duration;
 
 const BRIDGE_NAME_BYTES_MAX: usize = 32;
@@ -181,6 +183,60 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         error => error.map(|it| it.to_string()).unwrap_or_default(),
     };
     check("topic", reason.is_empty(), reason);
+    validate_mapping(bridge, check);
+    validate_registry(&bridge.registry, check);
+}
+
+fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {
+    let has_format = bridge.format != MessageFormat::Plain;
+    let has_registry = !bridge.registry.url.is_empty();
+    let only_reading = "only bridges that read have it; a bridge writes each payload as it is";
+    let reads = bridge.write.is_empty();
+    check("format", reads || !has_format, only_reading.to_owned());
+    check("registry.url", reads || !has_registry, only_reading.to_owned());
+    for (key, locations) in [
+        ("type_from", bridge.type_from.as_slice()),
+        ("id_from", bridge.id_from.as_slice()),
+        ("key_from", bridge.key_from.as_slice()),
+        ("payload_from", bridge.payload_from.as_slice()),
+    ] {
+        check(key, reads || locations.is_empty(), only_reading.to_owned());
+        if locations.contains(&Location::SchemaName) {
+            check(key, key == "type_from", "the name of a schema can only be the type".to_owned());
+            let reason = "only records with a schema have such a name; set registry.url, or format";
+            check(key, has_registry || has_format, reason.to_owned());
+        }
+    }
+    let is_in_value = matches!(bridge.payload_from, None | Some(Location::Value(_)));
+    let reason = "must be a JSON pointer such as /data, or value for the whole value";
+    check("payload_from", is_in_value, reason.to_owned());
+    let n_fields = bridge.key_from.len();
+    let reason = format!("{n_fields} fields exceed the {KEY_FIELDS_MAX} fields of a key");
+    check("key_from", n_fields <= KEY_FIELDS_MAX, reason);
+    let is_typed = bridge.format == MessageFormat::Debezium;
+    let reason = "has no effect, because each change has a type such as TABLE.updated.v1";
+    check("type", !is_typed || bridge.r#type.is_empty(), reason.to_owned());
+}
+
+fn validate_registry(registry: &RegistryConfig, check: Check<'_>) {
+    if *registry == RegistryConfig::default() {
+        return;
+    }
+    let is_url = matches!(registry.url.split_once("://"), Some(("http" | "https", _)));
+    check("registry.url", is_url, "must be a URL such as https://registry:8081".to_owned());
+    let reason = "set user and password by themselves, so that they stay secret";
+    check("registry.url", !registry.url.contains('@'), reason.to_owned());
+    let has_user = !registry.user.is_empty();
+    if has_user {
+        let has_password = is_one_set(&registry.password, &registry.password_file);
+        check("registry.password", has_password, "set either password or password_file".to_owned());
+    } else {
+        let has_password =
+            !registry.password.is_empty() || !registry.password_file.as_os_str().is_empty();
+        check("registry.user", !has_password, "a password needs a user".to_owned());
+    }
+    let reason = "set either user or token";
+    check("registry.token", !has_user || registry.token.is_empty(), reason.to_owned());
 }
 
 /// Checks that the kind of broker can have this many replicas.
