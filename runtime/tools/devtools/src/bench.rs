@@ -16,6 +16,8 @@ pub mod counter;
 
 mod member;
 
+mod client;
+
 mod node;
 
 mod ideal;
@@ -64,6 +66,9 @@ pub enum Command {
     /// A further node of a benchmark; started by `e2e`
     #[command(hide = true)]
     Member(member::Args),
+    /// A publisher, counter or reader; started by the comparison with Kafka
+    #[command(hide = true)]
+    Client(client::Args),
 }
 
 pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
@@ -78,6 +83,7 @@ pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
         Command::Sizes(args) => sizes::run(context, args),
         Command::Disk(args) => disk::run(context, args),
         Command::Member(args) => member::run(args),
+        Command::Client(args) => client::run(args),
     }
 }
 
