@@ -46,7 +46,7 @@ const PORT_PLACEHOLDER: &str = "{port}";
 /// The text that stands for the data directory of a dependency in `command` and `env`.
 const DATA_PLACEHOLDER: &str = "{data_dir}";
 /// The tables of the file that are settings of the nodes.
-const NODE_TABLES: [&str; 2] = ["outbox", "webhook"];
+const NODE_TABLES: [&str; 3] = ["bridge", "outbox", "webhook"];
 
 /// A valid project file.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ pub struct Project {
     pub setup: Option<Hook>,
     /// The variables of all programs and commands.
     pub env: BTreeMap<String, String>,
-    /// Its outboxes and webhooks. All other settings have their defaults.
+    /// Its bridges, outboxes and webhooks. All other settings have their defaults.
     pub node_settings: Config,
     /// The same settings as environment variables.
     pub node_variables: BTreeMap<String, String>,
@@ -153,6 +153,8 @@ struct ProjectFile {
     setup: Option<String>,
     #[serde(default)]
     env: BTreeMap<String, String>,
+    #[serde(default, rename = "bridge")]
+    _bridge: IgnoredAny,
     #[serde(default, rename = "outbox")]
     _outbox: IgnoredAny,
     #[serde(default, rename = "webhook")]
@@ -548,7 +550,8 @@ fn settings_of_nodes(
         load_tables(text, file, &NODE_TABLES).map_err(|error| error.to_string())?;
     // A variable spells both `-` and `_` as `_`, and a node reads that as `-`.
     let headers = settings.webhooks.values().flat_map(|webhook| webhook.headers.keys());
-    let mut names = settings.outboxes.keys().chain(settings.webhooks.keys()).chain(headers);
+    let tables = settings.bridges.keys().chain(settings.outboxes.keys());
+    let mut names = tables.chain(settings.webhooks.keys()).chain(headers);
     if let Some(name) = names.find(|name| name.contains(['_', '.'])) {
         return Err(format!(
             "the name {name} has a `_` or a dot, so its table must be in the settings of the nodes"
@@ -610,6 +613,15 @@ mod tests {
         assert!(moved.services[0].env.values().eq([":99", "debug"]));
         assert!(moved.node_variables.values().eq(["postgres://host:99/a", "/shop/keys/b"]));
         assert_eq!(moved.setup.unwrap().line, "migrate 99");
+    }
+
+    #[test]
+    fn a_bridge_reaches_the_nodes_with_its_options() {
+        let text = "[bridge.orders-in]\nurl = 'kafka://host:9092'\nread = 'a'\ntopic = 'a'\n\
+                    options = { 'sasl.mechanism' = 'PLAIN' }";
+        let variables = parse(text).unwrap().node_variables;
+        assert_eq!(variables["TIDINGS_BRIDGE__ORDERS_IN__URL"], "kafka://host:9092");
+        assert_eq!(variables["TIDINGS_BRIDGE__ORDERS_IN__OPTIONS__SASL__MECHANISM"], "PLAIN");
     }
 
     #[test]

@@ -211,7 +211,7 @@ async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> 
 async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<(), CliError> {
     for node in cluster.nodes().into_iter().filter(|node| cluster.is_outdated(node)) {
         output.hint(&format!(
-            "restarting {}, because its outboxes or webhooks have changed",
+            "restarting {}, because its bridges, outboxes or webhooks have changed",
             node.id
         ));
         restart_node(cluster, node).await?;

@@ -310,7 +310,7 @@ struct ProjectFlags {
     /// Run this version of a service in one more instance for the second third of the run, and withdraw it; can be repeated
     #[arg(long, value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
     canary: Vec<NewVersion>,
-    /// Let the outboxes and webhooks of the project use servers that are not among its dependencies
+    /// Let the bridges, outboxes and webhooks of the project use servers that are not among its dependencies
     #[arg(long)]
     allow_external: bool,
 }

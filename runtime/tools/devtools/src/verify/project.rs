@@ -44,16 +44,19 @@ pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
     Ok(NewVersion { service: service.to_owned(), program: program.into() })
 }
 
-/// Refuses an outbox or a webhook whose URL has not moved with the ports of the dependencies. The run would take the
-/// rows of a real database, or send signed events to a real receiver.
+/// Refuses a bridge, an outbox or a webhook whose URL has not moved with the ports of the dependencies. The run would
+/// write to a real broker, take the rows of a real database, or send signed events to a real receiver.
 pub(super) fn refuse_external(original: &Project, moved: &Project) -> Result<(), CliError> {
     let before = &original.node_settings;
     let after = &moved.node_settings;
+    let bridges = before.bridges.iter().zip(after.bridges.values());
+    let bridges = bridges
+        .map(|((name, old), new)| ("bridge", name, old.connection.url == new.connection.url));
     let outboxes = before.outboxes.iter().zip(after.outboxes.values());
     let outboxes = outboxes.map(|((name, old), new)| ("outbox", name, old.url == new.url));
     let webhooks = before.webhooks.iter().zip(after.webhooks.values());
     let webhooks = webhooks.map(|((name, old), new)| ("webhook", name, old.url == new.url));
-    match outboxes.chain(webhooks).find(|(.., is_external)| *is_external) {
+    match bridges.chain(outboxes).chain(webhooks).find(|(.., is_external)| *is_external) {
         None => Ok(()),
         Some((kind, name, _)) => Err(CliError::Usage {
             what: format!(
