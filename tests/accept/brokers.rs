@@ -4,6 +4,7 @@
 //! is a URL, they create streams, topics or queues there whose names begin with `tidings-test`. A test that
 //! stops or configures its server always starts a server of its own.
 
+mod kafka;
 mod route;
 mod server;
 
@@ -15,6 +16,7 @@ mod launcher;
 mod nats;
 mod nats_cluster;
 mod positions;
+mod quick;
 mod rabbitmq;
 mod read_models;
 mod round_trip;

@@ -10,7 +10,7 @@
 //! | `alone` | it asserts a time or uses all cores, so no other test runs beside it |
 //! | `slow` | only `.ci/full` runs it |
 //! | `release` | the same, and it needs a release build and the whole machine |
-//! | `brokers` | only `.ci/full` runs it, because it needs the feature `brokers` |
+//! | `brokers` | it needs the features of brokers; `.ci/run` runs only those in `brokers::quick` |
 //!
 //! A test that lacks a tool fails, and says how to install the tool.
 //!
@@ -19,7 +19,6 @@
 //! | `ACCEPT_BINARY` | the binary under test; by default the `tidings` of this build |
 //! | `ACCEPT_FULL` | if it is set, the loads have their full size, which needs a release build |
 //! | `ACCEPT_BROKER` | for tests that name no broker: `nats` (default), `kafka`, `rabbitmq`, or the URL of a running broker |
-//! | `ACCEPT_KAFKA` | a server to run instead of Nisshi: it gets a port and a directory, and must not fork |
 //! | `ACCEPT_RABBITMQ` | a `rabbitmq-server` to run instead of the one in Debian's package |
 //! | `SCREENSHOTS` | the absolute path of a folder for pictures of the dashboard |
 #![cfg(test)]

@@ -1,23 +1,25 @@
 //! Fills a topic of Kafka, and reads it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, Message, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
-use rdkafka::util::Timeout;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use crate::{Client, Result, SILENCE};
+use crate::{Client, Result};
 
 const N_PARTITIONS: i32 = 6;
 /// By default, Kafka refuses messages that are too large for an event.
 const MESSAGE_BYTES_MAX: &str = "2000000";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// As many replicas as the cluster gives a topic by default.
+const REPLICATION: TopicReplication<'static> = TopicReplication::Fixed(-1);
 
 pub(crate) struct Kafka {
     config: ClientConfig,
@@ -27,7 +29,8 @@ pub(crate) struct Kafka {
 impl Kafka {
     fn consumer(&self) -> Result<BaseConsumer> {
         let mut config = self.config.clone();
-        Ok(config.set("group.id", "broker_load").set("enable.auto.commit", "false").create()?)
+        config.set("group.id", "broker_load").set("enable.auto.commit", "false");
+        Ok(config.set("enable.partition.eof", "true").create()?)
     }
 
     fn partitions(consumer: &BaseConsumer, place: &str) -> Result<Vec<i32>> {
@@ -53,7 +56,7 @@ impl Client for Kafka {
             return Ok(());
         }
         let admin: AdminClient<DefaultClientContext> = self.config.create()?;
-        let topic = NewTopic::new(place, N_PARTITIONS, TopicReplication::Fixed(1));
+        let topic = NewTopic::new(place, N_PARTITIONS, REPLICATION);
         let topic = topic.set("max.message.bytes", MESSAGE_BYTES_MAX);
         for created in admin.create_topics([&topic], &AdminOptions::new()).await? {
             if let Err((name, code)) = created
@@ -106,18 +109,23 @@ impl Client for Kafka {
         mut each: impl FnMut(&str, &[u8]) + Send,
     ) -> Result<()> {
         let consumer = self.consumer()?;
+        let mut unfinished = BTreeSet::from_iter(Self::partitions(&consumer, place)?);
         let mut partitions = TopicPartitionList::new();
-        for partition in Self::partitions(&consumer, place)? {
+        for &partition in &unfinished {
             partitions.add_partition_offset(place, partition, Offset::Beginning)?;
         }
         consumer.assign(&partitions)?;
-        for _ in 0..n {
-            let Some(message) = consumer.poll(Timeout::After(SILENCE)) else { break };
-            let message = message?;
-            each(
-                str::from_utf8(message.key().unwrap_or_default())?,
-                message.payload().unwrap_or_default(),
-            );
+        let mut n_read = 0;
+        while n_read < n && !unfinished.is_empty() {
+            match consumer.poll(REQUEST_TIMEOUT).ok_or("the broker is silent")? {
+                Ok(message) => {
+                    let key = str::from_utf8(message.key().unwrap_or_default())?;
+                    each(key, message.payload().unwrap_or_default());
+                    n_read += 1;
+                }
+                Err(KafkaError::PartitionEOF(partition)) => _ = unfinished.remove(&partition),
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok(())
     }

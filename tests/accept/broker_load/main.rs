@@ -47,6 +47,7 @@ const HEADERS: [(&str, &str); 7] = [
     ("ce_datacontenttype", "application/json"),
 ];
 /// The program expects no more messages after a silence of this length.
+#[cfg(any(feature = "nats", feature = "rabbitmq"))]
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// The broker's own client, used as its documentation advises.

@@ -7,6 +7,7 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::brokers::kafka::KafkaCluster;
 use crate::brokers::route::*;
 use crate::brokers::server::{Broker, Kind, new_place};
 use crate::harness::*;
@@ -255,6 +256,21 @@ mod alone {
         }
         assert!(began.elapsed() <= secs(15), "{:?}", began.elapsed());
         route.assert_copied(&node, DUPLICATES_PER_FAULT);
+    }
+
+    /// Messages keep coming while each broker is frozen or killed. The topic must get each of them exactly once.
+    #[test]
+    #[ignore = "broker"]
+    fn nothing_is_lost_when_three_brokers_of_kafka_fail_in_turn() {
+        let mut kafka = KafkaCluster::of_three("");
+        let route = Route::new(Broker::at(Kind::Kafka, &kafka.url));
+        route.broker.fill(&route.source, 0);
+        let node = Node::serving(&route.bridges());
+        let mut feeder = route.broker.load("fill", &route.source, route.n_messages);
+        feeder.arg(sized("50", "300"));
+        let n_outages = kafka.fail_in_turn_during(|| print!("{}", feeder.text()));
+        route.assert_copied(&node, n_outages * DUPLICATES_PER_FAULT);
+        assert_eq!(n_read(&node), route.n_messages, "a message was stored twice");
     }
 
     /// Each of three nodes is stopped twice while many messages wait, as for an update.

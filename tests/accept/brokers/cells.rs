@@ -20,8 +20,7 @@ use crate::harness::*;
 /// As many as `broker-load` gives a topic of Kafka.
 pub(super) const N_PARTITIONS: u16 = 6;
 const N_KEYS: u64 = 12;
-/// NATS must not hide the repeats that the cells have to drop.
-const FORGETFUL: &str = r#"jetstream { limits { duplicate_window: "100ms" } }"#;
+/// Longer than a [`Broker::forgetful`] remembers a message.
 const TIME_TO_FORGET: Duration = millis(500);
 
 fn keys() -> impl Iterator<Item = String> {
@@ -68,7 +67,7 @@ impl Broker {
 }
 
 fn two_cells(kind: Kind) -> (Broker, [Node; 2]) {
-    let broker = Broker::own(kind, FORGETFUL);
+    let broker = Broker::forgetful(kind);
     let cells = ["1/2", "2/2"].map(|cell| broker.start_cell(cell));
     (broker, cells)
 }
@@ -116,7 +115,11 @@ fn assert_start_fails(node: &mut Node, command: Command, reason: &str) {
 #[test]
 #[ignore = "broker"]
 fn events_from_any_cell_handler_or_client_count_once_and_in_order_in_their_owner() {
-    let (broker, [one, two]) = two_cells(Kind::chosen_with_log());
+    assert_events_count_once_in_their_owner(Kind::chosen_with_log());
+}
+
+pub(super) fn assert_events_count_once_in_their_owner(kind: Kind) {
+    let (broker, [one, two]) = two_cells(kind);
     publish(&one, 0..50);
     assert_both_have(&broker, [&one, &two], 0..50);
     publish(&two, 50..100);
@@ -460,7 +463,7 @@ fn a_topic_that_is_no_longer_listed_is_a_problem_and_its_events_wait() {
 #[test]
 #[ignore = "broker"]
 fn a_restored_cell_counts_the_events_that_it_has_emitted_to_itself_once() {
-    let broker = Broker::own(Kind::chosen_with_log(), FORGETFUL);
+    let broker = Broker::forgetful(Kind::chosen_with_log());
     let mut only = broker.start_cell("1/1");
     let all = keys().collect::<Vec<_>>();
     publish(&only, 0..1);

@@ -1,5 +1,6 @@
 //! A message that goes in and out again through bridges is the same message to its real reader.
 
+use crate::brokers::kafka::KafkaCluster;
 use crate::brokers::route::*;
 use crate::brokers::server::{Broker, Kind};
 use crate::clients::check_with;
@@ -28,21 +29,13 @@ fn through_rabbitmq() {
     check_with("over_rabbitmq.py", "pika celery", &broker.url);
 }
 
-/// The broker is the mock cluster of librdkafka, whichever broker `ACCEPT_BROKER` names.
 #[test]
 #[ignore = "broker"]
 fn through_kafka() {
-    const MOCK_CLUSTER: &str = "import confluent_kafka, signal
-client = confluent_kafka.Producer({'test.mock.num.brokers': 1})
-for topic in ('source', 'target'): (broker,) = client.list_topics(topic, 20).brokers.values()
-print(f'listening at {broker.host}:{broker.port}', flush=True)
-signal.pause()";
-    let folder = Folder::new();
-    let mut python = python("confluent-kafka");
-    python.args(["-c", MOCK_CLUSTER]);
-    let cluster = Process::start(python, folder.join("kafka.log"));
-    wait_until(PATIENCE, || cluster.log().contains("listening at "));
-    let address = line_after(&cluster.log(), "listening at ").to_owned();
-    let _node = Node::serving(&bridges(&format!("kafka://{address}"), ""));
-    check_with("over_kafka.py", "confluent-kafka", &address);
+    let kafka = KafkaCluster::start("");
+    for topic in ["source", "target"] {
+        kafka.tool(&format!("topics --create --topic {topic} --partitions 4")).text();
+    }
+    let _node = Node::serving(&bridges(&kafka.url, ""));
+    check_with("over_kafka.py", "confluent-kafka", kafka.bootstrap());
 }

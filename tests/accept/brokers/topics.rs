@@ -5,6 +5,7 @@ use std::thread;
 
 use serde_json::Value;
 
+use crate::brokers::kafka::KafkaCluster;
 use crate::brokers::server::{Broker, Kind, new_place};
 use crate::harness::*;
 use crate::verify::verify;
@@ -42,6 +43,15 @@ mod alone {
         if broker.kind == Kind::Kafka {
             verify_at(&broker, &format!("--processes 1 {pauses}"));
         }
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn guarantees_hold_when_three_brokers_of_kafka_fail_in_turn() {
+        let mut kafka = KafkaCluster::of_three("");
+        let load = sized("--for 45s --rate 100", "--for 5m --rate 1000");
+        let flags = format!("broker {} {load} --fault kill:25s", kafka.url);
+        kafka.fail_in_turn_during(|| _ = verify(&flags));
     }
 
     /// The stream exists already, and has no partitions.

@@ -63,7 +63,8 @@ fn print_logs(folder: &Path) {
             let log = text_of(&path);
             let lines = log.lines().skip(log.lines().count().saturating_sub(N_LAST_LINES));
             println!("-- {}\n{}", path.display(), lines.collect::<Vec<_>>().join("\n"));
-        } else {
+        } else if path.extension().is_none_or(|it| it != "data") {
+            // Kafka's segments in `1.data` also end with `.log`.
             print_logs(&path);
         }
     }

@@ -22,8 +22,9 @@ fn reading() -> BridgeConfig {
 
 /// The marker that commits a transaction has an offset, but no reader gets it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn the_end_of_a_transaction_is_no_lag() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", &brokers).set("transactional.id", "shop");
@@ -50,8 +51,9 @@ async fn the_end_of_a_transaction_is_no_lag() {
 
 /// The broker refuses whole requests. Only an event that it also refuses alone becomes a dead letter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn an_event_that_is_refused_alone_becomes_a_dead_letter() {
-    let cluster = cluster(1);
+    let cluster = mock_cluster();
     let dir = TempDir::new().expect("a temporary directory can be created");
     let bridge = BridgeConfig { write: "source".to_owned(), ..BridgeConfig::default() };
     let running = start_only(&dir, &cluster.bootstrap_servers(), bridge).await;
@@ -73,8 +75,9 @@ async fn an_event_that_is_refused_alone_becomes_a_dead_letter() {
 
 /// The client is connected, and retries by itself. That must not look healthy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_reader_that_cannot_fetch_is_failing() {
-    let cluster = cluster(1);
+    let cluster = mock_cluster();
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, ["a"]);
     let error = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNSUPPORTED_COMPRESSION_TYPE;
@@ -91,8 +94,9 @@ async fn a_reader_that_cannot_fetch_is_failing() {
 
 /// The bridge goes on with the oldest message if the broker no longer has the one at its position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_lost_position_is_reported() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, ["a"]);
     let mut known = TopicPartitionList::new();
@@ -107,8 +111,9 @@ async fn a_lost_position_is_reported() {
 
 /// Brokers and handlers drop events whose ids they know. An id is only unique together with its source.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn equal_ids_from_two_sources_emit_different_ids() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     let producer: BaseProducer =
         ClientConfig::new().set("bootstrap.servers", &brokers).create().expect("it is valid");

@@ -1,6 +1,5 @@
 //! Events of one partition wait only for their own key, until the window is reached.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::Barrier;
@@ -51,8 +50,9 @@ async fn publish_ids(running: &Running, ids: impl Iterator<Item = String>) {
 /// Behind a waiting key with a long queue, other keys must use all workers. Once that queue fills the
 /// window, operators must be told.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_waiting_key_holds_up_no_other_within_the_window() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.connection.options.clear();
@@ -60,22 +60,17 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
     let (done, mut received) = unbounded_channel();
     let crowd = Crowd { all_busy: Arc::new(Barrier::new(N_WORKERS)), done };
     let running = start(Node::with(config).service(move || crowd.clone())).await;
-    // The mock cluster keeps only 5 MiB of a partition, so it would delete events before a slow reader has them.
-    let publish_waiting = async |numbers: Range<usize>| {
-        for n_before in numbers.step_by(5_000) {
-            let has_all = |bridge: &BridgeInfo| bridge.copied >= n_before as u64;
-            wait_for_bridge(&running, "broker.orders.shop", has_all).await;
-            publish_ids(&running, std::iter::repeat_n("waits".to_owned(), 5_000)).await;
-        }
+    let publish_waiting = async |n_events: usize| {
+        publish_ids(&running, std::iter::repeat_n("waits".to_owned(), n_events)).await;
     };
 
-    publish_waiting(0..15_000).await;
+    publish_waiting(15_000).await;
     publish_ids(&running, (0..N_WORKERS).map(|number| format!("slow {number}"))).await;
     for _ in 0..N_WORKERS {
         timeout(LIMIT, received.recv()).await.expect("all workers get an event");
     }
 
-    publish_waiting(15_000..WINDOW).await;
+    publish_waiting(WINDOW - 15_000).await;
     let is_window = |warning: &String| warning.contains("50000 unsettled events of partition 0");
     let has_warned = |bridge: &BridgeInfo| bridge.warnings.iter().any(is_window);
     wait_for_bridge(&running, "broker.orders.shop", has_warned).await;
@@ -85,8 +80,9 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
 /// Another key has run ahead of a hot key whose backlog takes 8 s. A graceful stop must finish that
 /// backlog, or the next process would repeat the event of the other key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_graceful_stop_finishes_the_backlog_that_other_keys_have_passed() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &brokers);

@@ -1,12 +1,13 @@
-//! Topics at Kafka, with the in-memory test cluster of librdkafka.
+//! Topics at Kafka, with nodes in the process of the test.
+//!
+//! Each test starts a broker, so all are ignored, and only `.ci/full` runs them.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
-use rdkafka::mocking::MockCluster;
-use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Producer};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tempfile::TempDir;
@@ -23,6 +24,9 @@ mod bridges;
 mod keys;
 mod operations;
 mod read_models;
+mod server;
+
+use server::{Kafka, mock_cluster};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,15 +54,6 @@ impl Shop {
         self.received.send(placed.id)?;
         Ok(())
     }
-}
-
-/// The mock cluster does not let clients create topics.
-fn cluster(n_partitions: i32) -> MockCluster<'static, DefaultProducerContext> {
-    let cluster = MockCluster::new(1).expect("a port is free");
-    for topic in ["orders", "orders.shop.dead", "source"] {
-        cluster.create_topic(topic, n_partitions, 1).expect("the name is new");
-    }
-    cluster
 }
 
 /// A process without any data from earlier processes.
@@ -122,8 +117,9 @@ async fn position(brokers: &str) -> Offset {
 
 /// The service ends before it has got any event. Its group must still know where it started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_group_that_starts_now_gets_what_is_published_while_it_is_down() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["before"]).await;
 
@@ -146,8 +142,9 @@ async fn a_group_that_starts_now_gets_what_is_published_while_it_is_down() {
 /// all other partitions from the first event on: partitions that were added, and events after a
 /// position that no longer exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_known_group_skips_nothing() {
-    let cluster = cluster(2);
+    let cluster = Kafka::start(2).await;
     let brokers = cluster.bootstrap_servers();
     let mut known = TopicPartitionList::new();
     known.add_partition_offset("orders", 0, Offset::Offset(100)).expect("it is not negative");
@@ -171,8 +168,9 @@ async fn a_known_group_skips_nothing() {
 /// Concurrent publishes are sent together. When one fails, the results of its remaining events must not go to
 /// the next publisher, whose event would then be acknowledged without being stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn each_publisher_gets_its_own_result() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().expect("a temporary directory can be created");
     let running = start(node(&dir, &cluster.bootstrap_servers())).await;
     let publisher = running.publisher();
@@ -191,8 +189,9 @@ async fn each_publisher_gets_its_own_result() {
 /// The broker refuses the request with the first event. Later events of its key are queued already, and must not
 /// be stored before its retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn events_do_not_overtake_a_refused_request() {
-    let cluster = cluster(1);
+    let cluster = mock_cluster();
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &cluster.bootstrap_servers());
     for name in ["batch.num.messages", "max.in.flight"] {
@@ -212,8 +211,9 @@ async fn events_do_not_overtake_a_refused_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_request_for_a_reply_is_refused() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().expect("a temporary directory can be created");
     let running = start(Node::with(config(&dir, &cluster.bootstrap_servers()))).await;
     let asked = running.publisher().ask("shop", &Placed { id: "a".to_owned() }, LIMIT).await;
@@ -265,8 +265,9 @@ async fn wait_for_bridge(
 
 /// The broker that stores the topic can have a lower size limit than tidings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_message_that_the_broker_refuses_does_not_stop_a_bridge() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, ["before", &"x".repeat(2_000), "after"]);
 

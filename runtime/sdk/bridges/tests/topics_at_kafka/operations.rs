@@ -94,6 +94,7 @@ fn topic(name: &str) -> TopicName {
 
 /// The test runs itself as the process that crashes, each time with the same data directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 #[expect(clippy::disallowed_methods, reason = "the child process gets its arguments this way")]
 async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
     if let (Ok(brokers), Ok(dir)) = (env::var("TEST_BROKERS"), env::var("TEST_DATA_DIR")) {
@@ -108,12 +109,12 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
         wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
         return running.stop().await;
     }
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["kill"]).await;
     let mut child = Command::new(env::current_exe().unwrap());
-    child.arg("an_event_that_kills_the_process").stdout(Stdio::null());
+    child.args(["--ignored", "an_event_that_kills_the_process"]).stdout(Stdio::null());
     child.env("TEST_BROKERS", &brokers).env("TEST_DATA_DIR", dir.path());
     for _ in 0..EVENT_CRASHES_MAX {
         assert_eq!(child.status().unwrap().code(), Some(KILLED));
@@ -124,8 +125,9 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
 
 /// With the same id, the second event would be dropped as a duplicate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_dead_letter_and_its_redrive_emit_different_ids() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["fail once"]).await;
@@ -140,8 +142,9 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
 
 /// The restart of the service ends the session in which the event was copied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["wait"]).await;
@@ -163,8 +166,9 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_restarted_service_replays_its_events() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;
@@ -178,8 +182,9 @@ async fn a_restarted_service_replays_its_events() {
 
 /// The service gives up its partitions while it has no worker, and must read them again afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_service_reads_from_the_broker_again_after_an_outage() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;
@@ -197,8 +202,9 @@ async fn a_service_reads_from_the_broker_again_after_an_outage() {
 
 /// The local copy has offsets of its own, which mean nothing at the broker or in other processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn operators_name_events_by_their_position_at_the_broker() {
-    let cluster = cluster(3);
+    let cluster = Kafka::start(3).await;
     let dir = TempDir::new().unwrap();
     let (running, mut calls) =
         start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
@@ -263,8 +269,9 @@ async fn operators_name_events_by_their_position_at_the_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.connection.options.clear();
@@ -277,9 +284,6 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     node.pause(&group()).await.unwrap();
     let mut published = Vec::new();
     for _ in 0..(WINDOW + 8_000) / events.len() {
-        // The mock cluster keeps only 5 MiB of a partition, so the reader must not fall far behind.
-        let n_read_min = published.len().saturating_sub(8_000) as u64;
-        wait_for_bridge(&running, "broker.orders.shop", |it| it.copied >= n_read_min).await;
         published.extend(publisher.publish_all(&events).await.unwrap());
     }
     let is_full = |it: &BridgeInfo| it.copied >= WINDOW as u64 && it.lag.is_some();
@@ -295,8 +299,9 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
 
 /// A seek on the copy would commit events that no handler has got.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn the_local_copy_cannot_be_reached_by_its_name() {
-    let cluster = cluster(1);
+    let cluster = Kafka::start(1).await;
     let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;

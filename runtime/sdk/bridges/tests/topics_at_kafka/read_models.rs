@@ -110,14 +110,21 @@ impl Checkout {
     }
 }
 
-/// One partition of the prices is empty. The other ends with the marker of a transaction, which no position passes.
-fn cluster_with_prices() -> MockCluster<'static, DefaultProducerContext> {
-    let cluster = cluster(1);
-    for topic in ["prices", "prices.prices.dead"] {
-        cluster.create_topic(topic, 2, 1).expect("the name is new");
+const PRICE_TOPICS: [&str; 2] = ["prices", "prices.prices.dead"];
+
+async fn cluster_with_prices() -> Kafka {
+    let cluster = Kafka::start(1).await;
+    for topic in PRICE_TOPICS {
+        cluster.create_topic(topic, 2).await;
     }
+    produce_prices(&cluster.bootstrap_servers());
+    cluster
+}
+
+/// One partition of the prices stays empty. The other ends with the marker of a transaction, which no position passes.
+fn produce_prices(brokers: &str) {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", cluster.bootstrap_servers()).set("transactional.id", "catalog");
+    config.set("bootstrap.servers", brokers).set("transactional.id", "catalog");
     let producer: BaseProducer = config.create().expect("the configuration is valid");
     producer.init_transactions(LIMIT).expect("the cluster has transactions");
     producer.begin_transaction().expect("it is the first one");
@@ -138,12 +145,12 @@ fn cluster_with_prices() -> MockCluster<'static, DefaultProducerContext> {
         producer.send(record.headers(headers)).expect("the queue has room");
     }
     producer.commit_transaction(LIMIT).expect("the broker stores them");
-    cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn orders_wait_for_the_replay_of_prices_at_kafka() {
-    let cluster = cluster_with_prices();
+    let cluster = cluster_with_prices().await;
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a", "b", "c"]).await;
     let dir = TempDir::new().unwrap();
@@ -156,8 +163,13 @@ async fn orders_wait_for_the_replay_of_prices_at_kafka() {
 
 /// The orders are in the log, so only the read model sends the heartbeat that the coordinator refuses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn orders_wait_after_the_read_model_has_lost_its_partitions() {
-    let cluster = cluster_with_prices();
+    let cluster = mock_cluster();
+    for topic in PRICE_TOPICS {
+        cluster.create_topic(topic, 2, 1).unwrap();
+    }
+    produce_prices(&cluster.bootstrap_servers());
     let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.topics.clear();
@@ -183,8 +195,9 @@ async fn orders_wait_after_the_read_model_has_lost_its_partitions() {
 /// The first process has the only partition of the orders when a replay of its prices gets stuck. The second process
 /// starts with a stuck replay, so a rolling deploy must wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
 async fn a_service_that_waits_for_long_hands_its_partitions_over() {
-    let cluster = cluster_with_prices();
+    let cluster = cluster_with_prices().await;
     let brokers = cluster.bootstrap_servers();
     let first_dir = TempDir::new().unwrap();
     let first_prices = Prices::default();

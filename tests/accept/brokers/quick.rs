@@ -1,0 +1,52 @@
+//! One short case each for bridges, cells and topics at a broker, on Kafka and on NATS. `.ci/run` runs them.
+
+use crate::brokers::bridges::assert_kills_lose_nothing;
+use crate::brokers::cells::assert_events_count_once_in_their_owner;
+use crate::brokers::server::{Broker, Kind};
+use crate::verify::verify;
+
+#[test]
+#[ignore = "broker"]
+fn bridges_lose_nothing_at_kafka() {
+    assert_kills_lose_nothing(Kind::Kafka);
+}
+
+#[test]
+#[ignore = "broker"]
+fn bridges_lose_nothing_at_nats() {
+    assert_kills_lose_nothing(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn cells_count_each_event_once_at_kafka() {
+    assert_events_count_once_in_their_owner(Kind::Kafka);
+}
+
+#[test]
+#[ignore = "broker"]
+fn cells_count_each_event_once_at_nats() {
+    assert_events_count_once_in_their_owner(Kind::Nats);
+}
+
+/// The processes have the default timeouts, and lose their partitions if they wait too long for a core.
+mod alone {
+    use super::*;
+
+    fn assert_guarantees_hold(kind: Kind) {
+        let broker = Broker::any(kind);
+        verify(&format!("broker {} --processes 2 --for 10s --rate 50 --fault kill:5s", broker.url));
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn topics_keep_their_guarantees_at_kafka() {
+        assert_guarantees_hold(Kind::Kafka);
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn topics_keep_their_guarantees_at_nats() {
+        assert_guarantees_hold(Kind::Nats);
+    }
+}
