@@ -50,7 +50,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/fixtures ../../../services/marketplace)
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,kafka} ../../../services/marketplace)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
         mypy --strict src tests "${programs[@]}"
 )
