@@ -23,9 +23,37 @@ mod slow {
         data = '{"account":{key}}'
     "#;
 
-    /// A project in which a shell wraps each of two instances, and the command line of the program.
-    fn project(program: &str, version: &str) -> (Folder, String) {
-        let line = format!("{:?} {:?}", script(program).get_program(), in_repository(program));
+    /// One address for three nodes, of which each request or socket gets a random one. `verify` gives each instance
+    /// its own ports, so that it can cut its links. These ports become the path prefix of that instance.
+    const NGINX: &str = r#"
+        map $request_id $node { ~[0-4]$ $first; ~[5-9]$ $second; default $third; }
+        log_format sizes "$status $bytes_sent";
+        server {
+            listen 127.0.0.1:PORT;
+            access_log access.txt sizes;
+            location ~ ^/tidings/(?<first>\d+)-(?<second>\d+)-(?<third>\d+)(?<route>/.*)$ {
+                proxy_pass http://127.0.0.1:$node$route$is_args$args;
+                proxy_http_version 1.1;
+                proxy_set_header Upgrade $http_upgrade;
+                proxy_set_header Connection upgrade;
+                proxy_set_header Host $http_host;
+            }
+        }
+    "#;
+    /// A script that runs its arguments with nginx as their only server.
+    const THROUGH_NGINX: &str = r#"
+        ports=$(echo "$TIDINGS_CLIENT__SERVER" | sed 's|http://127.0.0.1:||g; s|,|-|g')
+        TIDINGS_CLIENT__SERVER=http://127.0.0.1:PORT/tidings/$ports/ exec "$@"
+    "#;
+    /// A delivered posting is larger than this.
+    const POSTING_BYTES_MIN: u64 = 200;
+
+    fn command_line(program: &str) -> String {
+        format!("{:?} {:?}", script(program).get_program(), in_repository(program))
+    }
+
+    /// A project in which a shell wraps each of two instances.
+    fn project(line: &str, version: &str) -> Folder {
         let project = format!(
             "nodes = 3
             [services.accounts]
@@ -38,12 +66,12 @@ mod slow {
         let folder = Folder::new();
         folder.write("project.toml", project);
         folder.write("verify.toml", PUBLISH_FILE);
-        (folder, line)
+        folder
     }
 
     /// The report of a run that has passed. `words` come before the project file. The history stays in `target/tmp`.
-    fn verify_under_faults(program: &str, words: &str) -> Value {
-        let (folder, line) = project(program, "");
+    fn verify_under_faults(line: &str, words: &str) -> Value {
+        let folder = project(line, "");
         let faults = sized(
             "--fault kill:20s --fault partition:24s --fault pause:30s",
             "--fault kill:10s --fault partition:12s --fault pause:15s",
@@ -52,7 +80,7 @@ mod slow {
         let mut command = if cfg!(debug_assertions) { relaxed(command) } else { command };
         command.arg(folder.join("project.toml")).args(faults.split(' '));
         let report = command.arg(format!("--canary=accounts={line} canary")).json();
-        println!("{program}: {report:#}");
+        println!("{line}: {report:#}");
         assert_eq!(n_faults(&report, &["canary"]), 2);
         assert!(
             n_faults(&report, &["kill"]) > 0
@@ -61,16 +89,35 @@ mod slow {
         report
     }
 
-    fn assert_total_is_unchanged(program: &str) {
+    fn assert_total_is_unchanged(line: &str) -> Value {
         let load = sized("--for 45s --rate 30", "--for 3m --rate 500");
         let report =
-            verify_under_faults(program, &format!("bank --accounts {N_ACCOUNTS} {load} --project"));
+            verify_under_faults(line, &format!("bank --accounts {N_ACCOUNTS} {load} --project"));
         assert_eq!(report["audits"][0]["total_cents"], N_ACCOUNTS * 10_000);
         assert!(number(&report["handled_by_new_version"]) > 0);
+        report
+    }
+
+    fn assert_total_is_unchanged_behind_nginx(program: &str) {
+        let folder = Folder::new();
+        let port = free_port().to_string();
+        let _nginx = http_proxy(&folder, &NGINX.replace("PORT", &port));
+        folder.write_script("through-nginx", &THROUGH_NGINX.replace("PORT", &port));
+        let line = format!("{:?} {}", folder.join("through-nginx"), command_line(program));
+        let report = assert_total_is_unchanged(&line);
+
+        // The WebSockets of nginx must have carried the events. It logs each one when that has ended.
+        let log = text_of(folder.join("access.txt"));
+        let sockets = log.lines().filter_map(|line| line.strip_prefix("101 "));
+        let sizes: Vec<u64> = sockets.map(|n_bytes| n_bytes.parse().unwrap()).collect();
+        let n_bytes: u64 = sizes.iter().sum();
+        println!("nginx has sent {n_bytes} bytes over {} WebSockets", sizes.len());
+        assert!(n_bytes > number(&report["delivered"]) * POSTING_BYTES_MIN, "{log}");
     }
 
     fn assert_journals_pass(program: &str) {
-        let report = verify_under_faults(program, sized("project --for 45s", "project --for 90s"));
+        let words = sized("project --for 45s", "project --for 90s");
+        let report = verify_under_faults(&command_line(program), words);
         let of = |figure: &str| number(&report[figure]);
         assert!(of("ignored") > 0 && of("ignored") < of("acknowledged") / 10);
         assert!(of("acknowledged") <= of("delivered") + of("ignored") && of("failed_attempts") > 0);
@@ -79,13 +126,25 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn the_bank_in_python_keeps_its_total() {
-        assert_total_is_unchanged(PYTHON);
+        assert_total_is_unchanged(&command_line(PYTHON));
     }
 
     #[test]
     #[ignore = "slow"]
     fn the_bank_in_typescript_keeps_its_total() {
-        assert_total_is_unchanged(TYPESCRIPT);
+        assert_total_is_unchanged(&command_line(TYPESCRIPT));
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_bank_in_python_keeps_its_total_behind_nginx() {
+        assert_total_is_unchanged_behind_nginx(PYTHON);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_bank_in_typescript_keeps_its_total_behind_nginx() {
+        assert_total_is_unchanged_behind_nginx(TYPESCRIPT);
     }
 
     #[test]
@@ -104,7 +163,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn a_bank_that_publishes_its_credits_fails() {
-        let (folder, _) = project(TYPESCRIPT, "wrong");
+        let folder = project(&command_line(TYPESCRIPT), "wrong");
         let flags =
             "bank --project project.toml --nodes 1 --accounts 1000 --for 10s --rate 100 -o json";
         let report = verify_in(&folder, flags).exits_with(1).json();
