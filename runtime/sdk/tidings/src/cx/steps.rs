@@ -69,7 +69,7 @@ impl Cx {
 
     /// Fails if a step has broken a rule or was refused, whatever the handler has returned.
     pub(super) fn check_steps(&self) -> Handled {
-        self.steps.get().map_or(Ok(()), |steps| steps.check())
+        self.steps.get().map_or(Ok(()), |steps| steps.check_end())
     }
 
     /// Reports the recorded steps that a successful handler has not reached.

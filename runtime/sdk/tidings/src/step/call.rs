@@ -16,7 +16,6 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
 use tidings_types::step::{Step, StepResult, step_key};
 use tokio::sync::OnceCell;
-use tokio::time::sleep;
 
 use crate::codec::{Json, to_json};
 use crate::context::ServiceContext;
@@ -25,8 +24,6 @@ use crate::metadata::Metadata;
 
 /// The part of a drain that is kept for the record of a step and for the report.
 const DRAIN_MARGIN: Duration = Duration::from_millis(250);
-/// The time between two looks at the steps that must end before their event is given back.
-const GIVE_BACK_PAUSE: Duration = Duration::from_millis(10);
 
 tokio::task_local! {
     /// Set while the call of a step runs.
@@ -60,6 +57,8 @@ struct Usage {
     n_recorded: usize,
     /// The duration of the longest step that this call has recorded.
     longest_ms: u64,
+    /// Whether a drain has kept a step from starting. The event is given back as soon as no step runs.
+    is_giving_back: bool,
     /// The first broken rule, or refusal of the log. It fails the call, even if the handler has swallowed its error.
     problem: Option<Failure>,
 }
@@ -164,6 +163,18 @@ impl CallSteps {
         self.usage().problem.as_ref().map_or(Ok(()), |problem| Err(problem.copy_for_event()))
     }
 
+    /// As [`Self::check`], for a handler that has returned. It may have ended a step that a drain has kept from starting,
+    /// for example with a timeout. Its result then does not count, and uses no attempt.
+    pub(crate) fn check_end(&self) -> Handled {
+        self.check()?;
+        if self.usage().is_giving_back {
+            return Err(Failure::unavailable(
+                "the process stops, and has no time for another step",
+            ));
+        }
+        Ok(())
+    }
+
     /// Makes a problem the result of the call and of its later steps, unless it has one. Returns it for the handler.
     pub(crate) fn refuse(&self, problem: Failure) -> Failure {
         self.usage().problem.get_or_insert_with(|| problem.copy_for_event());
@@ -216,15 +227,16 @@ impl CallSteps {
 
     /// Interrupts the handler once the running steps have recorded their results. It never returns.
     async fn give_back(&self) {
-        while self.has_running_steps() {
-            sleep(GIVE_BACK_PAUSE).await;
-        }
-        self.log.give_back();
+        self.usage().is_giving_back = true;
+        self.give_back_if_due();
         pending::<()>().await;
     }
 
-    fn has_running_steps(&self) -> bool {
-        !self.usage().running.is_empty()
+    fn give_back_if_due(&self) {
+        let usage = self.usage();
+        if usage.is_giving_back && usage.running.is_empty() {
+            self.log.give_back();
+        }
     }
 
     /// Takes one of the event's steps for a call that is about to run.
@@ -277,6 +289,8 @@ impl Drop for RunningStep<'_> {
         let mut usage = self.steps.usage();
         usage.running.retain(|name| name != self.name);
         self.steps.reporter.set_step(usage.running.last().cloned());
+        drop(usage);
+        self.steps.give_back_if_due();
     }
 }
 

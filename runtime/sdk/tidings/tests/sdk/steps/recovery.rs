@@ -8,7 +8,7 @@ use tidings::prelude::*;
 use tidings_admin::{DeadLetterSelection, NodeInternals};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Script, Settled, World, gives, order, shop};
 
@@ -121,6 +121,44 @@ async fn a_stop_starts_no_step_that_it_would_interrupt() {
     node.wait_until_settled("shop").await;
     let pages: Vec<String> = (0..12_u32).map(|n| n.to_string()).collect();
     assert_eq!(world.notes(), pages);
+}
+
+async fn work(world: &World, name: &str, seconds: u64) -> Handled {
+    world.note(name);
+    sleep(seconds.secs()).await;
+    Ok(())
+}
+
+/// Has a step of 40 s, so that a drain starts no further step. Beside the next step, it allows a second for the mail.
+const IMPATIENT: Script = |world, _, cx| {
+    Box::pin(async move {
+        cx.step("export", |_| work(world, "export", 40)).await?;
+        let upload = async { cx.step("upload", |_| work(world, "upload", 20)).await };
+        let mail = async {
+            sleep(10.secs()).await;
+            let step = async { cx.step("mail", |_| work(world, "mail", 0)).await };
+            timeout(1.secs(), step).await.unwrap_or_else(|_| Err(Failure::fatal("no mail")))
+        };
+        let (uploaded, mailed) = tokio::join!(upload, mail);
+        uploaded.and(mailed)
+    })
+};
+
+/// The step that a drain holds back must not fail its event, and the step beside it must still be recorded.
+#[tokio::test(start_paused = true)]
+async fn a_timeout_around_a_step_that_a_stop_holds_back_is_no_failure() {
+    let world = Arc::default();
+    let node = shop(&world, IMPATIENT).start().await;
+    node.publish(order("ann", 950)).await;
+    until_charged(&world).await;
+    sleep(45.secs()).await;
+    let stopped = node.stop().await;
+    assert_eq!(world.notes(), ["export", "upload"]);
+
+    let node = shop(&world, IMPATIENT).start_on(stopped).await;
+    sleep(60.secs()).await;
+    node.wait_until_settled("shop").await;
+    Settled { node, world }.assert_done(&["export", "upload", "mail"]).await;
 }
 
 /// Charges, and makes the order a dead letter in the first run.
