@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use std::vec::IntoIter;
 
 use serde::Serialize;
+use tidings_actors::delivery::progress::ProgressReporter;
 use tidings_types::seam::millis;
 
 use crate::codec::to_json;
@@ -131,6 +132,7 @@ impl<E> Deref for Item<E> {
 pub struct BatchCx {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) item_outcomes: Vec<ItemOutcome>,
+    pub(crate) reporter: ProgressReporter,
 }
 
 /// Events emitted for one event of a batch, and its own failure.
@@ -150,6 +152,12 @@ impl BatchCx {
     /// If the batch has no event with this index.
     pub fn fail(&mut self, idx: usize, failure: impl Into<Failure>) {
         self.item_outcome(idx).failure = Some(failure.into());
+    }
+
+    /// Tells operators that `done` of `total` units of this call's work are done. They see it at each event of the
+    /// batch. See [`Cx::progress`](crate::cx::Cx::progress).
+    pub fn progress(&self, done: u64, total: u64) {
+        self.reporter.set_progress(done, total);
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it

@@ -256,9 +256,9 @@ async fn run_batch<E: Received, S: Send, C: PartOf<BatchCx>, V: Send, R>(
     deliveries: Vec<Delivery>,
 ) -> Vec<DeliveryResult> {
     let context = Arc::clone(&worker_context.context);
+    let reporter = context.progress.reporter(deliveries.first().expect("a batch has an event"));
+    let mut cx = BatchCx { context: Arc::clone(&context), item_outcomes: Vec::new(), reporter };
     let mut batch = Batch { items: Vec::with_capacity(deliveries.len()), context };
-    let mut cx =
-        BatchCx { context: Arc::clone(&worker_context.context), item_outcomes: Vec::new() };
     let mut undecodable_keys = BTreeSet::new();
     let mut results = Vec::with_capacity(deliveries.len());
     for delivery in deliveries {

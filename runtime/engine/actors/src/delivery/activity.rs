@@ -130,13 +130,16 @@ impl WorkerActivity {
         }
     }
 
-    /// All calls of the worker. `own` has the running events of its batches.
+    /// All calls of the worker. `own` has the running events of its batches, which all wait for the same call.
     pub(crate) fn calls(&self, mut own: Vec<RunningCall>) -> Vec<RunningCall> {
         let calls = self.lock();
         if let Some(noted) = &calls.own
-            && let Some(call) = own.iter_mut().find(|call| call.is_same_call(noted))
+            && own.iter().any(|call| call.is_same_call(noted))
         {
-            call.clone_from(noted);
+            for call in &mut own {
+                call.activity.clone_from(&noted.activity);
+                call.active_at = noted.active_at;
+            }
         }
         own.extend(calls.lent.iter().cloned());
         own

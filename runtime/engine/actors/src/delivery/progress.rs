@@ -67,11 +67,12 @@ impl ProgressReporter {
 
     fn change(&self, change: impl FnOnce(&mut Activity)) {
         let Some(Worker { inbox, clock }) = self.sink.0.as_deref() else { return };
+        let is_own = |it: &Delivery| it.address() == self.event && it.attempt == self.attempt;
         let running = inbox.with_batches(|batches| {
-            batches.running().map(|running| RunningCall::new(&running.delivery, running.since))
+            let own = batches.all_running().find(|running| is_own(&running.delivery));
+            own.map(|running| RunningCall::new(&running.delivery, running.since))
         });
-        let is_own = |call: &RunningCall| call.event == self.event && call.attempt == self.attempt;
-        if let Some(call) = running.filter(is_own) {
+        if let Some(call) = running {
             inbox.activity().change(call, clock.now(), change);
         }
     }

@@ -80,3 +80,35 @@ async fn a_job_is_shown_while_it_runs_and_when_it_is_done() {
 async fn a_job_without_progress_holds_up_its_key_as_a_problem() {
     assert!(has_hot_key(&in_a_long_job("mute").await).await);
 }
+
+/// Takes a minute for a batch of doses, of which it reports the first half.
+struct Infusion;
+
+impl Service for Infusion {
+    const GROUP: &'static str = "infusion";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::doses.timeout(10.mins()))
+    }
+}
+
+impl Infusion {
+    async fn doses(&mut self, _: Batch<Dose>, cx: &mut BatchCx) -> Handled {
+        cx.progress(30, 60);
+        sleep(60.secs()).await;
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_progress_of_a_batch_is_shown_at_each_of_its_events() {
+    let node = TestNode::start(|| Infusion).await;
+    node.publisher().publish_all(&["ann", "bob", "cy"].map(|who| dose(who, 1))).await.unwrap();
+    sleep(15.secs()).await;
+    let name = GroupName::new("infusion").unwrap();
+    let work = node.admin().work(&name, Some(WorkPart::Running), 10).await.unwrap();
+    assert!(work.items.len() > 1, "{work:?}");
+    for item in work.items {
+        assert_eq!(item.progress.and_then(|it| it.done), Some(30.into()));
+    }
+}
