@@ -182,6 +182,25 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
 }
 
+/// The lease is so long that only the progress itself can cause a report.
+#[test]
+#[ignore = "acceptance"]
+fn the_progress_of_a_command_is_shown_and_is_not_its_error() {
+    let node = node_with_sign_ups(1);
+    let script = "echo no address >&2; echo progress: 3/10 copying rows >&2
+        for _ in $(seq 3000); do rm open 2>/dev/null && exit 65; sleep 0.02; done";
+    let mut consumer = consume(&node, "-n 1 --lease 5m", script);
+    let progress = json!({"done": 3, "total": 10, "message": "copying rows"});
+    consumer.wait_until(secs(60), || {
+        node.try_run("service show shell").is_ok()
+            && node.json("/v1/groups/shell/work")["items"][0]["progress"] == progress
+    });
+    node.folder.write("open", "");
+    assert!(consumer.wait(secs(60)).success());
+    node.wait_until_settled();
+    assert_eq!(node.json("/v1/groups/shell/dead/users/0")["message"], "no address");
+}
+
 #[test]
 #[ignore = "acceptance"]
 fn a_command_gets_events_after_its_secret_was_rotated() {

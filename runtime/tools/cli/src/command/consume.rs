@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tidings::api::routes::{Lease, Report, StopClient};
 use tidings::api::{
-    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome, Request,
-    StopClientRequest,
+    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ProgressInfo, ReportRequest,
+    ReportedOutcome, ReportedRunning, Request, StopClientRequest,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -41,6 +41,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 /// The number of heartbeats that fit into one lease.
 const HEARTBEATS_PER_LEASE: u32 = 3;
+/// New progress is reported when the last heartbeat is this old.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Run a command for each event, as an instance of a service
 ///
@@ -48,6 +50,8 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 /// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
 /// error. Start several instances to handle several keys at once. After SIGTERM or Ctrl-C the running command
 /// finishes; a second signal ends it.
+///
+/// A line such as `progress: 3/10 copying` on standard error shows operators how far the command has come.
 ///
 /// It sends the credential in TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
 #[derive(Debug, clap::Args)]
@@ -178,9 +182,11 @@ impl Consumer<'_> {
         })?;
         // Line breaks in JSON are white space, because strings escape them.
         let line = event.get().replace(['\n', '\r'], " ") + "\n";
+        // The channel stays open when the command closes its standard error.
+        let (progress, seen) = watch::channel(None);
         let ended = tokio::select! {
-            ended = run_command(&self.args.command, line) => ended,
-            error = self.keep_lease(lease) => {
+            ended = run_command(&self.args.command, line, progress.clone()) => ended,
+            error = self.keep_lease(lease, &topic, offset, seen) => {
                 self.context.output.hint(&format!("{topic}@{offset} is delivered again, so its command gets SIGTERM: {error}"));
                 return Ok(());
             }
@@ -197,7 +203,7 @@ impl Consumer<'_> {
         let event = format!("{topic}@{offset}");
         let outcome =
             ReportedOutcome { error, delay_ms, ..ReportedOutcome::new(topic, offset, outcome) };
-        if let Err(error) = self.report(lease, vec![outcome]).await {
+        if let Err(error) = self.report(lease, vec![outcome], Vec::new()).await {
             self.context.output.hint(&format!("{event} may be delivered again: {error}"));
         }
         let program = self.args.command.first().cloned().unwrap_or_default();
@@ -207,19 +213,42 @@ impl Consumer<'_> {
             .map_err(|error| CliError::File { path: program.into(), reason: not_run(error) })
     }
 
-    /// Sends heartbeats until the lease is lost.
-    async fn keep_lease(&self, lease: &str) -> ClientError {
+    /// Sends heartbeats with the progress of the command, until the lease is lost.
+    async fn keep_lease(
+        &self,
+        lease: &str,
+        topic: &TopicName,
+        offset: Offset,
+        mut progress: watch::Receiver<Option<ProgressInfo>>,
+    ) -> ClientError {
+        let began = Instant::now();
         loop {
-            sleep(self.args.lease / HEARTBEATS_PER_LEASE).await;
-            if let Err(error) = self.report(lease, Vec::new()).await {
+            let new_progress = async {
+                sleep(PROGRESS_INTERVAL).await;
+                progress.changed().await
+            };
+            let _ = timeout(self.args.lease / HEARTBEATS_PER_LEASE, new_progress).await;
+            let running = ReportedRunning {
+                topic: topic.clone(),
+                offset,
+                for_ms: millis(began.elapsed()),
+                progress: progress.borrow_and_update().clone(),
+                step: None,
+            };
+            if let Err(error) = self.report(lease, Vec::new(), vec![running]).await {
                 return error;
             }
         }
     }
 
     /// Repeats a report until it arrives, or until the lease must have expired.
-    async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
-        let body = ReportRequest { give_back: false, outcomes, running: Vec::new() };
+    async fn report(
+        &self,
+        lease: &str,
+        outcomes: Vec<ReportedOutcome>,
+        running: Vec<ReportedRunning>,
+    ) -> Result<(), ClientError> {
+        let body = ReportRequest { give_back: false, outcomes, running };
         let began = Instant::now();
         loop {
             match self.call(|| Report::request(lease, &body)).await {
@@ -264,7 +293,11 @@ fn is_temporary(error: &ClientError) -> bool {
 
 /// Returns the exit status, and the last line of standard error or else the status as text. If the future is
 /// dropped, the command gets SIGTERM: another consumer may have its event.
-async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus, String)> {
+async fn run_command(
+    words: &[String],
+    input: String,
+    progress: watch::Sender<Option<ProgressInfo>>,
+) -> io::Result<(ExitStatus, String)> {
     let (program, arguments) = words.split_first().expect("the command is a required argument");
     let mut command = Command::new(program);
     // In a process group of its own, the command does not get the Ctrl-C that is meant for the consumer.
@@ -277,7 +310,7 @@ async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus,
     let (last_line, mut seen) = watch::channel(None);
     // Not on the blocking pool, which the runtime waits for: a process that the command leaves behind can keep
     // the pipe open.
-    thread::Builder::new().spawn(move || copy_errors(stderr, &last_line))?;
+    thread::Builder::new().spawn(move || copy_errors(stderr, &last_line, &progress))?;
     let mut running = RunningCommand(Some(Pid::from_child(&child)));
     let status = spawn_blocking(move || child.wait()).await??;
     running.0 = None;
@@ -298,13 +331,51 @@ impl Drop for RunningCommand {
     }
 }
 
-fn copy_errors(stderr: ChildStderr, last_line: &watch::Sender<Option<String>>) {
+/// Copies standard error. Each line is either progress, or the error if the command fails after it.
+fn copy_errors(
+    stderr: ChildStderr,
+    last_line: &watch::Sender<Option<String>>,
+    progress: &watch::Sender<Option<ProgressInfo>>,
+) {
     for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
         // The outcome does not depend on whether anybody reads these lines.
         let _ = writeln!(io::stderr(), "{line}");
-        if !line.trim().is_empty() {
-            last_line.send_replace(Some(cut_message(line.trim()).to_owned()));
+        let line = cut_message(line.trim());
+        if let Some(reported) = parse_progress(line) {
+            progress.send_replace(Some(reported));
+        } else if !line.is_empty() {
+            last_line.send_replace(Some(line.to_owned()));
+        }
+    }
+}
+
+/// Parses `progress: DONE/TOTAL MESSAGE`, in which the total and the message are optional.
+fn parse_progress(line: &str) -> Option<ProgressInfo> {
+    let rest = line.strip_prefix("progress: ")?;
+    let (numbers, message) = rest.split_once(' ').unwrap_or((rest, ""));
+    let (done, total) = match numbers.split_once('/') {
+        Some((done, total)) => (done, Some(total.parse().ok()?)),
+        None => (numbers, None),
+    };
+    let message = (!message.is_empty()).then(|| message.to_owned());
+    Some(ProgressInfo { done: Some(done.parse().ok()?), total, message })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_line_with_numbers_is_progress() {
+        let parsed = |line| json!(parse_progress(line));
+        assert_eq!(parsed("progress: 7"), json!({"done": 7}));
+        assert_eq!(parsed("progress: 0.5/1"), json!({"done": 0.5, "total": 1}));
+        assert_eq!(parsed("progress: 7 of a/b"), json!({"done": 7, "message": "of a/b"}));
+        for line in ["progress: none", "progress: 3/", "progress: NaN", "no progress: 3/10"] {
+            assert_eq!(parse_progress(line), None, "{line}");
         }
     }
 }
