@@ -110,6 +110,10 @@ pub(crate) struct KeyedState {
     dead_letters: BTreeSet<u64>,
     /// The timers whose events are cancelled while their rows still have them, each with its key.
     cancelled_timers: BTreeMap<u64, u64>,
+    /// The tokens of all timers that a row has ever had.
+    known_timers: BTreeSet<u64>,
+    /// The number of cancelled timers of each key that have not yet explained a rewritten row.
+    rewrites_left: BTreeMap<u64, u64>,
     /// The timers that are committed and have not fired, each with the wall time from which it can fire.
     waiting: BTreeMap<u64, u64>,
     /// The edits that were sent and not confirmed, and whether each was applied.
@@ -172,6 +176,9 @@ impl KeyedState {
         if has_timer(&self.row(key), event) {
             self.cancelled_timers.insert(event, key);
         }
+        if self.known_timers.contains(&event) {
+            *self.rewrites_left.entry(key).or_default() += 1;
+        }
         Some(key)
     }
 
@@ -189,6 +196,16 @@ impl KeyedState {
             let end = RunEnd { row: left.encode(), entries, ..RunEnd::default() };
             end.row == *row || end.is_stored_as(row)
         })
+    }
+
+    /// Whether the removal of a cancelled timer explains this row. If the timer was replaced meanwhile, the leader
+    /// writes the same row without compression. Each cancelled timer explains that once.
+    fn take_rewrite(&mut self, key: u64, row: &Bytes) -> bool {
+        let old = self.row(key);
+        let Some(n_left) = self.rewrites_left.get_mut(&key) else { return false };
+        let is_rewritten = *n_left > 0 && *row != old && *row == parse(&old).encode();
+        *n_left -= u64::from(is_rewritten);
+        is_rewritten
     }
 
     /// Takes a write. Earlier writes may be repeated before it, because each write replaces a whole row.
@@ -262,15 +279,14 @@ impl KeyedState {
         let mut edited_keys = Vec::new();
         for (key, row) in rows {
             let old = self.row(key);
-            // The removal of a timer that was replaced meanwhile writes the same row without compression.
-            let is_rewritten = row != old && row == parse(&old).encode();
-            let mut is_edited = is_rewritten || self.removes_cancelled_timer(key, &row);
+            let mut is_edited = self.removes_cancelled_timer(key, &row);
             for (edit, is_applied) in &mut self.edits {
                 if key_number(&edit.key) == key && edited(&old, edit) == row {
                     *is_applied = true;
                     is_edited = true;
                 }
             }
+            is_edited = is_edited || self.take_rewrite(key, &row);
             if !is_edited && row != old {
                 return Err(format!("I23: key {key} gets {row:?} without an ack or an edit"));
             }
@@ -353,6 +369,7 @@ impl KeyedState {
         }
         for added in new.iter().filter(|timer| !old.contains(timer)) {
             self.waiting.insert(added.token, added.due_ms.max(wall_ms));
+            self.known_timers.insert(added.token);
         }
         self.rows.insert(key, row);
         Ok(())
@@ -397,5 +414,43 @@ impl KeyedState {
             return Err(format!("I24: the totals are {totals:?}, but the rows have {counted:?}"));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: u64 = 7;
+    const TOKEN: u64 = 41;
+
+    fn row_with_timer(token: u64) -> Row {
+        let timers = vec![RowTimer { due_ms: 5, token, name: "expiry".to_owned() }];
+        Row { version: 1, timers, state: "7".repeat(10_000).into(), ..Row::default() }
+    }
+
+    /// Replaces the timer in a compressed row. Returns whether that row may then be written without compression.
+    fn accepts_rewrite(model: &mut KeyedState) -> bool {
+        let row = row_with_timer(TOKEN + 1);
+        model.replace_row(KEY, row.encode_compressed(), 0).unwrap();
+        model.step.rows.insert(KEY, row.encode());
+        model.end_step(0, &mut Stats::default()).is_ok()
+    }
+
+    fn cancel(model: &mut KeyedState, event: u64) {
+        let place = Place { topic: 1, offset: event };
+        model.add(place, event, KEY);
+        model.cancel(place);
+    }
+
+    #[test]
+    fn each_rewritten_row_needs_a_cancelled_timer() {
+        let mut model = KeyedState::default();
+        model.replace_row(KEY, row_with_timer(TOKEN).encode(), 0).unwrap();
+        cancel(&mut model, 3);
+        assert!(!accepts_rewrite(&mut model), "the cancelled event is no timer");
+        cancel(&mut model, TOKEN);
+        assert!(accepts_rewrite(&mut model));
+        assert!(!accepts_rewrite(&mut model));
     }
 }
