@@ -25,12 +25,11 @@ use crate::instances::links::{InstanceEvent, InstanceLink, InstanceLinks};
 use crate::instances::relay::Relay;
 
 /// A message to the PubSub actor of a node that comes from an instance.
-#[expect(clippy::large_enum_variant, reason = "few values of it exist at a time")]
 pub(crate) enum FromInstance {
     /// From the link of an instance to this node.
     Linked {
         link: Arc<InstanceLink>,
-        event: InstanceEvent,
+        event: Box<InstanceEvent>,
         /// The permits of a message count the bytes that wait in the actor's mailbox: for the link, and for its
         /// credential.
         permits: Option<[OwnedSemaphorePermit; 2]>,

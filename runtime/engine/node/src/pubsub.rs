@@ -186,7 +186,7 @@ impl NodeRole {
     fn receive_from_instance(&mut self, message: FromInstance) {
         match message {
             FromInstance::Linked { link, event, permits } => {
-                self.pass_gate(|gate, cx| gate.link_event(&link, event, cx));
+                self.pass_gate(|gate, cx| gate.link_event(&link, *event, cx));
                 drop(permits);
             }
             FromInstance::Hosted(link, event) => {

@@ -183,7 +183,8 @@ async fn run_link(
     let verifier = Some(verifier);
     let sender = LinkSender::Socket(sender);
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
-    let report = |event, permits| {
+    let report = |event: InstanceEvent, permits| {
+        let event = Box::new(event);
         let message = FromInstance::Linked { link: Arc::clone(&link), event, permits };
         if port.instances.address.send(message).is_err() {
             link.sender.close("the node is stopping");
