@@ -40,7 +40,9 @@ fn nodes_are_killed_and_revived() {
     shows("state", json!("stopped"));
     let revived = rows("chaos revive 1");
     assert_eq!(revived[0]["done"], "started");
-    assert_ne!(rows("restart n1")[0]["pid"], revived[0]["pid"]);
+    let restarted = rows("restart n1 1");
+    assert_eq!(restarted.as_array().unwrap().len(), 1, "both names mean the same node");
+    assert_ne!(restarted[0]["pid"], revived[0]["pid"]);
     shows("state", json!("ready"));
 
     assert_eq!(rows("down")[0]["signal"], "TERM");

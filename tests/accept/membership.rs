@@ -33,6 +33,10 @@ fn a_lone_node_becomes_three_whose_leader_hands_over_when_it_drains() {
     cluster.run(&format!("node safe-to-stop {leader}"));
     cluster.run(&format!("node drain {leader}"));
     assert_ne!(cluster.leader(), leader);
+
+    // Only a restart ends a drain.
+    assert_eq!(cluster.list(&format!("chaos revive {leader}"))[0]["done"], "started");
+    assert!(cluster.is_ready(&leader));
 }
 
 /// Changes the data directory of a follower while it is down. The follower must be refused for one

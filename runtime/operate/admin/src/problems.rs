@@ -154,7 +154,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
         let how = if node.can_revive {
-            format!(": `tidings chaos kill {0}`, then `tidings chaos revive {0}`", node.name)
+            format!(": `tidings restart {}`", node.name)
         } else {
             String::new()
         };

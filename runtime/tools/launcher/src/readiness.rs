@@ -66,7 +66,7 @@ impl fmt::Display for ProcessState {
 
 impl ProcessReport {
     /// Asks the node, if it runs.
-    async fn of_node(node: &ClusterNode) -> Result<Self, LaunchError> {
+    pub async fn of_node(node: &ClusterNode) -> Result<Self, LaunchError> {
         let mut report = Self::unasked(&node.daemon(), node.config()?.client.server);
         if report.state != ProcessState::NotReady {
             return Ok(report);
@@ -133,6 +133,12 @@ pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchErro
         reports.push(ProcessReport::of_instance(cluster, &instance).await?);
     }
     Ok(reports)
+}
+
+/// Whether a node says that it drains or is drained. Only a restart then makes it ready.
+pub async fn is_draining(node: &ClusterNode) -> bool {
+    let Ok(status) = status(node).await else { return false };
+    status.nodes.iter().any(|it| it.name == status.node && it.drain.is_some())
 }
 
 /// Waits until all these nodes are ready.

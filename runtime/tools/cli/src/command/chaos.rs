@@ -1,5 +1,6 @@
 //! `tidings chaos`: causes the failure of a node or an instance, and ends that failure.
 
+use std::slice;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -13,9 +14,9 @@ use tidings_launcher::daemon::Daemon;
 use tidings_launcher::deployment::Deployment;
 use tidings_launcher::instance::Instance;
 use tidings_launcher::name::ProcessName;
-use tidings_launcher::node::{ClusterNode, StartedNode};
+use tidings_launcher::node::{self, ClusterNode, StartedNode};
 use tidings_launcher::node_lock::is_suspended;
-use tidings_launcher::readiness::{wait_until_noticed, wait_until_ready};
+use tidings_launcher::readiness::{is_draining, wait_until_noticed, wait_until_ready};
 use tokio::time::sleep;
 
 use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
@@ -29,7 +30,7 @@ pub(crate) enum Command {
     Kill(ProcessNames),
     /// Suspend nodes or instances: nothing answers until they are revived
     Pause(ProcessNames),
-    /// Start killed nodes or instances again, or continue suspended ones
+    /// Start killed processes, continue suspended ones, and restart drained nodes
     Revive(ProcessNames),
 }
 
@@ -109,7 +110,13 @@ async fn revive_nodes(
     let mut started = Vec::new();
     for node in nodes {
         let daemon = node.daemon();
-        if let Some(pid) = daemon.signal(Signal::CONT)? {
+        let mut resumed = daemon.signal(Signal::CONT)?;
+        if resumed.is_some() && is_draining(&node).await {
+            context.output.hint(&format!("restarting {}, which ends its drain", node.id));
+            node::stop(slice::from_ref(&node), drop).await?;
+            resumed = None;
+        }
+        if let Some(pid) = resumed {
             rows.push(Done::new(&daemon, Some(pid), "resumed"));
             started.push(StartedNode { node, launch: daemon.resumed() });
         } else {

@@ -6,7 +6,8 @@ use tidings_command::output::{Output, count_noun};
 use tidings_launcher::cluster::Cluster;
 use tidings_launcher::deployment::Deployment;
 use tidings_launcher::instance::Instance;
-use tidings_launcher::readiness::{self, ProcessReport};
+use tidings_launcher::node::ClusterNode;
+use tidings_launcher::readiness::ProcessReport;
 
 use crate::command::cluster_flags::{ClusterFlags, find_instances, project_of, show, tell_step};
 use crate::command::up::restart_node;
@@ -81,9 +82,8 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
 pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
     let cluster = &args.cluster.open(context)?;
     let output = &context.output;
-    let nodes = cluster.nodes();
-    if args.names.iter().all(|name| nodes.iter().any(|node| node.daemon().name.matches(name))) {
-        return restart_nodes(output, cluster, &args.names).await;
+    if let Some(nodes) = find_nodes(cluster, &args.names) {
+        return restart_nodes(output, cluster, &nodes).await;
     }
     let project = &project_of(cluster)?;
     let instances = find_instances(cluster, &args.names)?;
@@ -94,19 +94,31 @@ pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), 
     Ok(())
 }
 
+/// The named nodes in the order of their ids, each once; `None` if a name is not that of a node.
+fn find_nodes(cluster: &Cluster, names: &[String]) -> Option<Vec<ClusterNode>> {
+    let all = cluster.nodes();
+    let mut nodes = Vec::new();
+    for name in names {
+        nodes.push(all.iter().find(|node| node.daemon().name.matches(name))?.clone());
+    }
+    nodes.sort_by_key(|node| node.id);
+    nodes.dedup_by_key(|node| node.id);
+    Some(nodes)
+}
+
 async fn restart_nodes(
     output: &Output,
     cluster: &Cluster,
-    names: &[String],
+    nodes: &[ClusterNode],
 ) -> Result<(), CliError> {
-    for node in cluster.nodes() {
-        if names.iter().any(|name| node.daemon().name.matches(name)) {
-            output.hint(&format!("restarting {}", node.id));
-            restart_node(cluster, node).await?;
-        }
+    for node in nodes {
+        output.hint(&format!("restarting {}", node.id));
+        restart_node(cluster, node.clone()).await?;
     }
-    let mut reports = readiness::reports(cluster).await?;
-    reports.retain(|report| names.iter().any(|name| report.name.matches(name)));
+    let mut reports = Vec::new();
+    for node in nodes {
+        reports.push(ProcessReport::of_node(node).await?);
+    }
     show(output, &reports)?;
     suggest(output, cluster);
     Ok(())
