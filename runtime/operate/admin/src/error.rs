@@ -130,7 +130,8 @@ pub enum SeekError {
     /// Handlers of the group did not finish in time. The group's position is unchanged.
     #[error(
         "service {group} was not moved: its handlers were still running after {waited_max:?}; \
-         try again, or take the events from them with `tidings service restart {group}`"
+         run `tidings service pause {group}`, so that no further handler starts, and try again when they have \
+         ended; `tidings service restart {group}` then ends them at once"
     )]
     HandlersRunning { group: String, waited_max: Duration },
     /// The seek would apply events to the state a second time, and the operator has not allowed that.

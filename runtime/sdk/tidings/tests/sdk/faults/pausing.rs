@@ -195,6 +195,7 @@ async fn seek_waits_for_running_handlers() {
     sleep(1.secs()).await;
     let refused = node.admin().seek(&name, &doses, SeekTo::Start, false).await;
     assert!(matches!(refused, Err(SeekError::HandlersRunning { .. })), "{refused:?}");
+    assert!(refused.unwrap_err().to_string().contains("`tidings service pause slow`"));
     assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Running);
     node.wait_until_settled("slow").await;
     node.publish(dose("ann", 5)).await;
