@@ -62,7 +62,8 @@ routes! {
         CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Credential, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
-        /// Wait for events of a group, which is created if it does not exist.
+        /// Wait for events of a group, which is created if it does not exist. With the headers `tidings-request-number`
+        /// and `tidings-unanswered-from`, a client ends the leases whose responses it has lost.
         Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
         /// Report outcomes, and extend the lease.
         Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;

@@ -51,7 +51,7 @@ pub use crate::http_consumers::notice::{Notice, Notifier};
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
     Ack, Consumer, EventOutcome, Grant, GrantGuard, Hosting, Lease, LeaseError, LeaseId,
-    LeaseState, LeaseTerms, LeasedEvent, LeasedEventRef, Outcome, RunningHandler,
+    LeaseState, LeaseTerms, LeasedEvent, LeasedEventRef, Outcome, RequestNumber, RunningHandler,
     WAITING_REQUESTS_MAX,
 };
 

@@ -80,7 +80,7 @@ pub(crate) fn terms(body: &LeaseRequest) -> Result<LeaseTerms, Problem> {
     let wait_ms = within("wait_ms", body.wait_ms.unwrap_or(LEASE_WAIT_MS_DEFAULT), LEASE_WAIT_MS)?;
     let lease_ms = within("lease_ms", body.lease_ms.unwrap_or(LEASE_MS_DEFAULT), LEASE_MS)?;
     let [wait, duration] = [wait_ms, lease_ms].map(Duration::from_millis);
-    Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration })
+    Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration, number: None })
 }
 
 /// The hash by which all nodes know a client.

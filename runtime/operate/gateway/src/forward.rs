@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
@@ -22,8 +22,12 @@ use tidings_types::id::NodeId;
 
 use crate::caller::Caller;
 use crate::identity::Identity;
+use crate::lease_requests::{REQUEST_NUMBER, UNANSWERED_FROM};
 use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;
+
+/// The headers that travel with a request.
+const FORWARDED_HEADERS: [&str; 3] = ["content-type", REQUEST_NUMBER, UNANSWERED_FROM];
 
 /// Marks a request that another node has sent to this node.
 #[derive(Clone, Copy)]
@@ -100,7 +104,8 @@ struct RequestHead {
     method: String,
     /// Path and query.
     uri: String,
-    content_type: Option<String>,
+    /// Names and values, of those in [`FORWARDED_HEADERS`].
+    headers: Vec<(String, String)>,
     /// The secret of the caller's credential, so that the other node can check the actions in the body.
     credential: Option<String>,
     /// The identity of the caller. The node that got the request has checked its role. The other node conceals the data
@@ -114,14 +119,17 @@ impl RequestHead {
         let identity = Identity::of(extensions);
         let method = method.to_string();
         let uri = uri.to_string();
-        Self { method, uri, content_type: content_type(headers), credential, identity }
+        let text =
+            |name: &str| Some((name.to_owned(), headers.get(name)?.to_str().ok()?.to_owned()));
+        let headers = FORWARDED_HEADERS.into_iter().filter_map(text).collect();
+        Self { method, uri, headers, credential, identity }
     }
 
     fn request(self, body: Bytes) -> Option<Request> {
-        let Self { method, uri, content_type, credential, identity } = self;
+        let Self { method, uri, headers, credential, identity } = self;
         let mut request = Request::builder().method(method.as_str()).uri(uri);
-        if let Some(content_type) = content_type {
-            request = request.header(header::CONTENT_TYPE, content_type);
+        for (name, value) in headers {
+            request = request.header(name, value);
         }
         if let Some(secret) = credential {
             request = request.extension(Caller::Service(secret.parse().ok()?));
@@ -155,10 +163,6 @@ impl ResponseHead {
     }
 }
 
-fn content_type(headers: &HeaderMap) -> Option<String> {
-    headers.get(header::CONTENT_TYPE)?.to_str().ok().map(str::to_owned)
-}
-
 /// The length of the head (u32), the head and the body.
 fn join(head: &impl Serialize, body: &[u8]) -> Bytes {
     let head = encode(head);
@@ -183,14 +187,14 @@ mod tests {
         use axum::routing::post;
 
         async fn echo(headers: HeaderMap, uri: Uri, body: String) -> Response {
-            let kind = content_type(&headers).unwrap_or_default();
+            let kind = headers["content-type"].to_str().unwrap().to_owned();
             (StatusCode::CREATED, [("x-kind", kind)], format!("{uri} {body}")).into_response()
         }
         let ours = TowerToHyperService::new(Router::new().route("/v1/{group}", post(echo)));
         let head = RequestHead {
             method: "POST".to_owned(),
             uri: "/v1/mail?a=b".to_owned(),
-            content_type: Some("application/json".to_owned()),
+            headers: vec![("content-type".to_owned(), "application/json".to_owned())],
             credential: None,
             identity: Identity::default(),
         };

@@ -3,15 +3,21 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use axum::http::HeaderMap;
 use bytes::Bytes;
-use tidings_api::LeaseRequest;
-use tidings_node::http_consumers::{Consumer, LeaseTerms};
+use tidings_api::{LeaseRequest, error_codes};
+use tidings_node::http_consumers::{Consumer, LeaseTerms, RequestNumber};
 use tidings_types::name::{CredentialName, GroupName};
 
 use crate::consumer::{consumer, terms};
 use crate::event_request::json_problem;
 use crate::limits::BRIEF_PARSE_BYTES_MAX;
 use crate::problem::Problem;
+
+/// The header with the number of a request.
+pub(crate) const REQUEST_NUMBER: &str = "tidings-request-number";
+/// The header with the number of the first request that has had no response.
+pub(crate) const UNANSWERED_FROM: &str = "tidings-unanswered-from";
 
 /// The bytes of all remembered requests. Beyond them the node starts anew, and so forgets the clients that are gone.
 const KNOWN_BYTES_MAX: usize = 1 << 20;
@@ -43,6 +49,21 @@ pub(crate) struct KnownRequests(Mutex<Known>);
 struct Known {
     requests: HashMap<RawRequest, Arc<CheckedRequest>>,
     n_bytes: usize,
+}
+
+/// The number of a request for a lease, if its headers have one. It is not in the body, so that the body repeats itself.
+pub(crate) fn request_number(headers: &HeaderMap) -> Result<Option<RequestNumber>, Problem> {
+    let read = |name: &str| {
+        let Some(value) = headers.get(name) else { return Ok(None) };
+        let number = value.to_str().ok().and_then(|text| text.parse::<u64>().ok());
+        number.map(Some).ok_or_else(|| {
+            let detail = format!("the header {name} must be a whole number");
+            Problem::new(error_codes::BAD_QUERY, detail)
+        })
+    };
+    let Some(own) = read(REQUEST_NUMBER)? else { return Ok(None) };
+    let unanswered_from = read(UNANSWERED_FROM)?.unwrap_or(own);
+    Ok(Some(RequestNumber { own, unanswered_from }))
 }
 
 impl RawRequest {

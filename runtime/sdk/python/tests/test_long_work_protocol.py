@@ -190,6 +190,28 @@ async def test_a_batch_has_no_steps() -> None:
         assert "batches" in (await leases.handle(Job()))["error"]
 
 
+async def test_a_request_for_a_lease_names_the_attempts_without_a_response() -> None:
+    service = Service("worker")
+    sent: list[tuple[str, str | None]] = []
+
+    @service.on
+    async def work(job: Job) -> None: ...
+
+    async def answer(call: Call) -> tuple[int, Any]:
+        if not call.path.endswith("/lease"):
+            return 200, {}
+        headers = call.headers
+        sent.append((headers["tidings-request-number"], headers.get("tidings-unanswered-from")))
+        if len(sent) in (2, 3):
+            return problem(504, "unknown")
+        await asyncio.sleep(0.01)
+        return 200, {"instance": "i", "group": "worker", "now_ms": 10**12, "events": []}
+
+    async with fake_node(answer) as node, Instance(service, server=node.url):
+        await until(lambda: len(sent) >= 5)
+    assert sent[:5] == [("1", None), ("2", None), ("3", "2"), ("4", "2"), ("5", None)]
+
+
 async def test_heartbeats_have_the_progress_and_the_step() -> None:
     service = Service("worker")
 

@@ -18,6 +18,8 @@ export interface Request {
   path: string;
   body?: string;
   contentType?: string;
+  /** Further headers. */
+  headers?: Readonly<Record<string, string>>;
   /** How long the node may wait on purpose. */
   waitMs?: number;
   /** Lets the node hold a successful response back until it has something else to send, for at most 100 ms. */
@@ -37,10 +39,10 @@ export interface Link {
 }
 
 /** The headers of this request alone, if it has any. */
-export function headersOf(request: Request): Record<string, string> | undefined {
+export function headersOf(request: Request): Request["headers"] {
   const { contentType, unknownSince } = request;
-  if (contentType === undefined && unknownSince === undefined) return undefined;
-  const headers: Record<string, string> = {};
+  if (contentType === undefined && unknownSince === undefined) return request.headers;
+  const headers: Record<string, string> = { ...request.headers };
   if (contentType !== undefined) headers["content-type"] = contentType;
   if (unknownSince !== undefined)
     headers["tidings-retry-age-ms"] = String(Math.ceil(monotonicMs() - unknownSince));

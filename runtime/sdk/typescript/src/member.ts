@@ -6,6 +6,7 @@ import { RequestError, describe } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Journal } from "./journal.js";
 import { stringify } from "./json.js";
+import { LeaseRequests } from "./lease-requests.js";
 import { Lease, type LeaseHost } from "./lease.js";
 import { PATIENCE_MS, type Request } from "./link.js";
 import type { Logger } from "./log.js";
@@ -72,6 +73,9 @@ export class Member implements LeaseHost {
   readonly onError: Host["onError"];
   readonly #declared: ReturnType<Plan["seal"]>;
   readonly #leases = new Set<Lease>();
+  readonly #requests = new LeaseRequests();
+  /** The requests for resumed events can overlap the others, and a node keeps their numbers apart. */
+  readonly #resumingRequests = new LeaseRequests();
   readonly #reads = new Permits(READS_MAX);
   /** One timer serves all leases and handlers. */
   readonly #alarm = new Alarm((now) => this.#tick(now));
@@ -218,7 +222,7 @@ export class Member implements LeaseHost {
       const requestedAt = monotonicMs();
       let response: LeaseResponse;
       try {
-        response = await this.transport.sendOnce(this.#request(), WAIT_MS + PATIENCE_MS);
+        response = await this.#requests.send(this.transport, this.#request(), WAIT_MS + PATIENCE_MS);
       } catch (error) {
         if (draining.aborted) return;
         this.#noteFailure(error);
@@ -248,7 +252,8 @@ export class Member implements LeaseHost {
       const request = this.#newRequest(WAIT_MS, { only_resumed: true, ...news });
       const requestedAt = monotonicMs();
       try {
-        const response = await this.transport.sendOnce<LeaseResponse>(
+        const response = await this.#resumingRequests.send(
+          this.transport,
           request,
           WAIT_MS + PATIENCE_MS,
         );

@@ -100,6 +100,18 @@ suite("faults", { concurrency: true }, () => {
     assert.ok(Number(ages[3]) > Number(ages[2]));
   });
 
+  test("a request for a lease names the attempts without a response", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const asked = () => node.requests.filter(({ path }) => path.endsWith("/lease"));
+    node.intercept = ({ path }) =>
+      path.endsWith("/lease") && [2, 3].includes(asked().length) && [504, ""];
+    node.start(idle());
+    await until(() => asked().length >= 5);
+    const sent = (name: string) => asked().map(({ headers }) => headers[name] ?? "-");
+    assert.deepEqual(sent("tidings-request-number").slice(0, 5), ["1", "2", "3", "4", "5"]);
+    assert.deepEqual(sent("tidings-unanswered-from").slice(0, 5), ["-", "-", "2", "2", "-"]);
+  });
+
   test("an outage or a refused secret makes an instance unready for a while", async (t) => {
     const node = await ScriptedNode.listen(t);
     node.intercept = () => problem(401, "not yet valid");

@@ -202,7 +202,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
     const START: Duration = Duration::ZERO;
-    const TERMS: LeaseTerms = LeaseTerms { n_events_max: 3, wait: SECOND, duration: SECOND };
+    const TERMS: LeaseTerms =
+        LeaseTerms { n_events_max: 3, wait: SECOND, duration: SECOND, number: None };
     const WORKERS: [WorkerId; 3] = [WorkerId::new(0), WorkerId::new(1), WorkerId::new(2)];
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,6 +67,8 @@ pub(super) struct Requester {
     pub(super) reply: Reply<Grant>,
     pub(super) holder: Holder,
     pub(super) notifier: Option<Notifier>,
+    /// The number that the client has given to its request.
+    pub(super) request_number: Option<u64>,
 }
 
 struct OpenLease {
@@ -78,6 +81,8 @@ struct OpenLease {
     holder: Holder,
     /// The socket on which the lease was granted; `None` over plain HTTP.
     notifier: Option<Notifier>,
+    /// The number that the client has given to the request for it.
+    request_number: Option<u64>,
     /// Whether it has events that were handed over, and the client has not reported yet.
     is_resuming: bool,
     granted_at: Duration,
@@ -117,6 +122,19 @@ impl<'a> LeaseTable<'a> {
             let group = self.member.consumer.group.clone();
             let _ = reply.send(Err(LeaseError::TooManyRequests { group }));
         }
+    }
+
+    /// Ends the requests whose responses the client will never read, and the leases that they have got.
+    pub(super) fn end_abandoned(&mut self, numbers: Range<u64>, now: Duration) {
+        if numbers.is_empty() {
+            return;
+        }
+        let is_abandoned = |number: Option<u64>| number.is_some_and(|it| numbers.contains(&it));
+        let ended = self.demand.end_waits(now, |it| is_abandoned(it.request_number));
+        for Requester { reply, .. } in ended {
+            let _ = reply.send(Ok(self.answer(None)));
+        }
+        self.end_leases(|it| is_abandoned(it.request_number), |_| Outcome::Release, now);
     }
 
     /// Passes on the cancellations of a worker whose doorbell has rung, and offers its batch.
@@ -370,7 +388,7 @@ impl<'a> LeaseTable<'a> {
             let is_resuming = events.iter().any(|it| it.delivery.resumption.is_some());
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
-            let Requester { reply, holder, notifier } = request.reply;
+            let Requester { reply, holder, notifier, request_number } = request.reply;
             let duration = request.terms.duration;
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
@@ -382,6 +400,7 @@ impl<'a> LeaseTable<'a> {
                     duration,
                     holder,
                     notifier,
+                    request_number,
                     is_resuming,
                     granted_at: now,
                     expires_at: now + duration,

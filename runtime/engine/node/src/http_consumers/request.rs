@@ -1,6 +1,7 @@
 //! The requests of consumers that lease events, and their results.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +67,26 @@ pub struct LeaseTerms {
     pub wait: Duration,
     /// How long the lease lasts after the grant, and after each report.
     pub duration: Duration,
+    /// `None` if the client does not number its requests.
+    pub number: Option<RequestNumber>,
+}
+
+/// The place of a request among the requests of a consumer that sends one at a time.
+///
+/// A response can be lost where its node cannot see that, as in a proxy or in a node that forwards it. Only the client
+/// knows, and says so with its next request. A request that arrives late cannot name later requests, so it does no harm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestNumber {
+    pub own: u64,
+    /// The first request since the last response that the client has read. It equals `own` if no response was lost.
+    pub unanswered_from: u64,
+}
+
+impl RequestNumber {
+    /// The earlier requests whose responses the client will never read.
+    pub(super) const fn abandoned(self) -> Range<u64> {
+        self.unanswered_from..self.own
+    }
 }
 
 /// Identifies a lease. Its text is `NODE.RANDOM.GROUP`, such as `1.9f2c….billing`.

@@ -247,10 +247,15 @@ impl Service<'_> {
                 }
                 self.waits_until = now + terms.wait;
                 self.show_health(crash.as_ref(), now);
+                if let Some(number) = terms.number {
+                    self.table.end_abandoned(number.abandoned(), now);
+                }
                 if crash.is_some_and(|crash| crash.is_down) {
                     let _ = reply.send(Ok(self.table.answer(None)));
                 } else {
-                    self.table.wait(Requester { reply, holder, notifier }, terms, now);
+                    let request_number = terms.number.map(|number| number.own);
+                    let requester = Requester { reply, holder, notifier, request_number };
+                    self.table.wait(requester, terms, now);
                 }
             }
             Request::Running { number, handlers } => self.table.note_running(number, handlers, now),

@@ -24,9 +24,9 @@ use tidings_types::share::Share;
 use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
 use crate::caller::{Action, Caller};
-use crate::consumer::client_id;
+use crate::consumer::{client_id, wrong};
 use crate::forward::Forwardable;
-use crate::lease_requests::{CheckedRequest, RawRequest};
+use crate::lease_requests::{CheckedRequest, RawRequest, request_number};
 use crate::limits::{
     BODIES_BYTES_MAX, COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, WORKER_BYTES,
 };
@@ -41,6 +41,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
     let forwardable = Forwardable::of(&call.request.http);
     let notifier = call.request.http.extensions().get::<Notifier>().cloned();
+    let number = request_number(call.request.http.headers())?;
     demand_json(call.request.http.headers())?;
     // The request keeps its body while it waits, so that its memory still counts.
     let memory = api.read_body(&caller, call.request.http.into_body(), COMMAND_BYTES_MAX).await?;
@@ -48,6 +49,11 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let raw = RawRequest { group: name, credential, user_agent, body: memory.bytes.clone() };
     let checked = check_request(&api, &caller, raw).await?;
     let &CheckedRequest { ref body, ref consumer, mut terms } = &*checked;
+    // Clients without an id share an instance, and would end the leases of each other.
+    if number.is_some() && consumer.client.id.is_none() {
+        return Err(wrong("a request with a number needs client.id"));
+    }
+    terms.number = number;
     let cancelled = api.leases().check_held(consumer, &body.held, &body.released).await;
     if !cancelled.is_empty() {
         terms.wait = Duration::ZERO;

@@ -147,6 +147,36 @@ fn a_client_behind_a_load_balancer_is_one_instance_until_it_stops() {
     );
 }
 
+/// The node that hosts the client cannot see that another node has lost its response. The lease would outlast the test.
+#[test]
+fn a_lease_whose_response_was_lost_ends_with_the_next_request_at_any_node() {
+    let nodes = Served::start_cluster();
+    let mut client = Client::new(&nodes[0], "mailer", json!({"workers": 2}));
+    client.ask();
+    client.body["wait_ms"] = 2_000.into();
+    let ask = |node: &Served, number: u64, unanswered_from: u64| {
+        let headers = format!(
+            "content-type: application/json\r\ntidings-request-number: {number}\r\n\
+             tidings-unanswered-from: {unanswered_from}\r\n"
+        );
+        let answer = node.ask("POST", LEASE, &headers, &client.body.to_string());
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()
+    };
+    let has_events = |grant: &Value| !events(grant).is_empty();
+    publish(&nodes[0], &["ann"]);
+    let lost = (100..130).map(|n| ask(&nodes[1], n, n)).find(has_events).unwrap();
+
+    let again = (200..230).map(|n| ask(&nodes[2], n, 100)).find(has_events).unwrap();
+    assert_ne!(again["lease"], lost["lease"]);
+    assert_eq!(column(&again, "attempt"), json!([1]));
+
+    // A request that was held up on its way must not end the lease of a later request.
+    assert!(!has_events(&ask(&nodes[1], 199, 100)));
+    client.report_all(&again, &ack());
+    wait_for_group(&nodes[0], "lag", &json!(0));
+}
+
 /// The client reports backwards, repeats a report, and acknowledges an event behind a failure.
 #[test]
 fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {

@@ -45,6 +45,24 @@ _DOWN_INTERVAL = 2.0
 _DRAIN_PAUSE = 0.05
 
 
+class RequestNumbers:
+    """Numbers the attempts to get a lease, so that a node can end the leases that got lost."""
+
+    def __init__(self) -> None:
+        self._latest = 0
+        self._answered = 0
+
+    def next_headers(self) -> dict[str, str]:
+        self._latest += 1
+        headers = {"tidings-request-number": str(self._latest)}
+        if self._latest > self._answered + 1:
+            headers["tidings-unanswered-from"] = str(self._answered + 1)
+        return headers
+
+    def note_answer(self) -> None:
+        self._answered = self._latest
+
+
 class Consumer:
     def __init__(self, plan: Plan, process: Process, heartbeats: Heartbeats) -> None:
         self.plan = plan
@@ -64,6 +82,7 @@ class Consumer:
         self._cached_request = lru_cache(maxsize=1)(self._encode_request)
         # The events that were cancelled during a hand-over. Their keys wait for their handlers.
         self._cancelled_held: set[Place] = set()
+        self._request_numbers = RequestNumbers()
         self._instance: str | None = None
         self._is_draining = False
         self._has_drained = False
@@ -243,9 +262,11 @@ class Consumer:
     async def _lease(self, request: bytes) -> Grant:
         asked_at, wait = monotonic(), _WAIT_MS / 1000
         path, deadline = f"/v1/groups/{self.plan.group}/lease", asked_at + wait + PATIENCE
+        numbers = self._request_numbers
         grant = await self.process.transport.request(
-            "POST", path, request, Grant, deadline=deadline, wait=wait
+            "POST", path, request, Grant, deadline=deadline, wait=wait, headers=numbers.next_headers
         )
+        numbers.note_answer()
         if self._is_read_model:
             self._follow_read_model(grant, asked_at)
         if grant.cancelled:

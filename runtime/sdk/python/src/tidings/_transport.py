@@ -85,14 +85,15 @@ class Transport(ABC):
         *,
         deadline: float,
         wait: float = 0,
-        headers: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | Callable[[], Mapping[str, str]] | None = None,
         is_lazy: bool = False,
         refusal: int | None = None,
     ) -> Body:
         """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer.
 
         The success of a lazy request arrives with the next other response, or after 100 ms. The
-        status `refusal` ends the request although a repeat might succeed.
+        status `refusal` ends the request although a repeat might succeed. A function for `path` or
+        `headers` is called for each attempt.
         """
         n_failures, n_nodes = 0, len(self.nodes.urls)
         reason = "too many other requests were waiting"
@@ -102,10 +103,12 @@ class Transport(ABC):
         while (sent_at := monotonic()) < deadline:
             node, access, n_rounds = self.nodes.current, self.nodes.access(), n_failures // n_nodes
             limit = min(deadline - sent_at, wait + PATIENCE * (1 + n_rounds))
+            sent_headers = headers() if callable(headers) else headers
             if unknown_since is not None:
-                headers = {**(headers or {}), _RETRY_AGE: str(millis(sent_at - unknown_since))}
+                age = str(millis(sent_at - unknown_since))
+                sent_headers = {**(sent_headers or {}), _RETRY_AGE: age}
             route = path if isinstance(path, str) else path()
-            request = RawRequest(method, route, headers or None, body, wait, is_lazy)
+            request = RawRequest(method, route, sent_headers or None, body, wait, is_lazy)
             status, answer = await self._attempt(node, access, request, expected, limit)
             if not isinstance(answer, Problem):
                 for warning in answer.warnings:
