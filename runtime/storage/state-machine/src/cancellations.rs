@@ -37,7 +37,7 @@ pub struct Cancellation {
     /// The credential of the caller, if it had one.
     pub by: Option<CredentialName>,
     pub key_hash: u64,
-    /// The steps that its handler had recorded.
+    /// The steps that its handler had recorded, for as long as the topic retains the event.
     pub steps: Vec<Step>,
 }
 
@@ -114,6 +114,14 @@ impl Cancellations {
     /// Drops the records that are selected.
     pub(crate) fn forget(&mut self, is_selected: impl Fn(&Cancellation) -> bool) {
         self.latest.retain(|it| !is_selected(it));
+        self.n_bytes = self.latest().map(Cancellation::n_bytes).sum();
+    }
+
+    /// Drops the steps of the selected records.
+    pub(crate) fn forget_steps(&mut self, is_selected: impl Fn(&Cancellation) -> bool) {
+        for record in self.latest.iter_mut().filter(|it| is_selected(it)) {
+            Arc::make_mut(record).steps = Vec::new();
+        }
         self.n_bytes = self.latest().map(Cancellation::n_bytes).sum();
     }
 

@@ -13,6 +13,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::retention::Retention;
 use tidings_types::step::{Step, StepRecord, StepRefused, StepResult};
 
 use crate::naive_test::records;
@@ -57,9 +58,8 @@ fn the_first_of_ack_and_cancellation_counts_and_a_repeat_gets_the_same_answer() 
     assert!(StateMachine::decode(&state.encode()).unwrap() == state);
 }
 
-#[test]
-fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
-    let mut state = with_events(1);
+/// A step of the event at this offset.
+fn charge(offset: u64) -> StepRecord {
     let step = Step {
         name: "charge".to_owned(),
         input_hash: None,
@@ -68,8 +68,39 @@ fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
         duration_ms: 2,
         attempt: 1,
     };
-    let record =
-        StepRecord { group: GROUP, event: at(0), key_hash: 7, event_bytes: 9, step: step.clone() };
+    StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
+}
+
+#[test]
+fn the_steps_of_a_cancelled_event_end_with_its_retention() {
+    let mut state = with_events(2);
+    let n_steps = |state: &StateMachine, offset| {
+        state.cancellation_of(GROUP, at(offset)).unwrap().steps.len()
+    };
+    for offset in [0, 1] {
+        command(&mut state, Command::RecordStep(charge(offset))).unwrap();
+    }
+    command(&mut state, cancel([0])).unwrap();
+    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
+    let row = add_dead_letter(&mut state, 1, &event).unwrap();
+    assert_eq!(n_steps(&state, 0), 1);
+
+    command(&mut state, Command::Trim { retention: Retention::NONE }).unwrap();
+    assert_eq!(n_steps(&state, 0), 0);
+
+    // No further trim follows in a quiet topic.
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(state.steps_of(GROUP, at(1)).len(), 1);
+    command(&mut state, cancel([1])).unwrap();
+    assert_eq!(n_steps(&state, 1), 0);
+    assert!(StateMachine::decode(&state.encode()).unwrap() == state);
+}
+
+#[test]
+fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
+    let mut state = with_events(1);
+    let record = charge(0);
+    let step = record.step.clone();
     command(&mut state, Command::RecordStep(record.clone())).unwrap();
     command(&mut state, cancel([0])).unwrap();
     assert_eq!(state.cancellation_of(GROUP, at(0)).unwrap().steps, [step]);

@@ -19,6 +19,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use crate::cancellations::{CancellableHandlers, Cancellation};
 use crate::group::{Groups, group_mut};
 use crate::state::StateMachine;
+use crate::topics::Topics;
 
 impl StateMachine {
     /// The record of a cancelled event, while it is among the latest ones of its group.
@@ -88,7 +89,11 @@ pub(super) fn cancel(
             n_events += u32::from(state.cancellation_of(group, event).is_some());
             continue;
         }
-        let steps = found.take_steps(event, &mut state.quota);
+        let mut steps = found.take_steps(event, &mut state.quota);
+        // A redriven event can be older than its topic's retention.
+        if is_trimmed(event, &state.topics) {
+            steps = Vec::new();
+        }
         found.settle(topic, offset..offset.next(), &mut state.quota);
         let cancelled_ms = state.wall_ms;
         let by = by.clone();
@@ -136,6 +141,18 @@ pub(super) fn erase(state: &mut StateMachine, scope: &ErasureScope) {
     for found in state.groups.values_mut().filter(|it| !it.cancellations.is_empty()) {
         Arc::make_mut(found).cancellations.erase(scope);
     }
+}
+
+/// Drops the steps of the cancelled events that retention has deleted, because their results are data of these events.
+pub(super) fn trim(groups: &mut Groups, topics: &Topics) {
+    let has_expired = |it: &Cancellation| !it.steps.is_empty() && is_trimmed(it.event, topics);
+    for found in groups.values_mut().filter(|it| it.cancellations.latest().any(has_expired)) {
+        Arc::make_mut(found).cancellations.forget_steps(has_expired);
+    }
+}
+
+fn is_trimmed(event: TopicOffset, topics: &Topics) -> bool {
+    topics.get(event.topic).is_some_and(|topic| event.offset < topic.start)
 }
 
 /// Keeps timers for the next leader, as far as there is room. The present leader gets all of them as an effect.

@@ -11,6 +11,7 @@ use tidings_types::retention::Retention;
 use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
+use super::cancel;
 use super::keyed_state::delete_state;
 use crate::group::{Group, group_mut};
 use crate::quota::Quota;
@@ -26,6 +27,7 @@ pub(super) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
         }
     }
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
+    cancel::trim(groups, topics);
     for (&topic, expired) in &expired {
         state.repay_overdrafts(topic, expired.n_bytes);
     }
