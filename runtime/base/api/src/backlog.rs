@@ -193,7 +193,7 @@ impl WaitInfo {
             WaitReason::FullBatch => "more events for their batch",
             WaitReason::GroupLimit => "the limit of the service",
             WaitReason::TenantLimit => "the limit of the tenant",
-            WaitReason::Retry => "the next attempt of an event that failed or asked to wait",
+            WaitReason::Retry => "the end of a retry delay",
             WaitReason::Operator => "an operator to retry a failed event",
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("an instance that handles {shown}"),

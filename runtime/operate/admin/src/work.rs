@@ -285,10 +285,6 @@ impl Admin {
         for item in items {
             if let Some(attempt) = attempts.iter().find(|attempt| attempt.event() == item.event) {
                 item.set_attempt(attempt);
-                // The state has no error for a redriven event that fails again.
-                if item.info.state == WorkState::Retrying && item.info.error.is_none() {
-                    item.info.error = attempt.message.as_deref().map(str::to_owned);
-                }
             }
         }
     }
@@ -320,7 +316,8 @@ fn counts(
     for redriven in state.redriven_events(group) {
         let is_running = running.contains(&TopicOffset::new(redriven.topic, redriven.offset));
         n_unsettled += 1;
-        n_retrying += u64::from(redriven.failures.attempts > 0 && !is_running);
+        n_retrying =
+            n_retrying.saturating_sub(u64::from(redriven.failures.attempts > 0 && is_running));
     }
     let mut n_running = 0;
     for &TopicOffset { topic, offset } in running {

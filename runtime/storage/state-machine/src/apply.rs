@@ -517,8 +517,7 @@ fn emit_reaction(
 
 /// The text of the last failed attempt.
 fn last_error(state: &StateMachine, group: GroupId, topic: TopicId, offset: Offset) -> String {
-    let subscription = state.groups.get(&group).and_then(|found| found.subscriptions.get(&topic));
-    let failed = subscription.and_then(|subscription| subscription.failed(offset));
+    let failed = state.groups.get(&group).and_then(|found| found.failed(topic, offset));
     failed.map(|failed| failed.message.as_ref().to_owned()).unwrap_or_default()
 }
 

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,7 @@ use tidings_types::limits::{
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::quota::Quota;
+use crate::subscription::FailedAttempts;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeadLetters {
@@ -62,7 +64,8 @@ struct StoredRows {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Redriving {
     order: u64,
-    failures: FailureRecord,
+    /// The failed attempts since the redrive.
+    failed: FailedAttempts,
     records: Bytes,
     original: Option<Bytes>,
     /// See [`DeadLetterRow::steps_discarded_ms`].
@@ -75,7 +78,7 @@ impl Redriving {
             topic,
             offset,
             number: self.order,
-            failures: self.failures,
+            failures: self.failed.failures,
             records: self.records.clone(),
         }
     }
@@ -196,8 +199,8 @@ impl DeadLetters {
     pub(crate) fn redrive(&mut self, row: DeadLetterRow, quota: &mut Quota) -> RedrivenEvent {
         let DeadLetterRow { topic, offset, records, original, steps_discarded_ms, .. } = row;
         let order = self.n_ever_redriven;
-        let failures = FailureRecord::default();
-        let redriving = Redriving { order, failures, records, original, steps_discarded_ms };
+        let failed = FailedAttempts { failures: FailureRecord::default(), message: Arc::default() };
+        let redriving = Redriving { order, failed, records, original, steps_discarded_ms };
         assert!(quota.reserve_redriven(redriving.n_bytes()), "checked by the caller");
         self.redriven_bytes += redriving.n_bytes();
         self.n_ever_redriven += 1;
@@ -245,7 +248,7 @@ impl DeadLetters {
     /// See [`FailureRecord::renew`].
     pub(crate) fn renew_attempts(&mut self, event: TopicOffset, now_ms: u64) {
         if let Some(redriving) = self.redriven.get_mut(&event) {
-            redriving.failures.renew(now_ms);
+            redriving.failed.failures.renew(now_ms);
         }
     }
 
@@ -263,8 +266,21 @@ impl DeadLetters {
     }
 
     /// The failed attempts on a redriven event.
-    pub(crate) fn failures(&self, topic: TopicId, offset: Offset) -> Option<FailureRecord> {
-        self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| redriving.failures)
+    pub(crate) fn failed(&self, topic: TopicId, offset: Offset) -> Option<&FailedAttempts> {
+        self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| &redriving.failed)
+    }
+
+    /// The redriven events that have failed again, by topic and offset.
+    pub(crate) fn failed_events(&self) -> impl Iterator<Item = (TopicOffset, &FailedAttempts)> {
+        let all = self.redriven.iter().map(|(&event, redriving)| (event, &redriving.failed));
+        all.filter(|(_, failed)| failed.failures.attempts > 0)
+    }
+
+    /// The failed attempts on the redriven events of a topic that have failed again.
+    pub(crate) fn failed_in(&self, topic: TopicId) -> impl Iterator<Item = &FailedAttempts> {
+        let events = TopicOffset::range(topic, Offset::ZERO..Offset::new(u64::MAX));
+        let all = self.redriven.range(events).map(|(_, redriving)| &redriving.failed);
+        all.filter(|failed| failed.failures.attempts > 0)
     }
 
     /// Records a failed attempt on a redriven event and returns all its failures since the redrive.
@@ -273,17 +289,21 @@ impl DeadLetters {
         topic: TopicId,
         failed_attempt: &FailedAttempt,
         now_ms: u64,
+        quota: &mut Quota,
     ) -> Option<FailureRecord> {
         let redriving = self.redriven.get_mut(&TopicOffset::new(topic, failed_attempt.offset))?;
-        redriving.failures.add(failed_attempt.is_counted, failed_attempt.next, now_ms);
-        Some(redriving.failures)
+        let FailedAttempts { failures, message } = &mut redriving.failed;
+        failures.add(failed_attempt.is_counted, failed_attempt.next, now_ms);
+        quota.release_message(message);
+        *message = quota.reserve_message(&failed_attempt.message);
+        Some(*failures)
     }
 
     /// Retries a redriven event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, topic: TopicId, offset: Offset) -> bool {
         let redriving = self.redriven.get_mut(&TopicOffset { topic, offset });
-        let redriving = redriving.filter(|redriving| redriving.failures.next.is_waiting());
-        redriving.map(|redriving| redriving.failures.next = NextAttempt::NOW).is_some()
+        let redriving = redriving.filter(|redriving| redriving.failed.failures.next.is_waiting());
+        redriving.map(|redriving| redriving.failed.failures.next = NextAttempt::NOW).is_some()
     }
 
     /// Settles the redriven events in this range.
@@ -300,6 +320,7 @@ impl DeadLetters {
     fn end_redrive(&mut self, address: TopicOffset, quota: &mut Quota) -> Option<Redriving> {
         let redriving = self.redriven.remove(&address)?;
         quota.release_redriven(redriving.n_bytes());
+        quota.release_message(&redriving.failed.message);
         self.redriven_bytes -= redriving.n_bytes();
         if self.redriven.is_empty() {
             assert_eq!(self.redriven_bytes, 0, "only redriven events hold this quota");
@@ -320,5 +341,6 @@ impl DeadLetters {
         self.stored.values().all(|rows| rows.totals.n_rows > 0)
             && self.redriven_bytes == n_bytes
             && quota.reserve_redriven(n_bytes)
+            && self.redriven.values().all(|redriving| redriving.failed.reserve_message(quota))
     }
 }

@@ -29,7 +29,7 @@ use crate::dead_letters::DeadLetters;
 use crate::large_states::LargeStates;
 use crate::quota::Quota;
 use crate::step_table::StepTable;
-use crate::subscription::{MissingEvents, Subscription};
+use crate::subscription::{FailedAttempts, MissingEvents, Subscription};
 use crate::topics::Topics;
 use crate::totals::StateTotals;
 
@@ -351,7 +351,7 @@ impl Group {
         now_ms: u64,
         quota: &mut Quota,
     ) -> FailureRecord {
-        if let Some(failures) = self.dead_letters.fail(topic, failed_attempt, now_ms) {
+        if let Some(failures) = self.dead_letters.fail(topic, failed_attempt, now_ms, quota) {
             return failures;
         }
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
@@ -411,10 +411,14 @@ impl Group {
         Some((n_before, self.failures_of(topic, offset)))
     }
 
-    fn failures_of(&self, topic: TopicId, offset: Offset) -> FailureRecord {
+    /// The failed attempts on an unsettled or redriven event.
+    pub(crate) fn failed(&self, topic: TopicId, offset: Offset) -> Option<&FailedAttempts> {
         let failed = self.subscriptions.get(&topic).and_then(|it| it.failed(offset));
-        let failures = failed.map(|failed| failed.failures);
-        failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default()
+        failed.or_else(|| self.dead_letters.failed(topic, offset))
+    }
+
+    fn failures_of(&self, topic: TopicId, offset: Offset) -> FailureRecord {
+        self.failed(topic, offset).map(|failed| failed.failures).unwrap_or_default()
     }
 
     fn clear_poison_events(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {

@@ -93,6 +93,8 @@ struct Group {
     dead_letter_bytes_max: u64,
     redriven: Vec<RedrivenEvent>,
     n_ever_redriven: u64,
+    /// The last error of each redriven event that has failed again.
+    redriven_errors: BTreeMap<EventRef, String>,
     is_paused: bool,
     /// Number of crashes for each unsettled event that was running when a process crashed.
     poison_events: BTreeMap<EventRef, u32>,
@@ -718,6 +720,7 @@ impl Model {
             let records = row.records;
             let number = found.n_ever_redriven;
             found.n_ever_redriven += 1;
+            found.redriven_errors.remove(&(topic, offset.get()));
             found.originals.extend(row.original.map(|it| ((topic, offset.get()), it)));
             let dead_letter = RedrivenEvent { topic, offset, number, failures, records };
             found.redriven.push(dead_letter.clone());
@@ -1092,6 +1095,7 @@ impl Model {
                 dead_letter_bytes_max: GROUP_DEAD_LETTER_BYTES_DEFAULT,
                 redriven: Vec::new(),
                 n_ever_redriven: 0,
+                redriven_errors: BTreeMap::new(),
                 is_paused: false,
                 poison_events: BTreeMap::new(),
                 originals: BTreeMap::new(),
@@ -1196,7 +1200,10 @@ impl Model {
             return Ok(CommandReply::Done);
         }
         let found = self.group(group).unwrap();
-        let last_error = found.failed.get(&event_ref).cloned().unwrap_or_default().1;
+        let last_error = match found.redriven_idx(event_ref) {
+            Some(_) => found.redriven_errors.get(&event_ref).cloned().unwrap_or_default(),
+            None => found.failed.get(&event_ref).cloned().unwrap_or_default().1,
+        };
         let original = found.originals.get(&event_ref).cloned();
         found.settle(event_ref);
         let DeadLetter { reason, message, attempts, records, .. } = dead_letter;
@@ -1334,7 +1341,10 @@ impl Model {
             let topic = subscription.topic;
             let end = subscription.end;
             let waits = |offset: &u64| !group.is_settled((topic, *offset));
-            let is_paused = |failed: &FailedEvent| failed.failures.next == NextAttempt::Paused;
+            let redriven = group.redriven.iter().filter(|it| it.topic == topic);
+            let redriven = redriven.map(|it| it.failures).filter(|it| it.attempts > 0);
+            let failures: Vec<_> =
+                subscription.failed.iter().map(|it| it.failures).chain(redriven).collect();
             let n_acked_above = subscription.acked.iter().map(|range| u64::from(range.len)).sum();
             SubscriptionView {
                 topic,
@@ -1342,8 +1352,8 @@ impl Model {
                 end,
                 lag: (0..end.get()).filter(waits).count() as u64,
                 n_acked_above,
-                n_failed: subscription.failed.len(),
-                n_paused: subscription.failed.iter().filter(|it| is_paused(it)).count(),
+                n_failed: failures.len(),
+                n_paused: failures.iter().filter(|it| it.next == NextAttempt::Paused).count(),
                 n_missing: group.n_missing[&topic],
             }
         };
@@ -1452,7 +1462,10 @@ impl Group {
         now_ms: u64,
     ) -> FailureRecord {
         let failures = match self.redriven_idx(event_ref) {
-            Some(idx) => &mut self.redriven[idx].failures,
+            Some(idx) => {
+                self.redriven_errors.insert(event_ref, message);
+                &mut self.redriven[idx].failures
+            }
             None => {
                 let failed = self.failed.entry(event_ref).or_default();
                 failed.1 = message;

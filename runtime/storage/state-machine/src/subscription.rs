@@ -43,8 +43,13 @@ pub(crate) struct FailedAttempts {
 }
 
 impl FailedAttempts {
-    const fn is_paused(&self) -> bool {
+    pub(crate) const fn is_paused(&self) -> bool {
         matches!(self.failures.next, NextAttempt::Paused)
+    }
+
+    /// Reserves quota for a decoded error text. `false`: not enough is left.
+    pub(crate) fn reserve_message(&self, quota: &mut Quota) -> bool {
+        quota.reserve_message(&self.message).len() == self.message.len()
     }
 }
 
@@ -159,8 +164,7 @@ impl Subscription {
     /// error texts.
     pub(crate) fn is_sound(&self, events: Range<Offset>, quota: &mut Quota) -> bool {
         let is_sound = |(offset, failed): (Offset, &FailedAttempts)| {
-            let has_room = quota.reserve_message(&failed.message).len() == failed.message.len();
-            has_room && offset < events.end && !self.cursor.is_acked(offset)
+            failed.reserve_message(quota) && offset < events.end && !self.cursor.is_acked(offset)
         };
         self.cursor.floor() >= events.start
             && self.cursor.is_sound(events.end)

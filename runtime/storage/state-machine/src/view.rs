@@ -14,7 +14,7 @@ use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::schema::{TopicReader, TopicTypes};
 
@@ -23,7 +23,7 @@ use crate::group::Group;
 use crate::instances::{Credentials, Instance};
 use crate::large_states::LargeState;
 use crate::state::StateMachine;
-use crate::subscription::Subscription;
+use crate::subscription::{FailedAttempts, Subscription};
 use crate::topics::Topic;
 use crate::totals::StateTotals;
 
@@ -86,7 +86,7 @@ pub struct SubscriptionView {
     pub lag: u64,
     /// Number of settled events above the ack floor.
     pub n_acked_above: u64,
-    /// Number of events with failed attempts that are not settled.
+    /// Number of events with failed attempts that are not settled. Redriven events count too, unlike in `lag`.
     pub n_failed: usize,
     /// Number of events that wait for an operator.
     pub n_paused: usize,
@@ -104,7 +104,7 @@ pub struct RetryingEventView {
     /// How many of these failures do not count against the retry policy.
     pub n_uncounted: u32,
     pub next: NextAttempt,
-    /// The last error text; empty for a redriven event.
+    /// The last error text.
     pub message: String,
 }
 
@@ -397,18 +397,9 @@ impl StateMachine {
         let group = self.groups.get(&group).into_iter();
         group.flat_map(|group| {
             let of_subscription = |(&topic, subscription)| retrying_events_of(topic, subscription);
-            let redriven = group.dead_letters.redriven().into_iter();
-            let redriven = redriven.filter(|dead_letter| dead_letter.failures.attempts > 0);
-            group.subscriptions.iter().flat_map(of_subscription).chain(redriven.map(
-                |dead_letter| RetryingEventView {
-                    topic: dead_letter.topic,
-                    offset: dead_letter.offset,
-                    attempts: dead_letter.failures.attempts,
-                    n_uncounted: dead_letter.failures.n_uncounted,
-                    next: dead_letter.failures.next,
-                    message: String::new(),
-                },
-            ))
+            let redriven = group.dead_letters.failed_events();
+            let redriven = redriven.map(|(event, failed)| retrying_event(event, failed));
+            group.subscriptions.iter().flat_map(of_subscription).chain(redriven)
         })
     }
 
@@ -441,8 +432,8 @@ impl StateMachine {
 
     fn view(&self, id: GroupId, group: &Group) -> GroupView {
         let subscriptions = group.subscriptions.iter();
-        let subscriptions =
-            subscriptions.map(|(&topic, subscription)| self.subscription_view(topic, subscription));
+        let subscriptions = subscriptions
+            .map(|(&topic, subscription)| self.subscription_view(group, topic, subscription));
         GroupView {
             id,
             name: group.name.clone(),
@@ -462,13 +453,19 @@ impl StateMachine {
         }
     }
 
-    fn subscription_view(&self, topic: TopicId, subscription: &Subscription) -> SubscriptionView {
+    fn subscription_view(
+        &self,
+        group: &Group,
+        topic: TopicId,
+        subscription: &Subscription,
+    ) -> SubscriptionView {
         let floor = subscription.cursor().floor();
         let end = self.topics.end(topic);
         let n_acked_above = subscription.cursor().n_acked_above();
         let lag = end.since(floor) - n_acked_above;
-        let n_failed = subscription.n_failed();
-        let n_paused = subscription.n_paused();
+        let redriven = || group.dead_letters.failed_in(topic);
+        let n_failed = subscription.n_failed() + redriven().count();
+        let n_paused = subscription.n_paused() + redriven().filter(|it| it.is_paused()).count();
         let n_missing = subscription.missing.n_deleted.saturating_add(subscription.missing.n_gaps);
         SubscriptionView { topic, floor, end, lag, n_acked_above, n_failed, n_paused, n_missing }
     }
@@ -478,14 +475,19 @@ fn retrying_events_of(
     topic: TopicId,
     subscription: &Subscription,
 ) -> impl Iterator<Item = RetryingEventView> {
-    subscription.failed_events().map(move |(offset, failed)| RetryingEventView {
-        topic,
-        offset,
+    let events = subscription.failed_events();
+    events.map(move |(offset, failed)| retrying_event(TopicOffset::new(topic, offset), failed))
+}
+
+fn retrying_event(event: TopicOffset, failed: &FailedAttempts) -> RetryingEventView {
+    RetryingEventView {
+        topic: event.topic,
+        offset: event.offset,
         attempts: failed.failures.attempts,
         n_uncounted: failed.failures.n_uncounted,
         next: failed.failures.next,
         message: failed.message.as_ref().to_owned(),
-    })
+    }
 }
 
 fn topic_view(id: TopicId, topic: &Topic) -> TopicView {

@@ -116,14 +116,7 @@ impl Admin {
 
 fn cause_info(cause: &WaitCause) -> WaitInfo {
     let reason = match cause {
-        WaitCause::Backlog(reason) => {
-            let mut info = wait_info(reason);
-            // The usual text describes a key, and not the event that is retried.
-            if info.reason == WaitReason::Retry {
-                info.text = "its next attempt".to_owned();
-            }
-            return info;
-        }
+        WaitCause::Backlog(reason) => return wait_info(reason),
         WaitCause::Paused => WaitReason::Paused,
         WaitCause::NoMember => WaitReason::NoInstance,
         WaitCause::PublishRate => WaitReason::PublishRate,

@@ -75,5 +75,10 @@ fn a_redriven_event_that_fails_again_shows_its_error() {
     let retry = report(0, json!({"outcome": "retry", "error": "no server", "delay_ms": 3_600_000}));
     assert_eq!(node.post(&lease, &retry).status, 200);
     wait_for(&node, WORK, "/items/0/error", &json!("no server"));
-    wait_for(&node, WORK, "/items/0/waits_for/text", &json!("its next attempt"));
+    wait_for(&node, WORK, "/items/0/waits_for/text", &json!("the end of a retry delay"));
+    assert_eq!(node.get(WORK).json()["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));
+    let group = node.get("/v1/groups/mail").json();
+    assert_eq!((&group["retrying"], &group["last_error"]), (&json!(1), &json!("no server")));
+    let problem = &node.get("/v1/status").json()["problems"][0];
+    assert_eq!([&problem["kind"], &problem["error"]], ["retrying", "no server"]);
 }

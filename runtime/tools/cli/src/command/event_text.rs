@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::value::RawValue;
-use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, WaitReason, printable};
+use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, printable};
 use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 
@@ -88,7 +88,6 @@ pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
         n_uncounted => format!(" ({n_uncounted} not counted)"),
     };
     let wait = history.waits_for.as_ref();
-    let wait = wait.filter(|wait| next.is_empty() || wait.reason != WaitReason::Retry);
     let waits = wait.map(|wait| format!("; waits for {}", wait.text)).unwrap_or_default();
     format!("{group}: {}{failed}{uncounted}{next}{waits}", word_for(history))
 }
@@ -110,7 +109,7 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use tidings::api::WaitInfo;
+    use tidings::api::{WaitInfo, WaitReason};
 
     use super::*;
 
@@ -151,7 +150,10 @@ mod tests {
                 ..GroupDeliveryInfo::default()
             })
         };
-        assert_eq!(line(WaitReason::Retry), "mail: retrying, next attempt at noon");
+        assert_eq!(
+            line(WaitReason::Retry),
+            "mail: retrying, next attempt at noon; waits for the end of a retry delay"
+        );
         assert!(line(WaitReason::FreeWorker).ends_with("noon; waits for a free worker"));
     }
 
