@@ -385,6 +385,9 @@ pub struct GroupDeliveryInfo {
     /// The name of the step that runs now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
+    /// The wall time at which that step has started, if its instance has said so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step_started_ms: Option<u64>,
     /// The recorded steps; a chain leaves them out. Once the event is handled they have no results, and only recent
     /// events have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -473,6 +476,8 @@ open_enum! {
         Failed = "failed",
         /// It has failed, and the event is given up.
         Dead = "dead",
+        /// The handler has run, but has no result that counts, as after a cancellation. It has used no attempt.
+        Interrupted = "interrupted",
     }
 }
 

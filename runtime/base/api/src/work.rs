@@ -136,6 +136,8 @@ pub struct ReportedRunning {
     pub progress: Option<ProgressInfo>,
     /// The name of the newest step that runs.
     pub step: Option<String>,
+    /// The start of that step, like `started_ms` in its record.
+    pub step_started_ms: Option<u64>,
 }
 
 /// Selects events of a topic.

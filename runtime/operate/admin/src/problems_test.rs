@@ -462,6 +462,15 @@ fn answers_that_fill_the_share_of_the_disk_are_named() {
     assert!(found.detail.contains("Answers to its asks take 1"), "{found:?}");
 }
 
+#[test]
+fn steps_without_room_are_no_outage() {
+    let unavailable = Some(tidings_types::step::StepRefused::NoRoom.to_string());
+    let orders = GroupInfo { lag: 1, retrying: 1, unavailable, ..group("orders") };
+    let [found]: [ProblemInfo; 1] =
+        problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
+    assert_eq!(found.kind.as_str(), "retrying");
+}
+
 /// The leader makes an ask without room wait like an event whose database is down.
 #[test]
 fn asks_without_room_are_no_outage() {

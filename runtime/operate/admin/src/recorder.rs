@@ -202,7 +202,12 @@ impl Recorder {
         }
         drop(deliveries);
         let attempts = outcomes.iter().filter_map(|outcome| {
-            let (label, message) = attempt_outcome(&outcome.result)?;
+            let (label, message) = match outcome.result {
+                DeliveryResult::NotStarted if !outcome.duration.is_zero() => {
+                    (AttemptOutcome::Interrupted, None)
+                }
+                _ => attempt_outcome(&outcome.result)?,
+            };
             Some(AttemptRecord {
                 group,
                 topic: outcome.topic,

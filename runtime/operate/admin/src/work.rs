@@ -103,7 +103,8 @@ impl Admin {
         attempts.sort_by_key(|(_, attempt)| attempt.since_ms);
         attempts.truncate(limit);
         let mut items = Vec::new();
-        for (event, RunningAttempt { instance, attempt, since_ms, progress, step }) in attempts {
+        for (event, RunningAttempt { instance, attempt, since_ms, progress, step, .. }) in attempts
+        {
             let Some(mut item) = self.read_item(group, event, WorkState::Running).await? else {
                 continue;
             };
@@ -217,13 +218,16 @@ impl Admin {
                 items.push(item);
             }
         }
+        let mut cancelled_items = Vec::new();
         for (event, cancelled_ms, steps) in cancelled {
             if let Some(mut item) = self.read_item(group, event, WorkState::Cancelled).await? {
                 item.info.ended_ms = Some(cancelled_ms);
                 item.set_steps(&steps);
-                items.push(item);
+                cancelled_items.push(item);
             }
         }
+        self.add_last_attempts(group, &mut cancelled_items);
+        items.append(&mut cancelled_items);
         items.sort_by_key(|item| Reverse(item.info.ended_ms));
         items.truncate(limit);
         Ok(items)

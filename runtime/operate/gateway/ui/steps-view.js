@@ -50,15 +50,22 @@ export const stackView = (trace) =>
     : null;
 
 /** The recorded steps of an entry in the `groups` of a delivery history, or of a dead letter, and the running step. */
-export function stepsView({ steps = [], step, since_ms: sinceMs, duration_ms: ranMs }) {
-  const all = steps.toSorted((a, b) => a.started_ms - b.started_ms);
+export function stepsView({
+  steps = [],
+  step,
+  step_started_ms: startedMs,
+  since_ms: sinceMs,
+  duration_ms: ranMs,
+}) {
+  const all = [...steps];
   if (step && !steps.some(({ name }) => name === step)) {
-    // The start of a running step is not reported, so its bar covers the time since the last record.
-    const start = Math.max(sinceMs, ...steps.map(endOf));
+    // If a client does not report the start, the bar covers the time since the last record.
+    const start = startedMs ?? Math.max(sinceMs, ...steps.map(endOf));
     const ms = Math.max(0, sinceMs + ranMs - start);
     all.push({ name: step, started_ms: start, duration_ms: ms, isRunning: true });
   }
   if (!all.length) return null;
+  all.sort((a, b) => a.started_ms - b.started_ms);
   const shown = showsAllSteps ? all : all.slice(-STEPS_SHOWN);
   const { bars, span } = layOut(shown);
   const showAll = () => {

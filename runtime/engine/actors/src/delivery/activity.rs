@@ -17,6 +17,8 @@ pub struct Activity {
     pub progress: Option<ProgressInfo>,
     /// The name of the newest step that runs.
     pub step: Option<String>,
+    /// The wall time at which that step has started.
+    pub step_started_ms: Option<u64>,
 }
 
 impl Activity {
@@ -183,7 +185,8 @@ mod tests {
 
     fn saying(message: &str) -> Activity {
         let message = Some(message.to_owned());
-        Activity { progress: Some(ProgressInfo { message, ..ProgressInfo::default() }), step: None }
+        let progress = Some(ProgressInfo { message, ..ProgressInfo::default() });
+        Activity { progress, ..Activity::default() }
     }
 
     #[test]

@@ -37,6 +37,14 @@ impl fmt::Debug for ProgressSink {
     }
 }
 
+/// A step whose call runs.
+#[derive(Clone, Debug)]
+pub struct StartedStep {
+    pub name: String,
+    /// Wall time in milliseconds since 1970.
+    pub started_ms: u64,
+}
+
 /// Reports the progress of one handler call. Its methods only write memory, and do nothing once the call has ended.
 #[derive(Clone, Debug)]
 pub struct ProgressReporter {
@@ -61,8 +69,11 @@ impl ProgressReporter {
     }
 
     /// Names the newest step that runs; `None` if no step runs.
-    pub fn set_step(&self, step: Option<String>) {
-        self.change(|activity| activity.step = step);
+    pub fn set_step(&self, step: Option<&StartedStep>) {
+        self.change(|activity| {
+            activity.step = step.map(|step| step.name.clone());
+            activity.step_started_ms = step.map(|step| step.started_ms);
+        });
     }
 
     fn change(&self, change: impl FnOnce(&mut Activity)) {

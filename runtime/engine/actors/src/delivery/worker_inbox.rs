@@ -81,7 +81,7 @@ impl WorkerInbox {
     }
 
     /// The calls that run in this worker, or in its client.
-    pub(crate) fn running_calls(&self) -> Vec<RunningCall> {
+    pub fn running_calls(&self) -> Vec<RunningCall> {
         self.activity.calls(self.with_batches(|batches| {
             batches.all_running().map(|it| RunningCall::new(&it.delivery, it.since)).collect()
         }))

@@ -80,7 +80,7 @@ fn calls(service: &ServiceStatus, now: Duration, wall_ms: u64) -> Vec<CallSummar
             if active_at.is_none() && wall_ms - since_ms < BRIEF_CALL_MS {
                 continue;
             }
-            let Activity { progress, step } = activity;
+            let Activity { progress, step, step_started_ms } = activity;
             calls.push(CallSummary {
                 event,
                 worker: child.name.clone(),
@@ -89,6 +89,7 @@ fn calls(service: &ServiceStatus, now: Duration, wall_ms: u64) -> Vec<CallSummar
                 active_ms: active_at.map(wall_time),
                 progress,
                 step,
+                step_started_ms,
             });
         }
     }

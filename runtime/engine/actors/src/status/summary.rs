@@ -51,4 +51,7 @@ pub struct CallSummary {
     pub progress: Option<ProgressInfo>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
+    /// Wall time at which that step has started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step_started_ms: Option<u64>,
 }

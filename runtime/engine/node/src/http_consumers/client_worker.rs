@@ -231,6 +231,19 @@ impl ClientWorker {
             Outcome::Release => Step::Released,
             outcome => Step::Reported(outcome, duration.map_or(lent_for, |it| it.min(lent_for))),
         };
+        self.set_step(event, step);
+    }
+
+    /// Releases a cancelled event. If its handler has run, the leader learns for how long.
+    pub(super) fn set_cancelled(&mut self, event: &LeasedEvent, now: Duration) {
+        let calls = self.parts.inbox.running_calls();
+        let call = calls.iter().find(|call| call.event == event.delivery.address());
+        let duration = call.map(|it| it.ran_before.saturating_add(now.saturating_sub(it.since)));
+        let step = duration.map_or(Step::Released, |it| Step::Reported(Outcome::Release, it));
+        self.set_step(event, step);
+    }
+
+    fn set_step(&mut self, event: &LeasedEvent, step: Step<Outcome>) {
         self.run.as_mut().expect("a run lasts while an event is leased").set(event.position, step);
     }
 

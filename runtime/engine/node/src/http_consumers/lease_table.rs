@@ -482,8 +482,11 @@ impl<'a> LeaseTable<'a> {
                 self.worker(event.worker).set_trace(event, trace);
             }
             // The log has settled a cancelled event, so its outcome comes too late.
-            let outcome = if lease.cancelled.remove(&idx) { Outcome::Release } else { outcome };
-            self.worker(event.worker).set_outcome(event, outcome, duration, now);
+            if lease.cancelled.remove(&idx) {
+                self.worker(event.worker).set_cancelled(event, now);
+            } else {
+                self.worker(event.worker).set_outcome(event, outcome, duration, now);
+            }
             changed.insert(event.worker);
         }
         for id in changed {

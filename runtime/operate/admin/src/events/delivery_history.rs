@@ -233,7 +233,8 @@ impl Admin {
             info.waits_for = self.waits(group, vec![unsettled]).await?.remove(&event);
             return Ok(());
         };
-        let RunningAttempt { instance, attempt, since_ms, progress, step } = running;
+        let RunningAttempt { instance, attempt, since_ms, progress, step, step_started_ms } =
+            running;
         info.state = DeliveryState::Running;
         info.next_attempt_at = None;
         info.instance = Some(instance);
@@ -242,6 +243,7 @@ impl Admin {
         info.duration_ms = Some(self.node.wall_ms().saturating_sub(since_ms));
         info.progress = progress;
         info.step = step;
+        info.step_started_ms = step_started_ms;
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use tidings_state_machine::Objection;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
+use tidings_types::step::StepRefused;
 
 use crate::problems::advice::Advice;
 use crate::problems::requests::is_nearly_full;
@@ -223,8 +224,9 @@ impl GroupProblems<'_> {
         let title = format!("{service} is failing");
         let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
-            // An ask without room waits as if a system were down, and has a problem that says more.
-            if self.asks_full().is_some() || self.lacks_state_room() {
+            // An ask or a step without room waits as if a system were down, and has a problem that says more.
+            let lacks_step_room = error.contains(&StepRefused::NoRoom.to_string());
+            if self.asks_full().is_some() || self.lacks_state_room() || lacks_step_room {
                 return None;
             }
             let detail = format!(

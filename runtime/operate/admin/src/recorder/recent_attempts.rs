@@ -29,7 +29,6 @@ pub(crate) struct AttemptRecord {
     /// Wall time at which the attempt ended, in milliseconds since 1970.
     pub(crate) at_ms: u64,
     pub(crate) duration: Duration,
-    /// `done`, `skipped`, `ignored`, `failed` or `dead`.
     pub(crate) outcome: AttemptOutcome,
     /// The error text. Only failures have a text, so successful attempts allocate nothing.
     pub(crate) message: Option<Box<str>>,

@@ -228,9 +228,13 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
 
 /// A call with its texts cut. They are data of the service, which each display escapes like a key.
 fn checked_call(call: &CallSummary) -> CallSummary {
-    let mut activity = Activity { progress: call.progress.clone(), step: call.step.clone() };
+    let mut activity = Activity {
+        progress: call.progress.clone(),
+        step: call.step.clone(),
+        ..Activity::default()
+    };
     activity.cut();
-    let Activity { progress, step } = activity;
+    let Activity { progress, step, .. } = activity;
     CallSummary { worker: name(&call.worker), progress, step, ..*call }
 }
 

@@ -30,6 +30,7 @@ pub(crate) struct RunningAttempt {
     pub(crate) since_ms: u64,
     pub(crate) progress: Option<ProgressInfo>,
     pub(crate) step: Option<String>,
+    pub(crate) step_started_ms: Option<u64>,
 }
 
 impl Admin {
@@ -55,12 +56,21 @@ impl Admin {
             let instance = member.to_string();
             let call = calls.get(&(instance.as_str(), event)).copied().cloned();
             let found = match call {
-                Some(CallSummary { attempt, since_ms, progress, step, .. }) => {
-                    RunningAttempt { instance, attempt, since_ms, progress, step }
+                Some(CallSummary {
+                    attempt, since_ms, progress, step, step_started_ms, ..
+                }) => {
+                    RunningAttempt { instance, attempt, since_ms, progress, step, step_started_ms }
                 }
                 None if is_running => {
                     let since_ms = wall_ms.saturating_sub(cluster_ms.saturating_sub(since_ms));
-                    RunningAttempt { instance, attempt, since_ms, progress: None, step: None }
+                    RunningAttempt {
+                        instance,
+                        attempt,
+                        since_ms,
+                        progress: None,
+                        step: None,
+                        step_started_ms: None,
+                    }
                 }
                 None => continue,
             };

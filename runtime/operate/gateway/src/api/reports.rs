@@ -116,9 +116,9 @@ fn running_handlers(running: Vec<ReportedRunning>, lease: &Lease) -> Vec<Running
     let indexes: BTreeMap<_, _> =
         events.map(|(idx, it)| ((it.topic.as_str(), it.delivery.offset), idx)).collect();
     let mut handlers = BTreeMap::new();
-    for ReportedRunning { topic, offset, for_ms, progress, step } in running {
+    for ReportedRunning { topic, offset, for_ms, progress, step, step_started_ms } in running {
         if let Some(idx) = indexes.get(&(topic.as_str(), offset)).copied() {
-            let mut activity = Activity { progress, step };
+            let mut activity = Activity { progress, step, step_started_ms };
             activity.cut();
             let duration = Duration::from_millis(for_ms);
             handlers.insert(idx, RunningHandler { idx, duration, activity });

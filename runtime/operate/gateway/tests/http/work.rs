@@ -60,6 +60,28 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
 }
 
 #[test]
+fn a_job_shows_the_start_of_its_step_and_keeps_its_attempt_when_it_is_cancelled() {
+    let node = Served::start_in_memory();
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let running = json!({"topic": "users", "offset": 0, "for_ms": 90_000, "step": "zip", "step_started_ms": 7});
+    let heartbeat = json!({"running": [running]}).to_string();
+    assert_eq!(node.post(&lease, &heartbeat).status, 200);
+    wait_for(&node, "/v1/topics/users/events/0", "/groups/0/step_started_ms", &json!(7));
+
+    let event = r#"{"topic":"users","offset":0}"#;
+    assert_eq!(node.post("/v1/groups/mail/cancellations", event).status, 200);
+    let is_told = || !node.post(&lease, &heartbeat).json()["cancelled"].is_null();
+    assert!((0..6_000).any(|_| is_told() || pause()));
+    assert_eq!(node.post(&lease, &report(0, json!({"outcome": "release"}))).status, 200);
+    let work = wait_for(&node, WORK, "/items/0/attempt", &json!(1));
+    let item = &work["items"][0];
+    assert_eq!([&item["state"], &item["instance"]], ["cancelled", "i1"]);
+    assert!(item["duration_ms"].as_u64() >= Some(90_000), "{item}");
+}
+
+#[test]
 fn a_redriven_event_that_fails_again_shows_its_error() {
     let node = Served::start_in_memory();
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);

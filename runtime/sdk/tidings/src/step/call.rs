@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::delivery::progress::ProgressReporter;
+use tidings_actors::delivery::progress::{ProgressReporter, StartedStep};
 use tidings_actors::service::steps::{StepLog, StepLogError};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
@@ -53,7 +53,7 @@ struct EarlierSteps {
 struct Usage {
     names: BTreeSet<String>,
     /// The steps whose calls run, the newest last.
-    running: Vec<String>,
+    running: Vec<StartedStep>,
     n_recorded: usize,
     /// The duration of the longest step that this call has recorded.
     longest_ms: u64,
@@ -101,12 +101,12 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
                 if steps.is_too_late(earlier) {
                     steps.give_back().await;
                 }
-                let running = steps.start(&name, earlier).map_err(refuse)?;
+                let started_ms = context.publisher().wall_ms();
+                let running = steps.start(&name, started_ms, earlier).map_err(refuse)?;
                 let probe = context.step_probe();
                 if let Some(probe) = probe {
                     probe.called(context.group(), event, &name);
                 }
-                let started_ms = context.publisher().wall_ms();
                 let called = call(step_key(&earlier.key_prefix, &name));
                 let returned = IN_STEP.scope((), called).await;
                 // The call may have swallowed the problem of a step inside it, and then its result is a fallback.
@@ -240,7 +240,12 @@ impl CallSteps {
     }
 
     /// Takes one of the event's steps for a call that is about to run.
-    fn start<'a>(&'a self, name: &'a str, earlier: &EarlierSteps) -> Handled<RunningStep<'a>> {
+    fn start<'a>(
+        &'a self,
+        name: &'a str,
+        started_ms: u64,
+        earlier: &EarlierSteps,
+    ) -> Handled<RunningStep<'a>> {
         let mut usage = self.usage();
         if earlier.by_name.len() + usage.n_recorded + usage.running.len() >= EVENT_STEPS_MAX {
             return Err(Failure::unstorable(format!(
@@ -248,8 +253,8 @@ impl CallSteps {
                  emit an event that continues the work"
             )));
         }
-        usage.running.push(name.to_owned());
-        self.reporter.set_step(Some(name.to_owned()));
+        usage.running.push(StartedStep { name: name.to_owned(), started_ms });
+        self.reporter.set_step(usage.running.last());
         Ok(RunningStep { steps: self, name })
     }
 
@@ -287,8 +292,8 @@ impl RunningStep<'_> {
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
         let mut usage = self.steps.usage();
-        usage.running.retain(|name| name != self.name);
-        self.steps.reporter.set_step(usage.running.last().cloned());
+        usage.running.retain(|step| step.name != self.name);
+        self.steps.reporter.set_step(usage.running.last());
         drop(usage);
         self.steps.give_back_if_due();
     }
