@@ -5,6 +5,7 @@
 
 mod shop;
 
+mod cancellations;
 mod connections;
 mod designs;
 mod disasters;

@@ -5,6 +5,7 @@ pub mod bridge;
 pub mod condition;
 pub mod decode_failures;
 pub mod failure;
+pub mod flushes;
 pub mod read_models;
 pub mod registry;
 pub mod summary;

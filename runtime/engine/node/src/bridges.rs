@@ -2,12 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_api::BridgeInfo;
 use tidings_types::cell::READER_PREFIX;
 use tidings_types::name::{GroupName, TopicName};
+use tokio::time::timeout;
+
+/// How long the relays of the outboxes get for a flush.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status of each bridge of this node, by group.
 #[derive(Debug)]
@@ -29,6 +34,23 @@ impl Bridges {
         if let Some(bridge) = self.0.get(group) {
             bridge.set_paused(is_paused);
         }
+    }
+
+    pub(crate) fn has_outbox(&self) -> bool {
+        self.0.values().any(|bridge| bridge.flushes().is_some())
+    }
+
+    /// Waits until the relays of this node have published the rows that are committed by now. Returns `false` after
+    /// [`FLUSH_TIMEOUT`].
+    pub(crate) async fn flush_outboxes(&self) -> bool {
+        let flush = async {
+            for bridge in self.0.values() {
+                if let Some(flushes) = bridge.flushes() {
+                    flushes.request().await;
+                }
+            }
+        };
+        timeout(FLUSH_TIMEOUT, flush).await.is_ok()
     }
 
     pub(crate) fn forget_error_texts(&self) {

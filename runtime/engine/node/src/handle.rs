@@ -217,6 +217,12 @@ impl NodeHandle {
         .await
     }
 
+    /// Waits until the rows that outboxes have committed by now are published, or wait for room in their topics. Returns
+    /// `false` if that takes more than a few seconds, as when an outbox is paused, failing or behind.
+    pub async fn flush_outboxes(&self) -> bool {
+        self.parts.flush_outboxes().await
+    }
+
     /// Sends an HTTP request to the leader, in the layout of the gateway, and returns the response.
     /// `None` if this node leads: then it has to answer itself.
     ///

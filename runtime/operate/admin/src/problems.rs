@@ -410,7 +410,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         };
         let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
         // The service that has committed a row counts on its event. The problem ends when the row is dealt with.
-        let severity = if is_outbox(bridge) { 2 } else { 1 };
+        let severity = if is_outbox(bridge) { 3 } else { 1 };
         notes.push(ProblemInfo { severity, ..note(ProblemKind::RefusedMessages, title, &detail) });
     }
     notes

@@ -82,6 +82,15 @@ pub enum CancelError {
         /// The thing that is missing.
         what: String,
     },
+    /// The event was not found, but it may be among the rows that an outbox has yet to publish.
+    #[error(
+        "{what} was not found, but an outbox is paused, failing or behind; repeat the cancellation when \
+         `tidings bridge ls` shows that the outbox has caught up"
+    )]
+    OutboxBehind {
+        /// The thing that is missing.
+        what: String,
+    },
     /// The credential may neither publish to the topic, nor consume it in that service.
     #[error(
         "the credential {credential} may not cancel these events of {service}, because it may not publish them"
@@ -153,7 +162,7 @@ impl CancelError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Unfinished { .. } => RetryClass::SameRequest,
-            Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::NotFound { .. } | Self::OutboxBehind { .. } => RetryClass::AfterRefresh,
             Self::Forbidden { .. }
             | Self::NotCancellable { .. }
             | Self::EmptyKey

@@ -94,6 +94,8 @@ pub enum PeerRequest {
     TopicsBehindBroker,
     /// A [query](crate::cluster::StoreQuery) of an instance for the leader. Query and reply are binary.
     ReadStore(Bytes),
+    /// The leader publishes the committed rows of all outboxes. The reply is JSON, and says whether that has ended in time.
+    FlushOutboxes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

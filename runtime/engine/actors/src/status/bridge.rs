@@ -1,7 +1,7 @@
 //! The status of a bridge on this node, and whether operators have paused it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, time_text};
 use tidings_types::erasure::ERASED_TEXT;
@@ -10,6 +10,8 @@ use tidings_types::retention::LOSS_SHOWN_FOR;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
+
+use crate::status::flushes::Flushes;
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
@@ -32,6 +34,8 @@ pub fn bridge_name(group: &str) -> Option<&str> {
 pub struct BridgeStatus {
     report: Mutex<Report>,
     is_paused: watch::Sender<bool>,
+    /// Only an outbox has them.
+    flushes: Option<Arc<Flushes>>,
 }
 
 #[derive(Debug, Default)]
@@ -66,7 +70,17 @@ impl BridgeStatus {
     pub fn new(info: BridgeInfo) -> Self {
         let info = BridgeInfo { state: BridgeState::Idle, ..info };
         let report = Mutex::new(Report { info, ..Report::default() });
-        Self { report, is_paused: watch::Sender::new(false) }
+        Self { report, is_paused: watch::Sender::new(false), flushes: None }
+    }
+
+    /// The status of an outbox, whose relay serves these flushes.
+    pub fn of_outbox(info: BridgeInfo, flushes: Arc<Flushes>) -> Self {
+        Self { flushes: Some(flushes), ..Self::new(info) }
+    }
+
+    /// The flushes of an outbox; `None` for any other bridge.
+    pub fn flushes(&self) -> Option<&Flushes> {
+        self.flushes.as_deref()
     }
 
     /// Notes that the broker answers. The number of events to copy that it reported earlier may be out of date.

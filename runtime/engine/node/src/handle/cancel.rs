@@ -69,10 +69,33 @@ struct Unread {
 
 impl ServerParts {
     /// See [`Cluster::cancel`](tidings_actors::cluster::Cluster::cancel).
+    ///
+    /// The caller may have committed its event to an outbox a moment ago, and that event must not escape.
     pub(super) async fn cancel_events(
         &self,
         request: CancelRequest,
     ) -> Result<Cancelled, CancelError> {
+        if matches!(request.target, CancelTarget::Key { .. }) {
+            // An outbox that is down must not keep anybody from cancelling the stored events.
+            self.flush_outboxes().await;
+        }
+        let result = self.cancel_stored(&request).await;
+        let may_be_in_outbox = self.bridges.has_outbox()
+            && matches!(request.target, CancelTarget::Id { .. })
+            && matches!(result, Err(CancelError::NotFound { .. }));
+        if !may_be_in_outbox {
+            return result;
+        }
+        let is_flushed = self.flush_outboxes().await;
+        match self.cancel_stored(&request).await {
+            Err(CancelError::NotFound { what }) if !is_flushed => {
+                Err(CancelError::OutboxBehind { what })
+            }
+            result => result,
+        }
+    }
+
+    async fn cancel_stored(&self, request: &CancelRequest) -> Result<Cancelled, CancelError> {
         if let Some(topic) = request.target.topic()
             && self.reader().check_in_log(topic).is_err()
         {
@@ -83,17 +106,17 @@ impl ServerParts {
         let scope = self.query(move |state| Scope::of(state, &asked)).await??;
         let first = scope.topics.first().expect("a scope has a topic");
         match &request.target {
-            CancelTarget::Key { key, .. } => self.cancel_key(&request, &scope, key).await,
+            CancelTarget::Key { key, .. } => self.cancel_key(request, &scope, key).await,
             // This comes before the search, whose result would tell which events exist.
             _ if scope.handlers.as_ref().is_some_and(|it| !it.read(first.name.shown())) => {
-                Err(not_cancellable(&request))
+                Err(not_cancellable(request))
             }
             CancelTarget::Offset { offset, .. } => {
-                self.cancel_at(&request, &scope, first, *offset).await
+                self.cancel_at(request, &scope, first, *offset).await
             }
             CancelTarget::Id { id, .. } => {
                 let offset = self.offset_of_id(scope.group, first, id).await?;
-                self.cancel_at(&request, &scope, first, offset).await
+                self.cancel_at(request, &scope, first, offset).await
             }
         }
     }

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::catalog::Catalog;
+use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::PubSubClient;
 use tidings_actors::publish::TopicStore;
+use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::retention::Retention;
 use tokio::sync::Semaphore;
 
@@ -59,6 +61,15 @@ impl ServerParts {
     pub(crate) fn invalidate_caches(&self) {
         self.schemas.invalidate();
         self.group_topics.clear();
+    }
+
+    /// See [`NodeHandle::flush_outboxes`](crate::handle::NodeHandle::flush_outboxes).
+    pub(crate) async fn flush_outboxes(&self) -> bool {
+        if !self.bridges.has_outbox() || self.replica.is_leader() {
+            return self.bridges.flush_outboxes().await;
+        }
+        let reply = self.pubsub.ask_leader(PeerRequest::FlushOutboxes, CALL_TIMEOUT).await;
+        matches!(reply, Ok(PeerReply::Part { part, .. }) if part == "true")
     }
 
     pub(crate) fn reader(&self) -> EventReader {

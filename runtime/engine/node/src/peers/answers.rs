@@ -56,6 +56,14 @@ impl PeerAnswers {
                 let groups = serde_json::to_vec(&self.process.served_groups());
                 self.transport.reply(from, id, groups.expect("names are strings").into());
             }
+            PeerRequest::FlushOutboxes => {
+                let bridges = Arc::clone(&self.bridges);
+                let transport = Arc::clone(&self.transport);
+                self.process.core().spawn(async move {
+                    let is_flushed = bridges.flush_outboxes().await;
+                    transport.reply(from, id, is_flushed.to_string().into());
+                });
+            }
             PeerRequest::TopicsBehindBroker => {
                 let topics = serde_json::to_vec(&self.bridges.topics_behind_broker());
                 self.transport.reply(from, id, topics.expect("names are strings").into());

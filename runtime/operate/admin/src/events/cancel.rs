@@ -52,6 +52,8 @@ impl Admin {
         topic: Option<&TopicName>,
         source: Option<&str>,
     ) -> Result<u32, FindError> {
+        // The caller may have committed the event to an outbox a moment ago.
+        self.node.flush_outboxes().await;
         self.node.catch_up().await?;
         let only = match topic {
             Some(name) => Some(self.find_topic(name).await?.id),

@@ -77,7 +77,7 @@ fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
 
 fn problem(error: CancelError) -> Problem {
     let code = match error {
-        CancelError::NotFound { .. } => error_codes::NOT_FOUND,
+        CancelError::NotFound { .. } | CancelError::OutboxBehind { .. } => error_codes::NOT_FOUND,
         CancelError::Forbidden { .. } => error_codes::FORBIDDEN,
         CancelError::NotCancellable { .. } => error_codes::NOT_CANCELLABLE,
         CancelError::EmptyKey => error_codes::WRONG_SHAPE,

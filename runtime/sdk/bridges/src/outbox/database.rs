@@ -82,6 +82,13 @@ fn remedy(error: &tokio_postgres::Error) -> &'static str {
 
 type Result<T> = std::result::Result<T, DatabaseError>;
 
+/// Whether these rows, which were just collected and read, are so few that no limit has left further rows behind.
+pub(super) fn are_all(rows: &[Row]) -> bool {
+    // The database collects rows by their stored size, which can be a little larger.
+    let n_bytes: usize = rows.iter().map(|row| row.n_bytes).sum();
+    rows.len() < ROWS_MAX && n_bytes < BYTES_MAX / 2
+}
+
 /// The transactions that have locked `tidings.outbox` to write to it.
 #[derive(Debug)]
 pub(super) struct Writers(BTreeSet<String>);

@@ -12,12 +12,12 @@ use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 use tidings_types::offset::LogIndex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::backoff::wall_ms;
 use crate::outbox::batch;
-use crate::outbox::database::{Database, Table};
+use crate::outbox::database::{Database, Table, are_all};
 use crate::outbox::erased::Erased;
 use crate::outbox::failure::Failure;
 use crate::outbox::floor::Floor;
@@ -107,12 +107,19 @@ impl<'a> Relay<'a> {
         self.outbox.status.connected(wall_ms());
         let mut pause = PAUSE_MIN;
         loop {
+            let n_flushes = self.outbox.flushes.n_requested();
             let n_rows = self.round().await?;
             self.clean_up().await?;
             pause = if n_rows == 0 { 2 * pause } else { PAUSE_MIN };
             pause = pause.min(self.outbox.config.poll_interval);
             if n_rows < BUSY_ROWS_MIN {
-                sleep(pause).await;
+                // Only a flush ends the pause early, and no series of them can keep the database busy.
+                let shortest = pause.min(PAUSE_MIN);
+                sleep(shortest).await;
+                if pause > shortest {
+                    let flush = self.outbox.flushes.requested_after(n_flushes);
+                    let _ = timeout(pause - shortest, flush).await;
+                }
             }
         }
     }
@@ -124,7 +131,11 @@ impl<'a> Relay<'a> {
 
     /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
     async fn round(&mut self) -> Result<usize, Failure> {
+        let n_flushes = self.outbox.flushes.n_requested();
         let look = self.database.look(self.floor.seq(), self.progress.published()).await?;
+        if !look.has_rows {
+            self.outbox.flushes.finish(n_flushes);
+        }
         self.erased_through = look.erased_through;
         self.floor.follow_sequence(look.sequence_file);
         self.floor.maintain(&self.database).await?;
@@ -146,10 +157,12 @@ impl<'a> Relay<'a> {
     /// Publishes the first new rows, and parks those whose topic has no room. Returns the number of both.
     async fn publish_new(&mut self) -> Result<usize, Failure> {
         let published = self.progress.published();
+        let n_flushes = self.outbox.flushes.n_requested();
         self.database.collect(self.floor.seq(), published).await?;
         let mut rows = self.database.read(Table::Log, published).await?;
         let Some(end) = rows.last().map(|row| row.position) else { return Ok(0) };
         let n_rows = rows.len();
+        let has_read_all = are_all(&rows);
         let mut next = self.progress.clone();
         for queue in rows.iter().map(Row::queue).collect::<BTreeSet<_>>() {
             if let Some(topic) = self.full_topic(&queue)? {
@@ -160,6 +173,9 @@ impl<'a> Relay<'a> {
             rows.retain(|row| !next.is_parked(&row.queue()));
         }
         self.publish(rows, end, next, Progress::advance).await?;
+        if has_read_all && self.progress.published() >= end {
+            self.outbox.flushes.finish(n_flushes);
+        }
         Ok(n_rows)
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tidings::postgres::Connector;
 use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
+use tidings_actors::status::flushes::Flushes;
 use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::OutboxConfig;
 use tidings_types::credential::{Forbidden, TopicPattern};
@@ -23,25 +24,28 @@ pub(super) struct Outbox {
     /// The topic for the reports about rows that cannot become events.
     pub(super) refused_topic: TopicName,
     pub(super) status: Arc<BridgeStatus>,
+    pub(super) flushes: Arc<Flushes>,
     topics: Vec<TopicPattern>,
 }
 
 impl Outbox {
     pub(super) fn new(name: &str, config: OutboxConfig) -> Result<Self, String> {
         let group = GroupName::new(bridge_group(name)).expect(CHECKED);
-        let status = BridgeStatus::new(BridgeInfo {
+        let info = BridgeInfo {
             name: name.to_owned(),
             direction: BridgeDirection::In,
             url: format!("postgres://{}", connector(&config)?.address()),
             remote: "tidings.outbox".to_owned(),
             topic: config.topics.join(", "),
             ..BridgeInfo::default()
-        });
+        };
+        let flushes = Arc::<Flushes>::default();
         Ok(Self {
             name: name.to_owned(),
             source: format!("outbox.{name}"),
             refused_topic: TopicName::new(format!("{group}.refused")).expect(CHECKED),
-            status: Arc::new(status),
+            status: Arc::new(BridgeStatus::of_outbox(info, Arc::clone(&flushes))),
+            flushes,
             topics: config.topics.iter().map(|it| it.parse().expect(CHECKED)).collect(),
             group,
             config,

@@ -1,0 +1,62 @@
+//! Flushes: requests that the relay of an outbox publishes the rows that are committed by now.
+
+use tokio::sync::watch;
+
+/// The flushes of one outbox. They are numbered, so one round of the relay serves all that were requested before it.
+#[derive(Debug, Default)]
+pub struct Flushes {
+    n_requested: watch::Sender<u64>,
+    n_finished: watch::Sender<u64>,
+}
+
+impl Flushes {
+    /// Requests a flush, and waits for its end. That never comes while the relay does not run.
+    pub async fn request(&self) {
+        let mut number = 0;
+        self.n_requested.send_modify(|n_requested| {
+            *n_requested += 1;
+            number = *n_requested;
+        });
+        // This fails only without a sender, and `self` has one.
+        let _ = self.n_finished.subscribe().wait_for(|&n_finished| n_finished >= number).await;
+    }
+
+    /// The number of all requests so far. A relay reads it before it looks for rows.
+    pub fn n_requested(&self) -> u64 {
+        *self.n_requested.borrow()
+    }
+
+    /// Ends the flushes up to this number.
+    pub fn finish(&self, number: u64) {
+        self.n_finished.send_replace(number);
+    }
+
+    /// Waits for a request after this number.
+    pub async fn requested_after(&self, number: u64) {
+        // This fails only without a sender, and `self` has one.
+        let _ = self.n_requested.subscribe().wait_for(|&n_requested| n_requested > number).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_round_that_has_begun_before_a_request_does_not_end_it() {
+        let flushes = Flushes::default();
+        let before = flushes.n_requested();
+        let mut request = pin!(flushes.request());
+        assert!(timeout(Duration::ZERO, &mut request).await.is_err());
+        flushes.finish(before);
+        assert!(timeout(Duration::ZERO, &mut request).await.is_err());
+        flushes.requested_after(before).await;
+        flushes.finish(flushes.n_requested());
+        request.await;
+    }
+}
