@@ -140,6 +140,22 @@ fn a_project_runs_clients_of_the_http_api() {
     assert_eq!(pids(&cluster, "audit"), before);
 }
 
+/// A client that is refused has no instance, so only the node knows why it does not start.
+#[test]
+#[ignore = "acceptance"]
+fn a_client_that_its_credential_does_not_allow_is_told_why_it_cannot_start() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let script =
+        "for _ in $(seq 8); do tidings consume other --topic orders -- true; sleep 1; done";
+    let command = format!("['sh', '-c', '{script}']");
+    let service =
+        format!("protocol = 'http'\ncommand = {command}\nconsume = {{ audit = ['orders'] }}");
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}"));
+    let printed = cluster.up("").try_text().unwrap_err();
+    assert_contains(&printed, "audit.1 cannot start, and keeps trying: ");
+    assert_contains(&printed, "may not run the service other");
+}
+
 /// The wrapper passes no signal on, and its web server listens only after its consumer has joined. Each version has a
 /// single instance, so a restart that stops it first would leave none.
 #[test]

@@ -45,6 +45,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 
+use crate::credentials::refused_services::RefusedServices;
 use crate::handle::parts::ServerParts;
 use crate::instances::port::Port;
 use crate::peers::{HTTP_TIMEOUT, RequestHandler};
@@ -215,6 +216,11 @@ impl NodeHandle {
             subscriptions.iter().map(find).collect()
         })
         .await
+    }
+
+    /// The services whose requests for events this node refuses.
+    pub fn refused_services(&self) -> &RefusedServices {
+        &self.parts.refused_services
     }
 
     /// Waits until the rows that outboxes have committed by now are published, or wait for room in their topics. Returns

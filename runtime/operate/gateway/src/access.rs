@@ -10,11 +10,12 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use subtle::ConstantTimeEq;
 use tidings_actors::instance::Secret;
 use tidings_api::Permission;
 use tidings_api::error_codes;
+use tidings_node::credentials::refused_services::RefusedService;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_types::credential::Role;
@@ -108,8 +109,17 @@ pub(crate) async fn authorize(
             decide()?
         }
     };
-    if let Some(action) = action {
-        caller.check(node, action).await?;
+    if let Some(action) = action
+        && let Err(problem) = caller.check(node, action).await
+    {
+        if matched.permission == Permission::Consumer && problem.status() == StatusCode::FORBIDDEN {
+            node.refused_services().note(RefusedService {
+                credential: secret.name().clone(),
+                group: group(matched.param(uri.path(), "{group}").to_owned())?,
+                reason: problem.detail().to_owned(),
+            });
+        }
+        return Err(problem);
     }
     Ok((
         if identity.role() == Role::Admin { Caller::Admin(secret.clone()) } else { caller },

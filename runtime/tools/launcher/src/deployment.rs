@@ -20,7 +20,7 @@ use crate::instance::{self, Instance, StartRecord};
 use crate::name::InstanceName;
 use crate::process::NodeCommand;
 use crate::project::{Placement, Project, ProjectService, Protocol};
-use crate::ready_check::{GROUPS_CHECK, Started, first_failure, poll_interval};
+use crate::ready_check::{GROUPS_CHECK, SERVICE_CHECK, Started, first_failure, poll_interval};
 use crate::{credentials, ports};
 
 /// The time that an instance has to become ready. It is longer than the time after which an instance gives up its
@@ -42,6 +42,8 @@ pub enum Step<'a> {
     Stopped(&'a Stopped),
     /// This additional instance starts, to try the new version.
     Surge(&'a InstanceName),
+    /// The cluster refuses a service of the instance for this reason. The instance keeps trying.
+    Refused(&'a InstanceName, &'a str),
     /// The instance has become ready, this long after its start.
     Ready(&'a InstanceName, Duration),
     /// The credential had other permissions than the project file.
@@ -369,6 +371,7 @@ impl Deployment<'_> {
         let checks = instance.record()?.checks;
         let dir = self.cluster.dir().to_owned();
         let name = instance.name.clone();
+        let mut has_told_refusal = false;
         loop {
             // A child stops running a moment before it has a status, so only its status counts.
             let status = launch.ended()?;
@@ -391,6 +394,10 @@ impl Deployment<'_> {
                     instance: name,
                     reason: check.detail,
                 });
+            }
+            if check.check == SERVICE_CHECK && !has_told_refusal {
+                (self.on_step)(Step::Refused(&name, &check.detail));
+                has_told_refusal = true;
             }
             if began.elapsed() > READY_TIMEOUT {
                 let reason = format!("after {READY_TIMEOUT:?}: {}", check.detail);

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tidings_api::routes::{ListInstances, Readyz};
-use tidings_api::{CheckInfo, InstanceInfo, InstanceState, ReadinessInfo, ReadyQuery};
+use tidings_api::routes::{ListInstances, Readyz, ShowStatus};
+use tidings_api::{CheckInfo, InstanceInfo, InstanceState, ProblemKind, ReadinessInfo, ReadyQuery};
 use tidings_client::{Connection, NodeClient};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -19,6 +19,9 @@ use crate::process::NodeProcess;
 
 /// The check of `/readyz` that fails if the cluster refuses a group of an instance.
 pub const GROUPS_CHECK: &str = "groups";
+/// The check that fails while the cluster refuses a service of a client of the HTTP API. The refusal may concern another
+/// process with the same credential, so it is no reason to stop this one.
+pub const SERVICE_CHECK: &str = "service";
 const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RUNNING_MIN: Duration = Duration::from_secs(1);
@@ -74,7 +77,17 @@ impl ReadyCheck {
     async fn run(&self, process: Started, cluster: &NodeClient) -> Result<(), CheckInfo> {
         let (name, result) = match self {
             Self::Readyz { port } => return readyz(*port).await,
-            Self::Joined { credential } => ("instance", joined(credential, process, cluster).await),
+            Self::Joined { credential } => {
+                let result = joined(credential, process, cluster).await;
+                // Most clients join sooner, and the status costs the cluster more than the list of instances.
+                if result.is_err()
+                    && process.has_run_for(RUNNING_MIN)
+                    && let Some(reason) = refusal(credential, cluster).await
+                {
+                    return Err(failure(SERVICE_CHECK, reason));
+                }
+                ("instance", result)
+            }
             Self::Listens { port } => ("port", listens(*port).await),
             Self::Get { port, path } => ("probe", get(*port, path).await),
             Self::Command { words, work_dir, env } => {
@@ -142,6 +155,15 @@ async fn joined(credential: &str, process: Started, cluster: &NodeClient) -> Res
         (None, InstanceState::Lost) => format!("{id} has no link to the leader"),
         (None, _) => format!("{id} has not started all its services, or is catching up"),
     })
+}
+
+/// Why the service with this name cannot start, if the status of the cluster says so.
+async fn refusal(service: &str, cluster: &NodeClient) -> Option<String> {
+    let status = timeout(PROBE_TIMEOUT, cluster.call(ShowStatus::request())).await.ok()?.ok()?;
+    let mut problems = status.problems.into_iter();
+    let found = problems
+        .find(|it| it.kind == ProblemKind::CannotStart && it.service.as_deref() == Some(service));
+    found?.error
 }
 
 async fn listens(port: u16) -> Result<(), String> {

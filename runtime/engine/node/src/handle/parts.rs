@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 
 use crate::bridges::Bridges;
 use crate::credentials::group_topics::GroupTopics;
+use crate::credentials::refused_services::RefusedServices;
 use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
@@ -41,6 +42,7 @@ pub(crate) struct ServerParts {
     pub(crate) credentials: CredentialTable,
     pub(crate) group_topics: Arc<GroupTopics>,
     pub(crate) shares: Shares,
+    pub(crate) refused_services: RefusedServices,
     pub(crate) turns: Turns,
     /// The turns of the cancellations that read a large backlog.
     pub(crate) large_searches: Semaphore,

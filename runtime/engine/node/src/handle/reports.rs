@@ -30,6 +30,7 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::retention::Retention;
 use tidings_types::share::ShareExceeded;
 
+use crate::credentials::refused_services::RefusedService;
 use crate::handle::NodeHandle;
 use crate::handle::parts::ServerParts;
 use crate::instances::links::LinkedInstance;
@@ -77,6 +78,8 @@ pub struct NodeReport {
     pub log: LogReport,
     /// The credentials that it has refused or throttled within the last five minutes.
     pub exceeded_shares: Vec<(CredentialName, ShareExceeded)>,
+    /// The services whose credentials it has refused within the last seconds.
+    pub refused_services: Vec<RefusedService>,
     /// Why the last spans have not reached the OpenTelemetry collector.
     pub span_export_error: Option<String>,
 
@@ -139,6 +142,7 @@ impl Reports {
             halted,
             log: node.parts.storage.report(),
             exceeded_shares: node.parts.shares.refusals(|name| credentials.get(name).is_some()),
+            refused_services: node.parts.refused_services.recent(),
             span_export_error: spans::export_error(),
             services: node.selected_summaries(|services| scope.groups_in(services)),
             unbuilt_read_model: node

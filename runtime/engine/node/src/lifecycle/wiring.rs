@@ -27,6 +27,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::bridges::Bridges;
+use crate::credentials::refused_services::RefusedServices;
 use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
@@ -161,6 +162,7 @@ fn server_parts(
         credentials: CredentialTable::default(),
         group_topics: Arc::default(),
         shares: Shares::default(),
+        refused_services: RefusedServices::default(),
         turns: Turns::new(),
         large_searches: Semaphore::new(LARGE_SEARCHES_MAX),
         schemas: SchemaTable::default(),

@@ -1,6 +1,7 @@
-//! The problems of credentials that expire soon, or have just expired.
+//! The problems of credentials that expire soon, have just expired, or do not allow their services.
 
 use tidings_api::{ProblemInfo, ProblemKind, time_text};
+use tidings_node::credentials::refused_services::RefusedService;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Expiry;
 use tidings_types::name::CredentialName;
@@ -18,6 +19,22 @@ const NAMED_MAX: usize = 5;
 struct Due<'a> {
     name: &'a CredentialName,
     at_ms: u64,
+}
+
+/// The problem of a client that a node refuses before it has an instance.
+pub(crate) fn refused_service(refused: &RefusedService) -> ProblemInfo {
+    let RefusedService { credential, group, reason } = refused;
+    let title = format!("{group} cannot start with the credential {credential}");
+    ProblemInfo {
+        detail: "Its process keeps trying. Correct the name of the service, or give the credential the permission: in \
+                 `consume` of the project file, or with `tidings credential allow`."
+            .to_owned(),
+        error: Some(reason.clone()),
+        // Any credential can ask for any service, which must not make that service look ill.
+        service: Some(credential.to_string()),
+        command: "tidings credential ls".to_owned(),
+        ..problem(3, ProblemKind::CannotStart, title)
+    }
 }
 
 /// One problem for all credentials that expire soon, and one for all that have expired.

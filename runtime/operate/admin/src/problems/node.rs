@@ -20,6 +20,7 @@ use tidings_types::id::NodeId;
 use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
+use crate::problems::credentials::refused_service;
 use crate::problems::disk::{Holding, disk_full};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
@@ -80,6 +81,7 @@ pub(crate) fn node_problems(
     problems.extend(wipe_failed(name, &node.log));
     problems.extend(schema_problems(schemas));
     problems.extend(node.exceeded_shares.iter().map(|(name, share)| share_exceeded(name, share)));
+    problems.extend(node.refused_services.iter().map(refused_service));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));

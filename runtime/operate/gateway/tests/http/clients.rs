@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::common::{Served, pause};
 use crate::leases::{LEASE, publish, wait_for_group};
+use crate::roles::Person;
 use crate::{EVENTS, served};
 
 /// A client of the group `mail`, with the body of its requests.
@@ -145,6 +146,18 @@ fn a_client_behind_a_load_balancer_is_one_instance_until_it_stops() {
         [&lease["events"][0]["key"], &lease["events"][0]["attempt"]],
         [&json!("ann"), &json!(1)]
     );
+}
+
+#[test]
+fn a_service_that_its_credential_does_not_allow_is_a_problem() {
+    let node = served();
+    let web = Person::with(&node, "web", json!({"publish": ["users"]}));
+    wait_for(&node, "/v1/status", |_| {
+        let refused = web.ask(&node, &format!("POST {LEASE}"), r#"{"topics":["users"]}"#);
+        let problem = node.get("/v1/status").json()["problems"][0].take();
+        problem["title"] == "mail cannot start with the credential web"
+            && problem["error"] == refused.json()["detail"]
+    });
 }
 
 /// The node that hosts the client cannot see that another node has lost its response. The lease would outlast the test.
