@@ -112,8 +112,12 @@ pub enum CancelError {
     /// The key is empty.
     #[error("the key is empty; cancel an event without a key by its offset or its id")]
     EmptyKey,
-    /// Another broker stores the topic, so the log has only some of its events.
-    #[error("a broker stores the topic {topic}, so its events cannot be cancelled")]
+    /// Another broker stores the topic. It keeps only a position for each partition, so a cancelled event would return
+    /// after a restart.
+    #[error(
+        "a broker stores the topic {topic}, so its events cannot be cancelled; let the handler look up whether its work \
+         is still wanted, or give a running or failing event up with `tidings service dead-letter`"
+    )]
     AtBroker {
         /// The name of the topic.
         topic: String,
