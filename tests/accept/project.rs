@@ -151,7 +151,7 @@ fn a_client_that_its_credential_does_not_allow_is_told_why_it_cannot_start() {
     let service =
         format!("protocol = 'http'\ncommand = {command}\nconsume = {{ audit = ['orders'] }}");
     cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}"));
-    let printed = cluster.up("").try_text().unwrap_err();
+    let printed = cluster.up("").error();
     assert_contains(&printed, "audit.1 cannot start, and keeps trying: ");
     assert_contains(&printed, "may not run the service other");
 }

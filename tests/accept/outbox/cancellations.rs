@@ -1,13 +1,11 @@
 //! An application commits a job to the outbox, and cancels it before the relay has looked for it.
 
 use serde_json::{Value, json};
-use tidings_client::JSON;
+use tidings_client::{Connection, JSON};
 
 use crate::harness::*;
 use crate::outbox::shop::*;
 use crate::postgres::{Postgres, Session};
-
-const LEASE: &str = r#"{"plan": {"handlers": [{"topic": "t"}]}, "wait_ms": 0}"#;
 
 /// Commits a job whose id and key are this name.
 fn commit_job(session: &Session, name: &str) {
@@ -16,9 +14,12 @@ fn commit_job(session: &Session, name: &str) {
     ));
 }
 
-fn cancel(node: &Node, target: &Value) -> Value {
-    let response = node.post("/v1/groups/jobs/cancellations", JSON, target.to_string());
-    response.unwrap().json().unwrap()
+/// Sends a request to a route of the service.
+fn post(port: u16, route: &str, body: &Value) -> Value {
+    let path = format!("/v1/groups/jobs/{route}");
+    let mut connection = Connection::local(port);
+    let response = RUNTIME.block_on(connection.post(&path, JSON, body.to_string().into_bytes()));
+    serde_json::from_slice(&response.unwrap().body).unwrap()
 }
 
 /// Only the leader relays, so the other nodes must ask it.
@@ -28,17 +29,20 @@ fn a_job_that_was_just_committed_is_cancelled_at_any_node() {
     let postgres = Postgres::started();
     let cluster = start_cluster(&postgres);
     let session = postgres.session();
-    let nodes = [1, 2, 3].map(|id| cluster.node(id));
-    nodes[0].post("/v1/groups/jobs/lease", JSON, LEASE).unwrap();
+    let ports = ["n1", "n2", "n3"].map(|node| cluster.port(node));
+    let cancel = |port, target: &Value| post(port, "cancellations", target);
+    post(ports[0], "lease", &json!({"plan": {"handlers": [{"topic": "t"}]}, "wait_ms": 0}));
+    // The relay may not have connected yet.
     commit_job(&session, "first");
-    becomes(PATIENCE, json!(1), || nodes[0].json("/v1/topics/t")["end"].take());
+    let first = json!({"topic": "t", "id": "first"});
+    becomes(PATIENCE, json!(1), || cancel(ports[0], &first)["cancelled"].take());
 
-    for (idx, node) in nodes.iter().enumerate() {
-        let name = format!("by-id-{idx}");
+    for port in ports {
+        let name = format!("by-id-{port}");
         commit_job(&session, &name);
-        assert_eq!(cancel(node, &json!({"topic": "t", "id": name}))["cancelled"], 1);
-        let name = format!("by-key-{idx}");
+        assert_eq!(cancel(port, &json!({"topic": "t", "id": name}))["cancelled"], 1);
+        let name = format!("by-key-{port}");
         commit_job(&session, &name);
-        assert_eq!(cancel(node, &json!({"key": name}))["cancelled"], 1);
+        assert_eq!(cancel(port, &json!({"key": name}))["cancelled"], 1);
     }
 }
