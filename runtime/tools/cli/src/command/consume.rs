@@ -234,6 +234,7 @@ impl Consumer<'_> {
                 for_ms: millis(began.elapsed()),
                 progress: progress.borrow_and_update().clone(),
                 step: None,
+                step_started_ms: None,
             };
             if let Err(error) = self.report(lease, Vec::new(), vec![running]).await {
                 return error;
