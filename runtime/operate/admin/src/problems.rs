@@ -391,8 +391,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         command: format!("tidings bridge show {name}"),
         ..problem(1, kind, title)
     };
-    let warning =
-        |text| note(ProblemKind::BridgeWarning, format!("{group} may lose or repeat {many}"), text);
+    let warning = |text| note(ProblemKind::BridgeWarning, format!("{group} has a warning"), text);
     let risks = warnings.iter().filter(|text| Some(*text) != recent_loss.as_ref());
     let mut notes: Vec<_> = risks.map(String::as_str).map(warning).collect();
     if let Some(loss) = recent_loss {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::codec::{self, DecodeError};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::landmarks::{Landmark, Landmarks};
 use crate::message::Message;
 use crate::stamp::{SeenStamps, Stamp};
 
@@ -38,6 +39,8 @@ pub(crate) struct Bookmarks {
     is_first_read: bool,
     by_partition: BTreeMap<u32, Bookmark>,
     changed: BTreeSet<u32>,
+    /// The partitions whose next message must be their last message.
+    expecting_last: BTreeSet<u32>,
     /// A sentence for each loss that is not reported yet.
     losses: Vec<String>,
 }
@@ -49,6 +52,8 @@ struct Bookmark {
     /// The offset below which deletions are no loss, or were reported. `None` until the oldest message is known.
     accounted: Option<u64>,
     last: Option<LastMessage>,
+    /// Messages before the last message. A broker with ordered times needs none.
+    landmarks: Landmarks,
     /// The offset of a message whose events need several commits, and the number of them that are stored.
     partly_stored: Option<(u64, usize)>,
     /// The time up to which messages are repeats after a rewind.
@@ -71,6 +76,39 @@ impl LastMessage {
             payload_hash: xxh3_64(&message.payload),
         }
     }
+
+    const fn landmark(self) -> Landmark {
+        Landmark { offset: self.offset, fingerprint: (self.payload_hash ^ self.time_ms) as u32 }
+    }
+}
+
+/// What a reader needs to find its place in a partition that has lost its newest messages.
+#[derive(Debug)]
+pub(crate) struct Trail {
+    last: Option<LastMessage>,
+    landmarks: Landmarks,
+}
+
+impl Trail {
+    /// The newest landmark that the partition still has, unless it may still have the last message. `read` gets the
+    /// first message from an offset on.
+    pub(crate) fn search<E>(
+        &self,
+        extent: Extent,
+        mut read: impl FnMut(u64) -> Result<Option<Message>, E>,
+    ) -> Result<Option<Message>, E> {
+        if self.last.is_some_and(|last| last.offset < extent.end) {
+            return Ok(None);
+        }
+        let offsets = extent.oldest..extent.end;
+        for landmark in self.landmarks.newest_first().filter(|it| offsets.contains(&it.offset)) {
+            let found = read(landmark.offset)?;
+            if found.as_ref().is_some_and(|it| LastMessage::of(it).landmark() == landmark) {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl Bookmarks {
@@ -87,6 +125,7 @@ impl Bookmarks {
             is_first_read: stored.is_empty(),
             by_partition: decoded.collect::<Result<_, DecodeError>>()?,
             changed: BTreeSet::new(),
+            expecting_last: BTreeSet::new(),
             losses: Vec::new(),
         })
     }
@@ -117,11 +156,25 @@ impl Bookmarks {
         Some(self.by_partition.get(&partition)?.last?.offset)
     }
 
+    /// The trail of each partition that has a bookmark.
+    pub(crate) fn trails(&self) -> BTreeMap<u32, Trail> {
+        let trail = |it: &Bookmark| Trail { last: it.last, landmarks: it.landmarks.clone() };
+        self.by_partition.iter().map(|(&partition, it)| (partition, trail(it))).collect()
+    }
+
+    /// Notes that reading begins at the last message, and that only another history can lack it. The marker of a
+    /// transaction may then have its offset.
+    pub(crate) fn expect_last(&mut self, partition: u32) {
+        self.expecting_last.insert(partition);
+    }
+
     /// Returns `false` if this message has taken the place of the last message. Reading must then resume.
     pub(crate) fn check_history(&mut self, message: &Message) -> bool {
+        let must_be_last = self.expecting_last.remove(&message.at.partition);
         let last = self.by_partition.get(&message.at.partition).and_then(|it| it.last);
         let is_same = last.is_none_or(|it| {
-            it.offset != message.at.offset.get() || it == LastMessage::of(message)
+            (it.offset != message.at.offset.get() && !must_be_last)
+                || it == LastMessage::of(message)
         });
         if !is_same {
             self.rewind(message.at.partition);
@@ -177,12 +230,18 @@ impl Bookmarks {
 
     /// Moves a bookmark past a message, unless it is further already.
     pub(crate) fn pass(&mut self, message: &Message, stamp: Option<&Stamp>) {
+        let needs_landmarks = !self.has_ordered_times;
         let bookmark = self.change(message.at.partition);
         let next = message.at.offset.next().get();
         if next > bookmark.next {
             bookmark.next = next;
             bookmark.accounted = bookmark.accounted.max(Some(next));
-            bookmark.last = Some(LastMessage::of(message));
+            match bookmark.last.replace(LastMessage::of(message)) {
+                Some(last) if needs_landmarks => bookmark.landmarks.push(last.landmark()),
+                Some(_) => {}
+                // After a rewind, the later landmarks belong to the lost history.
+                None => bookmark.landmarks.thin_out(message.at.offset.get()),
+            }
             bookmark.partly_stored = None;
             bookmark.known_through_ms.take_if(|known_ms| message.time_ms > *known_ms);
             stamp.into_iter().for_each(|stamp| bookmark.stamps.insert(stamp));
@@ -195,22 +254,30 @@ impl Bookmarks {
 
     /// The encoded bookmarks that have changed since the last call.
     pub(crate) fn take_changes(&mut self) -> BTreeMap<u32, Bytes> {
-        let changed = mem::take(&mut self.changed).into_iter();
-        changed
-            .filter_map(|it| Some((it, codec::encode(self.by_partition.get(&it)?).into())))
-            .collect()
+        let mut changes = BTreeMap::new();
+        for partition in mem::take(&mut self.changed) {
+            let Some(bookmark) = self.by_partition.get_mut(&partition) else { continue };
+            if let Some(last) = bookmark.last {
+                bookmark.landmarks.thin_out(last.offset);
+            }
+            changes.insert(partition, codec::encode(&*bookmark).into());
+        }
+        changes
     }
 
     fn rewind(&mut self, partition: u32) {
         self.losses.push(format!(
-            "{} was created again at the broker, or has lost its newest messages. The bridge reads it from its start. \
-             Messages that it had not read yet are lost.",
+            "{} was created again at the broker, or has lost the newest messages of partition {partition}. Messages \
+             that the bridge had not read yet are lost. It goes back to the newest message that it recognizes, or else \
+             to the start, and can repeat messages.",
             self.remote,
         ));
-        let Bookmark { last, known_through_ms, stamps, .. } = mem::take(self.change(partition));
+        let Bookmark { last, landmarks, known_through_ms, stamps, .. } =
+            mem::take(self.change(partition));
         let last_ms = last.map(|it| it.time_ms).filter(|_| self.has_ordered_times);
         let known_through_ms = known_through_ms.max(last_ms);
-        *self.change(partition) = Bookmark { known_through_ms, stamps, ..Bookmark::default() };
+        *self.change(partition) =
+            Bookmark { landmarks, known_through_ms, stamps, ..Bookmark::default() };
     }
 
     fn change(&mut self, partition: u32) -> &mut Bookmark {
@@ -264,6 +331,21 @@ mod tests {
             assert_eq!(bookmarks.has_read(&message(1, 90)), has_ordered_times);
             assert!(!bookmarks.has_read(&message(2, 200)));
         }
+    }
+
+    /// The broker loses the offsets from 90 on, and has a marker in the place of the last message.
+    #[test]
+    fn a_partition_that_has_lost_its_end_is_read_from_a_landmark() {
+        let mut bookmarks = Bookmarks::decode("orders", false, &BTreeMap::new()).unwrap();
+        (0..100).for_each(|offset| bookmarks.pass(&message(offset, 100), None));
+        let mut bookmarks = Bookmarks::decode("orders", false, &bookmarks.take_changes()).unwrap();
+        bookmarks.expect_last(0);
+        assert!(!bookmarks.check_history(&message(100, 200)));
+        let read = |offset| Ok::<_, ()>(Some(message(offset, if offset < 90 { 100 } else { 200 })));
+        let found = bookmarks.trails()[&0].search(extent(0, 120), read).unwrap().unwrap();
+        bookmarks.pass(&found, None);
+        assert_eq!(bookmarks.resume(extent(0, 120), None), 85);
+        assert_eq!(bookmarks.take_losses().len(), 1);
     }
 
     #[test]

@@ -218,9 +218,9 @@ pub(crate) trait Reader: Sized + Send + 'static {
         &mut self,
     ) -> impl Future<Output = Result<Vec<(Message, Self::Receipt)>, BrokerError>> + Send;
 
-    /// The offsets that the broker has now, if it skips deleted messages without an error.
-    fn extent(&mut self) -> impl Future<Output = Result<Option<Extent>, BrokerError>> + Send {
-        async { Ok(None) }
+    /// What the reader knows about offsets that it has passed without a message, as of its last `read`.
+    fn extents(&mut self) -> impl Future<Output = Result<Vec<Extent>, BrokerError>> + Send {
+        async { Ok(Vec::new()) }
     }
 
     /// The messages are stored and need not be read again.

@@ -102,7 +102,7 @@ async fn copy<R: Reader>(
     let keeps_messages = reader.keeps_messages();
     if let Some(appender) = &mut appender {
         appender.broker_keeps_messages = keeps_messages;
-        appender.append(&[], R::BINDING, None).await?;
+        appender.append(&[], R::BINDING, Vec::new()).await?;
     }
     info!(bridge = bridge.name, from = bridge.config.read, "bridge connected");
     bridge.status.connected(wall_ms());
@@ -115,7 +115,7 @@ async fn copy<R: Reader>(
         let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
         match &mut appender {
             Some(appender) => {
-                appender.append(&messages, R::BINDING, reader.extent().await?).await?
+                appender.append(&messages, R::BINDING, reader.extents().await?).await?
             }
             None => publish::<R>(bridge, node, topic, &messages, keeps_messages).await?,
         }

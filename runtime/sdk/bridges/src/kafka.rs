@@ -3,22 +3,26 @@
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::error::KafkaError;
 use tidings_config::config::ConnectionConfig;
-use tokio::task::spawn_blocking;
 
-use crate::broker::{Bridge, BrokerError};
+use crate::broker::BrokerError;
 
 // In reading order.
+mod health;
+
 mod reports;
+
+mod topic;
 
 mod record;
 
+mod cursor;
+
 mod member;
+
+mod probe;
 
 mod assignment;
 
@@ -43,17 +47,22 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings that keep events in order and lose none. The user's settings come last.
-const COMMON: [(&str, &str); 2] =
-    [("client.id", "tidings"), ("topic.metadata.refresh.interval.ms", "30000")];
-const CONSUMER: [(&str, &str); 11] = [
+const COMMON: [(&str, &str); 5] = [
+    ("client.id", "tidings"),
+    // A frozen broker keeps its connections open. By default, the client would wait a minute for it.
+    ("socket.timeout.ms", "10000"),
+    ("socket.connection.setup.timeout.ms", "10000"),
+    ("topic.metadata.refresh.interval.ms", "10000"),
+    // A producer would create a topic whose name is misspelled, or that an operator has deleted.
+    ("allow.auto.create.topics", "false"),
+];
+const CONSUMER: [(&str, &str); 9] = [
     ("auto.offset.reset", "earliest"),
-    ("partition.assignment.strategy", "cooperative-sticky"),
+    ("check.crcs", "true"),
     // Positions are stored here once the events are stored, and the client commits them.
     ("enable.auto.offset.store", "false"),
     ("enable.auto.commit", "true"),
     ("auto.commit.interval.ms", "20"),
-    ("session.timeout.ms", "6000"),
-    ("heartbeat.interval.ms", "1000"),
     // A node that cannot store events for this long leaves them to other nodes.
     ("max.poll.interval.ms", "30000"),
     ("queued.max.messages.kbytes", "16384"),
@@ -62,7 +71,13 @@ const CONSUMER: [(&str, &str); 11] = [
     // How often the client reports how it is doing.
     ("statistics.interval.ms", "2000"),
 ];
-const PRODUCER: [(&str, &str); 8] = [
+/// With `group.protocol=consumer`, the broker decides these settings, and the client refuses them.
+const CLASSIC_GROUP: [(&str, &str); 3] = [
+    ("partition.assignment.strategy", "cooperative-sticky"),
+    ("session.timeout.ms", "6000"),
+    ("heartbeat.interval.ms", "1000"),
+];
+const PRODUCER: [(&str, &str); 9] = [
     ("enable.idempotence", "true"),
     ("acks", "all"),
     // A refused request ends the producer. Otherwise, later events would be stored before its retry.
@@ -76,6 +91,7 @@ const PRODUCER: [(&str, &str); 8] = [
     ("message.max.bytes", "2000000"),
     // A topic that the brokers still do not know after this time counts as missing.
     ("topic.metadata.propagation.max.ms", "5000"),
+    ("statistics.interval.ms", "2000"),
 ];
 
 /// All settings of a client. Later ones override earlier ones.
@@ -113,6 +129,18 @@ fn client_config(connection: &ConnectionConfig, own: &[(&str, &str)]) -> ClientC
     client
 }
 
+/// All settings of a consumer of this group.
+fn consumer_config(connection: &ConnectionConfig, group: &str) -> ClientConfig {
+    let mut client = client_config(connection, &CONSUMER);
+    if client.get("group.protocol").is_none_or(|it| it.eq_ignore_ascii_case("classic")) {
+        client = client_config(connection, &[CONSUMER.as_slice(), &CLASSIC_GROUP].concat());
+    }
+    // Only its debug lines tell that a topic was created again; see `Reports::log`.
+    let debug = client.get("debug").map_or_else(|| "topic".to_owned(), |it| format!("{it},topic"));
+    client.set("debug", debug).set_log_level(RDKafkaLogLevel::Debug).set("group.id", group);
+    client
+}
+
 /// Whether the client can be created with these settings.
 pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
     let config = client_config(connection, &[]).create_native_config();
@@ -126,79 +154,6 @@ pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
         KafkaError::ClientConfig(_, reason, name, _) => format!("options: {name}: {reason}"),
         error => error.to_string(),
     })
-}
-
-/// Creates a topic unless it exists: the user may not have the right to create topics. Warns of a single replica.
-async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
-    let mut found = find_topic(bridge, name).await?;
-    if found.is_none() {
-        add_topic(bridge, name).await?;
-        found = find_topic(bridge, name).await?;
-    }
-    let warning = found.filter(|it| it.n_replicas == 1 && it.n_brokers > 1).map(|_| {
-        format!(
-            "The topic {name} has one replica in a cluster. A partition stops while its broker is down, and is \
-             lost with that disk. Add replicas with kafka-reassign-partitions."
-        )
-    });
-    bridge.status.set_warning("replicas", warning);
-    Ok(())
-}
-
-/// Where a topic is stored.
-struct Placement {
-    /// The replicas of the partition with the fewest.
-    n_replicas: usize,
-    /// The brokers in the whole cluster.
-    n_brokers: usize,
-}
-
-/// Where a topic is stored; `None` if it does not exist.
-async fn find_topic(bridge: &Bridge, name: &str) -> Result<Option<Placement>, BrokerError> {
-    let reports = Reports::new(bridge);
-    let client = client_config(&bridge.config.connection, &[]).create_with_context(reports.clone());
-    let client: BaseConsumer<Reports> = client.map_err(unreachable)?;
-    let topic = name.to_owned();
-    let find = move || -> KafkaResult<Option<Placement>> {
-        let found = client.fetch_metadata(Some(&topic), REQUEST_TIMEOUT);
-        if found.is_err() {
-            // Only now does the client report why it cannot connect.
-            client.poll(POLL_TIMEOUT);
-        }
-        let metadata = found?;
-        let n_brokers = metadata.brokers().len();
-        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
-        let n_replicas = partitions.map(|partition| partition.replicas().len()).min();
-        Ok(n_replicas.map(|n_replicas| Placement { n_replicas, n_brokers }))
-    };
-    let found = spawn_blocking(find).await.expect("it does not panic");
-    let reason = |error: KafkaError| match reports.last_error().as_str() {
-        "" => BrokerError::Unreachable(format!("topic {name}: {error}")),
-        reason => BrokerError::Unreachable(reason.to_owned()),
-    };
-    found.map_err(reason)
-}
-
-async fn add_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
-    let model = match &bridge.dead_letters_of {
-        Some(topic) => find_topic(bridge, topic).await?,
-        None => None,
-    };
-    let n_replicas = model.map_or(usize::from(bridge.config.replicas), |it| it.n_replicas);
-    let admin: AdminClient<DefaultClientContext> =
-        client_config(&bridge.config.connection, &[]).create().map_err(unreachable)?;
-    // Numbers below zero: the defaults of the broker.
-    let n_partitions = if bridge.n_partitions == 0 { -1 } else { bridge.n_partitions.into() };
-    let n_replicas = i32::try_from(n_replicas).ok().filter(|n| *n > 0).unwrap_or(-1);
-    let topic = NewTopic::new(name, n_partitions, TopicReplication::Fixed(n_replicas));
-    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
-    let created = admin.create_topics([&topic], &options).await.map_err(unreachable)?;
-    match created.into_iter().next() {
-        Some(Err((_, code))) if code != Code::TopicAlreadyExists => {
-            Err(BrokerError::Unreachable(format!("topic {name} cannot be created: {code}")))
-        }
-        _ => Ok(()),
-    }
 }
 
 fn unreachable(error: KafkaError) -> BrokerError {

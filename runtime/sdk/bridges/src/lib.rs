@@ -50,10 +50,11 @@ mod exact_copy;
 mod catch_up;
 
 #[cfg(feature = "_client")]
-#[cfg_attr(
-    not(any(feature = "nats", feature = "kafka")),
-    allow(dead_code, reason = "RabbitMQ has no positions")
-)]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only Kafka searches landmarks"))]
+mod landmarks;
+
+#[cfg(feature = "_client")]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only Kafka needs all of it"))]
 mod bookmarks;
 
 #[cfg(feature = "_client")]

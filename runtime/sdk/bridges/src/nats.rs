@@ -186,8 +186,8 @@ impl Reader for NatsReader {
         Ok(read)
     }
 
-    async fn extent(&mut self) -> Result<Option<Extent>, BrokerError> {
-        self.find_extent().await.map(Some).map_err(|error| self.explain(error))
+    async fn extents(&mut self) -> Result<Vec<Extent>, BrokerError> {
+        self.find_extent().await.map(|extent| vec![extent]).map_err(|error| self.explain(error))
     }
 
     async fn acknowledge(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {

@@ -113,10 +113,10 @@ impl<'a> Appender<'a> {
         &mut self,
         messages: &[Message],
         binding: Binding,
-        extent: Option<Extent>,
+        extents: Vec<Extent>,
     ) -> Result<(), Failure> {
         let is_rewound = !messages.iter().all(|message| self.bookmarks.check_history(message));
-        extent.into_iter().for_each(|extent| self.bookmarks.check_deletions(extent, messages));
+        extents.into_iter().for_each(|extent| self.bookmarks.check_deletions(extent, messages));
         for loss in self.bookmarks.take_losses() {
             // The status shows the loss too.
             if reports::has_room(self.bridge, &self.node.publisher()).await? {

@@ -2,24 +2,35 @@
 //!
 //! It joins no group, and commits to its group only so that Kafka's tools show its lag.
 
-use rdkafka::config::RDKafkaLogLevel;
+use std::collections::BTreeMap;
+
+use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult};
-use rdkafka::{ClientConfig, Offset};
 use tidings_types::cell::Cell;
 use tidings_types::offset::EventPosition;
 
-use super::member::{Member, log_refused};
-use super::{CONSUMER, POLL_TIMEOUT, REQUEST_TIMEOUT, Reports, client_config, unreachable};
-use crate::bookmarks::{Bookmarks, Extent};
+use super::member::{Member, log_refused, number};
+use super::probe::Probe;
+use super::topic::{Settings, find_fault};
+use super::{POLL_TIMEOUT, REQUEST_TIMEOUT, Reports, consumer_config, unreachable};
+use crate::bookmarks::{Bookmarks, Extent, Trail};
 use crate::broker::{Bridge, BrokerError};
 use crate::claim::Claim;
+use crate::message::Message;
 
 /// The facts about a topic that decide where reading starts.
 pub(super) struct Survey {
     pub(super) n_partitions: usize,
-    /// The partitions to read, each with its committed offset.
-    partitions: Vec<(Extent, Option<u64>)>,
+    /// The partitions to read.
+    partitions: Vec<SurveyedPartition>,
+}
+
+struct SurveyedPartition {
+    extent: Extent,
+    committed: Option<u64>,
+    /// The newest landmark that it still has, if it has lost the last message that was read.
+    landmark: Option<Message>,
 }
 
 impl Survey {
@@ -27,6 +38,7 @@ impl Survey {
     pub(super) fn starts(
         &self,
         bridge: &Bridge,
+        settings: &Settings,
         bookmarks: &mut Bookmarks,
     ) -> Result<Vec<EventPosition>, BrokerError> {
         let checked = bridge.check_partitions(self.n_partitions);
@@ -37,15 +49,22 @@ impl Survey {
         let warning = |error| {
             format!("{error}. The cells refuse the messages of publishers that use the new number.")
         };
-        bridge.status.set_warning("partitions", checked.err().map(warning));
-        let start = |&(extent, committed): &(Extent, Option<u64>)| {
+        bridge.status.set_warning("cells", checked.err().map(warning));
+        let mut starts = Vec::new();
+        for SurveyedPartition { extent, committed, landmark } in &self.partitions {
             // A new cell needs all events of its keys.
-            let next = bookmarks.resume(extent, committed.filter(|_| bridge.cell.is_none()));
+            let next = bookmarks.resume(*extent, committed.filter(|_| bridge.cell.is_none()));
+            if let Some(landmark) = landmark {
+                bookmarks.pass(landmark, None);
+            }
             let last =
                 bookmarks.last_offset(extent.partition).filter(|&last| last >= extent.oldest);
-            EventPosition::new(extent.partition, last.unwrap_or(next))
-        };
-        Ok(self.partitions.iter().map(start).collect())
+            if last.is_some() && settings.is_compacted() == Some(false) {
+                bookmarks.expect_last(extent.partition);
+            }
+            starts.push(EventPosition::new(extent.partition, last.unwrap_or(next)));
+        }
+        Ok(starts)
     }
 }
 
@@ -59,27 +78,25 @@ pub(super) struct FixedConsumer {
 impl FixedConsumer {
     pub(super) fn new(bridge: &Bridge, claim: Option<Claim>) -> Result<Self, BrokerError> {
         let group = claim.map_or_else(|| bridge.consumer(), |claim| claim.to_string());
-        let mut config = client_config(&bridge.config.connection, &CONSUMER);
-        // Only its debug lines tell that a topic was created again; see `Reports::log`.
-        let debug =
-            config.get("debug").map_or_else(|| "topic".to_owned(), |it| format!("{it},topic"));
-        config.set("debug", debug).set_log_level(RDKafkaLogLevel::Debug);
-        config.set("group.id", group).set("auto.offset.reset", "error");
+        let mut config = consumer_config(&bridge.config.connection, &group);
+        config.set("auto.offset.reset", "error");
         Ok(Self {
-            member: Member::new(bridge, &config, Reports::new(bridge))?,
+            member: Member::new(bridge, &config, Reports::new(bridge, Some(&group)))?,
             config,
             cell: bridge.cell,
         })
     }
 
     /// Asks the broker about the topic. Fails if other cells contradict the claim of a new cell.
-    pub(super) fn survey(&self, new_claim: Option<Claim>) -> Result<Survey, BrokerError> {
+    pub(super) fn survey(
+        &self,
+        new_claim: Option<Claim>,
+        trails: &BTreeMap<u32, Trail>,
+    ) -> Result<Survey, BrokerError> {
         let explain = |error: KafkaError| {
             // Only now does the client report why it cannot connect.
             self.member.client.poll(POLL_TIMEOUT);
-            BrokerError::Unreachable(
-                self.member.reports().explain(format!("{}: {error}", self.member.topic)),
-            )
+            self.member.failure(&error)
         };
         let n_partitions = self.member.n_partitions().map_err(explain)?;
         if let Some(claim) = new_claim
@@ -87,14 +104,43 @@ impl FixedConsumer {
         {
             return Err(BrokerError::Unreachable(conflict));
         }
+        if (1..n_partitions).contains(&trails.len()) {
+            self.member.reports().warn_of_new_partitions();
+        }
         let committed = self.committed(&self.member.client, n_partitions).map_err(explain)?;
         let mut partitions = Vec::new();
         for (partition, committed) in committed {
-            if self.cell.is_none_or(|cell| cell.owns_partition(partition)) {
-                partitions.push((self.extent(partition).map_err(explain)?, committed));
+            if self.cell.is_some_and(|cell| !cell.owns_partition(partition)) {
+                continue;
             }
+            let extent = self
+                .extent(partition)
+                .map_err(|error| self.find_missing_leader().unwrap_or_else(|| explain(error)))?;
+            let landmark = match trails.get(&partition) {
+                Some(trail) => self.search(trail, extent).map_err(explain)?,
+                None => None,
+            };
+            partitions.push(SurveyedPartition { extent, committed, landmark });
         }
         Ok(Survey { n_partitions, partitions })
+    }
+
+    fn find_missing_leader(&self) -> Option<BrokerError> {
+        let Member { client, topic, .. } = &self.member;
+        let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT).ok()?;
+        find_fault(&metadata, Some(1)).map(BrokerError::Unreachable)
+    }
+
+    fn search(&self, trail: &Trail, extent: Extent) -> KafkaResult<Option<Message>> {
+        // Most trails need no search, and so no client.
+        let mut probe: Option<Probe> = None;
+        trail.search(extent, |offset| {
+            let known = match probe.take() {
+                Some(known) => known,
+                None => Probe::new(self.config.clone(), &self.member.topic)?,
+            };
+            probe.insert(known).read(extent.partition.cast_signed(), offset.cast_signed())
+        })
     }
 
     pub(super) fn assign(&self, starts: Vec<EventPosition>) -> Result<(), BrokerError> {
@@ -108,7 +154,7 @@ impl FixedConsumer {
     }
 
     fn find_conflict(&self, claim: Claim, n_partitions: usize) -> KafkaResult<Option<String>> {
-        let Member { client, topic } = &self.member;
+        let Member { client, topic, .. } = &self.member;
         let listed = client.fetch_group_list(None, REQUEST_TIMEOUT)?;
         for group in listed.groups().iter().map(|group| group.name()) {
             let Some(conflict) = claim.conflict_with(group) else { continue };
@@ -131,16 +177,15 @@ impl FixedConsumer {
     ) -> KafkaResult<Vec<(u32, Option<u64>)>> {
         let all = self.member.list((0..).take(n_partitions).map(|it| EventPosition::new(it, 0)));
         let known = client.committed_offsets(all, REQUEST_TIMEOUT)?;
-        let offset_of = |offset: Offset| u64::try_from(offset.to_raw()?).ok();
         Ok(known
             .elements()
             .iter()
-            .map(|it| (it.partition().unsigned_abs(), offset_of(it.offset())))
+            .map(|it| (it.partition().unsigned_abs(), number(it.offset())))
             .collect())
     }
 
     fn extent(&self, partition: u32) -> KafkaResult<Extent> {
-        let Member { client, topic } = &self.member;
+        let Member { client, topic, .. } = &self.member;
         let (oldest, end) =
             client.fetch_watermarks(topic, partition.cast_signed(), REQUEST_TIMEOUT)?;
         let [oldest, end] = [oldest, end].map(|it| u64::try_from(it).unwrap_or_default());

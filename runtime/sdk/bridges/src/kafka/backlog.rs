@@ -1,21 +1,20 @@
 //! Finds out when a consumer group has committed the messages that a topic has now.
 //!
-//! A committed position follows the last message. It can stay below the end of its partition for ever, because the
-//! marker of a transaction, an aborted message and a compacted message have offsets that no reader gets. So a client
-//! of its own also reads at that position, to see whether a message is left.
+//! A committed position can stay below the end of its partition for ever, because aborted and compacted messages have
+//! offsets that no reader gets. So a probe also reads at that position, to see whether a message is left.
 
 use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::message::Message as _;
 use rdkafka::{Offset, TopicPartitionList};
 use tidings_types::cell::Cell;
 use tokio::sync::oneshot;
 
 use super::member::spawn;
+use super::probe::Probe;
 use super::{REQUEST_TIMEOUT, client_config, unreachable};
 use crate::broker::{Bridge, BrokerError};
 
@@ -24,24 +23,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the client reads at that position. Each read can fetch a megabyte.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The settings of a [`Probe`], which override those of the user. The client neither joins the group nor commits for
-/// it.
-const PROBE: [(&str, &str); 6] = [
-    ("enable.auto.commit", "false"),
-    ("enable.auto.offset.store", "false"),
-    ("enable.partition.eof", "true"),
-    ("auto.offset.reset", "earliest"),
-    ("queued.min.messages", "1"),
-    ("fetch.wait.max.ms", "10"),
-];
-
 /// Waits until a group has committed the messages that the topic of a bridge has now. In a cell, only the partitions
 /// of that cell count.
 pub(super) async fn wait(bridge: &Bridge, group: &str) -> Result<(), BrokerError> {
-    let probe = Probe::new(bridge, group).map_err(unreachable)?;
+    let watcher = Watcher::new(bridge, group).map_err(unreachable)?;
     let (to_caller, result) = oneshot::channel();
     spawn(bridge, move || {
-        let waited = probe.wait(&|| to_caller.is_closed());
+        let waited = watcher.wait(&|| to_caller.is_closed());
         // This fails only if the caller has given up.
         let _ = to_caller.send(waited.map_err(unreachable));
     })?;
@@ -51,9 +39,8 @@ pub(super) async fn wait(bridge: &Bridge, group: &str) -> Result<(), BrokerError
 }
 
 /// A client that watches a group. Its methods block.
-struct Probe {
-    client: BaseConsumer,
-    topic: String,
+struct Watcher {
+    probe: Probe,
     cell: Option<Cell>,
 }
 
@@ -63,14 +50,11 @@ struct Backlog {
     offsets: Range<i64>,
 }
 
-impl Probe {
+impl Watcher {
     fn new(bridge: &Bridge, group: &str) -> KafkaResult<Self> {
         let mut config = client_config(&bridge.config.connection, &[]);
         config.set("group.id", group);
-        for (name, value) in PROBE {
-            config.set(name, value);
-        }
-        Ok(Self { client: config.create()?, topic: bridge.config.read.clone(), cell: bridge.cell })
+        Ok(Self { probe: Probe::new(config, &bridge.config.read)?, cell: bridge.cell })
     }
 
     fn wait(&self, is_cancelled: &dyn Fn() -> bool) -> KafkaResult<()> {
@@ -82,12 +66,15 @@ impl Probe {
                     break;
                 }
                 if Instant::now() >= read_at {
-                    if !self.may_have_message(partition, uncommitted)? {
+                    if !self.may_have_message(partition, uncommitted) {
                         break;
                     }
                     read_at = Instant::now() + READ_INTERVAL;
                 }
-                #[expect(clippy::disallowed_methods, reason = "the probe has a thread of its own")]
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the watcher has a thread of its own"
+                )]
                 thread::sleep(CHECK_INTERVAL);
             }
         }
@@ -95,7 +82,8 @@ impl Probe {
     }
 
     fn find_backlogs(&self) -> KafkaResult<Vec<Backlog>> {
-        let metadata = self.client.fetch_metadata(Some(&self.topic), REQUEST_TIMEOUT)?;
+        let metadata =
+            self.probe.client.fetch_metadata(Some(&self.probe.topic), REQUEST_TIMEOUT)?;
         let found = metadata.topics().iter().flat_map(|topic| topic.partitions());
         let partitions: Vec<_> = found.map(|partition| partition.id()).collect();
         if partitions.is_empty() {
@@ -104,8 +92,11 @@ impl Probe {
         let mut backlogs = Vec::new();
         for partition in partitions {
             if self.cell.is_none_or(|cell| cell.owns_partition(partition.unsigned_abs())) {
-                let (oldest, end) =
-                    self.client.fetch_watermarks(&self.topic, partition, REQUEST_TIMEOUT)?;
+                let (oldest, end) = self.probe.client.fetch_watermarks(
+                    &self.probe.topic,
+                    partition,
+                    REQUEST_TIMEOUT,
+                )?;
                 backlogs.push(Backlog { partition, offsets: oldest..end });
             }
         }
@@ -115,9 +106,9 @@ impl Probe {
     /// The position of the group in a partition; 0 if it has none.
     fn committed(&self, partition: i32) -> KafkaResult<i64> {
         let mut asked = TopicPartitionList::new();
-        asked.add_partition(&self.topic, partition);
-        let known = self.client.committed_offsets(asked, REQUEST_TIMEOUT)?;
-        let offset = known.find_partition(&self.topic, partition).map(|it| it.offset());
+        asked.add_partition(&self.probe.topic, partition);
+        let known = self.probe.client.committed_offsets(asked, REQUEST_TIMEOUT)?;
+        let offset = known.find_partition(&self.probe.topic, partition).map(|it| it.offset());
         match offset {
             Some(Offset::Offset(position)) => Ok(position),
             _ => Ok(0),
@@ -126,17 +117,10 @@ impl Probe {
 
     /// Whether a partition may have a message with one of these offsets. Returns `false` only if a reader certainly
     /// gets no message with one of these offsets.
-    fn may_have_message(&self, partition: i32, offsets: Range<i64>) -> KafkaResult<bool> {
-        let mut start = TopicPartitionList::new();
-        start.add_partition_offset(&self.topic, partition, Offset::Offset(offsets.start))?;
-        self.client.assign(&start)?;
-        let may_have = match self.client.poll(REQUEST_TIMEOUT) {
-            Some(Ok(message)) => message.offset() < offsets.end,
-            Some(Err(KafkaError::PartitionEOF(_))) => false,
-            Some(Err(_)) | None => true,
-        };
-        // This also drops what the client has read ahead.
-        self.client.unassign()?;
-        Ok(may_have)
+    fn may_have_message(&self, partition: i32, offsets: Range<i64>) -> bool {
+        match self.probe.read(partition, offsets.start) {
+            Ok(found) => found.is_some_and(|it| it.at.offset.get().cast_signed() < offsets.end),
+            Err(_) => true,
+        }
     }
 }

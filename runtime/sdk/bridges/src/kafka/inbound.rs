@@ -4,19 +4,20 @@
 //! messages go back.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
-use rdkafka::consumer::{CommitMode, Consumer};
 use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use super::assignment::FixedConsumer;
-use super::member::{Member, log_refused, spawn};
+use super::member::{Member, STORE_INTERVAL, log_refused, spawn};
 use super::record::with_timestamp;
-use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, create_topic};
+use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, topic};
+use crate::bookmarks::Extent;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
@@ -35,6 +36,14 @@ type Batch = Vec<Message>;
 struct Polled {
     batch: Result<Batch, BrokerError>,
     read_at: Instant,
+    /// How far the partitions were read before these messages, including the offsets that no reader gets.
+    extents: Vec<Extent>,
+}
+
+impl Polled {
+    fn new(batch: Result<Batch, BrokerError>) -> Self {
+        Self { batch, read_at: Instant::now(), extents: Vec::new() }
+    }
 }
 
 pub(crate) struct KafkaReader {
@@ -44,6 +53,8 @@ pub(crate) struct KafkaReader {
     /// timestamp.
     is_cell: bool,
     read_ahead_max: Duration,
+    /// Those of the last read.
+    extents: Vec<Extent>,
 }
 
 impl Reader for KafkaReader {
@@ -57,38 +68,36 @@ impl Reader for KafkaReader {
         resume: Option<Resume<'_>>,
         _: bool,
     ) -> Result<Self, BrokerError> {
-        if bridge.config.create {
-            create_topic(bridge, &bridge.config.read).await?;
-        }
+        let settings = topic::prepare(bridge, &bridge.config.read).await?;
         let (to_reader, batches) = async_mpsc::channel(BATCHES_MAX);
         let (stored, positions) = mpsc::channel();
         let is_cell = bridge.cell.is_some();
+        let extents = Vec::new();
         let Some(Resume { bookmarks, claim }) = resume else {
-            let member = Member::join(bridge, &bridge.consumer(), Reports::new(bridge))?;
+            let group = bridge.consumer();
+            let member = Member::join(bridge, &group, Reports::new(bridge, Some(&group)))?;
             spawn(bridge, move || poll_all(&member, None, &to_reader, &positions))?;
-            return Ok(Self { batches, stored, is_cell, read_ahead_max: READ_AHEAD_MAX });
+            return Ok(Self { batches, stored, is_cell, read_ahead_max: READ_AHEAD_MAX, extents });
         };
         let (to_task, survey) = oneshot::channel();
         let (to_thread, starts) = oneshot::channel();
         let consumer = FixedConsumer::new(bridge, claim)?;
         let new_claim = claim.filter(|_| bookmarks.is_first_read());
+        let trails = bookmarks.trails();
         // A send fails only if the other side has given up.
         spawn(bridge, move || {
-            let _ = to_task.send(consumer.survey(new_claim));
+            let _ = to_task.send(consumer.survey(new_claim, &trails));
             let Ok((starts, n_partitions)) = starts.blocking_recv() else { return };
             match consumer.assign(starts) {
                 Ok(()) => poll_all(&consumer.member, Some(n_partitions), &to_reader, &positions),
-                Err(error) => {
-                    _ = to_reader
-                        .blocking_send(Polled { batch: Err(error), read_at: Instant::now() })
-                }
+                Err(error) => _ = to_reader.blocking_send(Polled::new(Err(error))),
             }
         })?;
         let survey = survey.await.map_err(|_| ended())??;
         to_thread
-            .send((survey.starts(bridge, bookmarks)?, survey.n_partitions))
+            .send((survey.starts(bridge, &settings, bookmarks)?, survey.n_partitions))
             .map_err(|_| ended())?;
-        Ok(Self { batches, stored, is_cell, read_ahead_max: Duration::MAX })
+        Ok(Self { batches, stored, is_cell, read_ahead_max: Duration::MAX, extents })
     }
 
     fn keeps_messages(&self) -> bool {
@@ -96,12 +105,14 @@ impl Reader for KafkaReader {
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, EventPosition)>, BrokerError> {
+        let is_cell = self.is_cell;
         let with_receipt = |message: Message| {
             let at = message.at;
-            (if self.is_cell { message } else { with_timestamp(message) }, at)
+            (if is_cell { message } else { with_timestamp(message) }, at)
         };
         match self.batches.recv().await {
-            Some(Polled { batch, read_at }) if read_at.elapsed() < self.read_ahead_max => {
+            Some(Polled { batch, read_at, extents }) if read_at.elapsed() < self.read_ahead_max => {
+                self.extents = extents;
                 Ok(batch?.into_iter().map(with_receipt).collect())
             }
             Some(_) => {
@@ -109,6 +120,10 @@ impl Reader for KafkaReader {
             }
             None => Err(ended()),
         }
+    }
+
+    async fn extents(&mut self) -> Result<Vec<Extent>, BrokerError> {
+        Ok(mem::take(&mut self.extents))
     }
 
     async fn acknowledge(&mut self, stored: Vec<EventPosition>) -> Result<(), BrokerError> {
@@ -130,6 +145,7 @@ fn poll_all(
 ) {
     let mut n_uncommitted = 0;
     let mut counted = Instant::now();
+    let mut passed_gaps = Instant::now();
     loop {
         loop {
             match stored.try_recv() {
@@ -144,18 +160,26 @@ fn poll_all(
         // Auto-commit is asynchronous. This commit blocks while the broker is away, so that prefetched messages
         // are not all stored now and again after the outage. Polling must go on after an error, for rebalances.
         if n_uncommitted >= BATCH_MESSAGES && n_partitions.is_none() {
-            log_refused(member.client.commit_consumer_state(CommitMode::Sync));
+            log_refused(member.commit());
             n_uncommitted = 0;
         }
+        let mut has_other_partitions = false;
         if let Some(known) = n_partitions.filter(|_| counted.elapsed() >= COUNT_INTERVAL) {
-            let has_changed = member.n_partitions().is_ok_and(|found| found != known);
-            member.reports().has_topic_changed.fetch_or(has_changed, Ordering::Relaxed);
+            has_other_partitions = member.n_partitions().is_ok_and(|found| found != known);
             counted = Instant::now();
         }
-        let batch = poll_batch(member).transpose();
-        if let Some(batch) = batch {
-            let has_failed = batch.is_err();
-            let polled = Polled { batch, read_at: Instant::now() };
+        let polled = if has_other_partitions {
+            let reason = format!("the number of partitions of {} has changed", member.topic);
+            Some(Polled::new(Err(BrokerError::Unreachable(reason))))
+        } else if passed_gaps.elapsed() >= STORE_INTERVAL {
+            passed_gaps = Instant::now();
+            store_positions(member, &[]);
+            n_partitions.map(|_| drained(member))
+        } else {
+            poll_batch(member).transpose().map(Polled::new)
+        };
+        if let Some(polled) = polled {
+            let has_failed = polled.batch.is_err();
             if batches.blocking_send(polled).is_err() || has_failed {
                 // The client commits them when it ends.
                 stored.try_iter().for_each(|positions| store_positions(member, &positions));
@@ -163,6 +187,19 @@ fn poll_all(
             }
         }
     }
+}
+
+/// Tells the bookmarks that nothing is lost when retention deletes the markers and the aborted messages that follow the
+/// last message.
+fn drained(member: &Member<Reports>) -> Polled {
+    let extent = |EventPosition { partition, offset }| Extent {
+        partition,
+        end: offset.get(),
+        is_drained: true,
+        ..Extent::default()
+    };
+    let extents = member.polled().unwrap_or_default().into_iter().map(extent).collect();
+    Polled { extents, ..Polled::new(Ok(Batch::new())) }
 }
 
 /// All messages that have arrived; `None` if there are none for a moment.
@@ -175,12 +212,6 @@ fn poll_batch(member: &Member<Reports>) -> Result<Option<Batch>, BrokerError> {
         batch.push(message);
         batch.len() < BATCH_MESSAGES && n_bytes < BATCH_BYTES
     })?;
-    if member.reports().has_topic_changed.load(Ordering::Relaxed) {
-        return Err(BrokerError::Unreachable(format!(
-            "{} has changed at the broker",
-            member.topic
-        )));
-    }
     if !batch.is_empty() {
         member.reports().last_error().clear();
     }

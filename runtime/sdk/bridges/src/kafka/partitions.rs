@@ -18,9 +18,8 @@ use tracing::{debug, info, warn};
 use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes};
 use super::inbound::KafkaReader;
-use super::member::{Member, log_refused, spawn};
-use super::{REQUEST_TIMEOUT, Reports, backlog, create_topic, unreachable};
-use crate::backoff::wall_ms;
+use super::member::{Member, STORE_INTERVAL, log_refused, spawn};
+use super::{REQUEST_TIMEOUT, Reports, backlog, topic, unreachable};
 use crate::broker::{Bridge, BrokerError};
 use crate::topics::feed::{Copier, Feed, Rebalancing};
 use crate::topics::hand_over::HandOver;
@@ -36,9 +35,6 @@ const OPEN_BYTES_MAX: usize = 1 << 30;
 /// How long polling stops for lack of room before the partitions are paused. Rebalances wait meanwhile.
 const PAUSE_AFTER: Duration = Duration::from_millis(300);
 const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// How long the group coordinator may take to answer a new member. After that, a new client joins: a
-/// coordinator that lost a member at the wrong moment can wait for it for ever.
-const JOIN_MAX: Duration = Duration::from_secs(10);
 
 impl Rebalancing for KafkaReader {
     const SEPARATOR: char = '.';
@@ -47,10 +43,10 @@ impl Rebalancing for KafkaReader {
         let feed = Arc::clone(&copier.feed);
         feed.partitions().set_window(OPEN_EVENTS_MAX, OPEN_BYTES_MAX);
         let bridge = &feed.bridge;
-        create_topic(bridge, &bridge.config.read).await?;
+        topic::prepare(bridge, &bridge.config.read).await?;
         // The bridge of the dead letters tries again with the first of them. Other events need not wait.
         let dead_letters = &*feed.dead_letters;
-        if let Err(error) = create_topic(dead_letters, &dead_letters.config.write).await {
+        if let Err(error) = topic::prepare(dead_letters, &dead_letters.config.write).await {
             warn!(bridge = dead_letters.name, %error, "cannot create the topic for dead letters");
         }
         let (batches, mut to_store) = mpsc::channel::<Batch>(1);
@@ -65,7 +61,9 @@ impl Rebalancing for KafkaReader {
                 let _ = ending.send(result);
             }
         };
-        let member = Member::join(bridge, &copier.consumer(), Changes::new(Reports::new(bridge)))?;
+        let group = copier.consumer();
+        let member =
+            Member::join(bridge, &group, Changes::new(Reports::new(bridge, Some(&group))))?;
         spawn(bridge, move || poll(member))?;
         while let Some(batch) = to_store.recv().await {
             for (session, messages) in batch {
@@ -100,8 +98,8 @@ struct Poller<'a> {
     is_ending: bool,
     /// When the consumer polled last.
     polled: Instant,
-    /// Since when the consumer waits to join the group; `None` if it is a member.
-    joining: Option<Instant>,
+    /// When the consumer stored its positions last.
+    stored: Instant,
 }
 
 impl<'a> Poller<'a> {
@@ -122,7 +120,7 @@ impl<'a> Poller<'a> {
             leaving: None,
             is_ending: false,
             polled,
-            joining: Some(polled),
+            stored: polled,
         }
     }
 
@@ -132,13 +130,7 @@ impl<'a> Poller<'a> {
         while !self.batches.is_closed() {
             self.extend()?;
             for change in self.member.client.context().take() {
-                self.joining = None;
                 self.change(change)?;
-            }
-            if self.joining.is_some_and(|since| since.elapsed() > JOIN_MAX) {
-                return Err(BrokerError::Unreachable(
-                    "the consumer group does not answer".to_owned(),
-                ));
             }
             if !self.is_ending && !self.feed.is_wanted() {
                 self.is_ending = true;
@@ -195,6 +187,7 @@ impl<'a> Poller<'a> {
                 // The client keeps partitions paused when it gets other partitions.
                 let owned = self.member.client.assignment().map_err(unreachable)?;
                 self.member.client.resume(&owned).map_err(unreachable)?;
+                self.member.start(&partitions).map_err(|error| self.member.failure(&error))?;
                 info!(
                     bridge = self.feed.bridge.name,
                     n_partitions = partitions.count(),
@@ -262,16 +255,13 @@ impl<'a> Poller<'a> {
         let partitions = partitions.clone();
         // Releasing commits the positions that were stored last.
         self.store_positions();
-        let positions = self.member.list(self.positions(leaving.iter().copied()));
-        if positions.count() > 0 {
-            let committed = self.member.client.commit(&positions, CommitMode::Sync);
-            // The coordinator refuses the commit while members join.
-            if let Err(error) = committed
-                && !is_late
-            {
-                debug!(%error, "commit is refused; retrying");
-                return Ok(());
-            }
+        self.member.store_positions(self.positions(leaving.iter().copied()));
+        // The coordinator refuses the commit while members join.
+        if let Err(error) = self.member.commit()
+            && !is_late
+        {
+            debug!(%error, "commit is refused; retrying");
+            return Ok(());
         }
         if !self.is_ending {
             self.member.client.incremental_unassign(&partitions).map_err(unreachable)?;
@@ -284,14 +274,15 @@ impl<'a> Poller<'a> {
     }
 
     /// Stores the positions that the client then commits by itself.
-    fn store_positions(&self) {
+    fn store_positions(&mut self) {
         let confirmed: Vec<_> = {
             let mut partitions = self.feed.partitions();
             let owned: Vec<_> = partitions.owned().collect();
             let has_new = |it: &u32| !partitions.take_confirmed(*it).is_empty();
             owned.into_iter().filter(has_new).collect()
         };
-        if !confirmed.is_empty() {
+        if !confirmed.is_empty() || self.stored.elapsed() >= STORE_INTERVAL {
+            self.stored = Instant::now();
             self.member.store_positions(self.positions(confirmed.into_iter()));
         }
     }
@@ -310,11 +301,7 @@ impl<'a> Poller<'a> {
         self.member.poll(POLL_TIMEOUT, |message| {
             self.buffer.push(message);
             !self.buffer.is_full()
-        })?;
-        if !self.buffer.is_empty() {
-            self.feed.bridge.status.connected(wall_ms());
-        }
-        Ok(())
+        })
     }
 
     /// Polls unless too many events are unsettled. Partitions are paused only if that lasts, because a pause

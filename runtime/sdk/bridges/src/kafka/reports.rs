@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::ConsumerContext;
+use rdkafka::consumer::{BaseConsumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::statistics::{Partition, Statistics};
+use rdkafka::statistics::Statistics;
 use tidings_actors::status::bridge::BridgeStatus;
 use tracing::{debug, warn};
 
+use super::health::{self, Health};
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError};
 
@@ -35,19 +36,39 @@ const ZERO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 /// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
+    topic: String,
+    /// The group of a consumer.
+    group: Option<String>,
     /// The last error of the client; empty if it works. The client recovers by itself from most errors.
     last_error: Arc<Mutex<String>>,
     /// Messages that were taken from the client, and whose positions are not stored yet.
     pub(super) n_open: Arc<AtomicUsize>,
-    /// Whether a partition that is read had no broker in the last statistics.
-    was_stalled: Arc<AtomicBool>,
-    /// Whether the topic was created again, or has other partitions. Its reader has to check its bookmarks.
-    pub(super) has_topic_changed: Arc<AtomicBool>,
+    /// Whether the topic was created again.
+    pub(super) is_topic_new: Arc<AtomicBool>,
+    /// Partitions that the client has just taken over by itself.
+    gained: Arc<Mutex<Option<TopicPartitionList>>>,
+    watch: Arc<Watch>,
+    /// Whether it belongs to a cell, which has its own warning of new partitions.
+    is_cell: bool,
+    is_writing: bool,
+    pub(super) status: Arc<BridgeStatus>,
+}
+
+/// The health of a client. The warnings that come from it end with the client.
+struct Watch {
+    health: Mutex<Health>,
     status: Arc<BridgeStatus>,
 }
 
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.status.set_warning("transaction", None);
+        self.status.set_warning("quota", None);
+    }
+}
+
 impl Reports {
-    pub(super) fn new(bridge: &Bridge) -> Self {
+    pub(super) fn new(bridge: &Bridge, group: Option<&str>) -> Self {
         let unsafe_options = UNSAFE_OPTIONS.iter().filter_map(|(name, values)| {
             let value = bridge.config.connection.options.get(*name)?.expose().to_ascii_lowercase();
             values.contains(&&*value).then(|| format!("{name}={value}"))
@@ -57,18 +78,31 @@ impl Reports {
             "The options {options} override settings that keep every message once and in order."
         );
         bridge.status.set_warning("options", (!options.is_empty()).then_some(warning));
-        let (last_error, n_open, was_stalled, has_topic_changed) = Default::default();
         Self {
-            last_error,
-            n_open,
-            was_stalled,
-            has_topic_changed,
+            // A bridge has only one of the two.
+            topic: format!("{}{}", bridge.config.read, bridge.config.write),
+            group: group.map(str::to_owned),
+            last_error: Arc::default(),
+            n_open: Arc::default(),
+            is_topic_new: Arc::default(),
+            gained: Arc::default(),
+            watch: Arc::new(Watch { health: Mutex::default(), status: Arc::clone(&bridge.status) }),
+            is_cell: bridge.cell.is_some(),
+            is_writing: bridge.config.read.is_empty(),
             status: Arc::clone(&bridge.status),
         }
     }
 
     pub(super) fn last_error(&self) -> MutexGuard<'_, String> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.last_error)
+    }
+
+    pub(super) fn take_gained(&self) -> Option<TopicPartitionList> {
+        lock(&self.gained).take()
+    }
+
+    pub(super) fn is_throttled(&self) -> bool {
+        lock(&self.watch.health).is_throttled()
     }
 
     /// Adds the client's last error, which often has the details.
@@ -76,6 +110,40 @@ impl Reports {
         match self.last_error().as_str() {
             "" => error.to_string(),
             details => format!("{}; {details}", error.to_string()),
+        }
+    }
+
+    /// An error with its remedy, or else with its details.
+    pub(super) fn describe(&self, error: &KafkaError) -> String {
+        let topic = &self.topic;
+        let group = self.group.as_deref().unwrap_or_default();
+        let remedy = match error.rdkafka_error_code() {
+            Some(Code::TopicAuthorizationFailed) if self.is_writing => {
+                format!("allow the user to Write the topic {topic}")
+            }
+            Some(Code::TopicAuthorizationFailed) => {
+                format!("allow the user to Read the topic {topic}")
+            }
+            Some(Code::GroupAuthorizationFailed) => {
+                format!("allow the user to Read the group {group}")
+            }
+            Some(Code::UnknownTopic | Code::UnknownTopicOrPartition) => {
+                format!("create the topic {topic}, or check its name")
+            }
+            _ => return self.explain(format!("{topic}: {error}")),
+        };
+        format!("{error}; {remedy}")
+    }
+
+    /// Warns that keys have moved to other partitions.
+    pub(super) fn warn_of_new_partitions(&self) {
+        let warning = format!(
+            "The topic {} has got more partitions, so most keys have moved to another partition. Messages from after \
+             that change can overtake earlier messages of their key.",
+            self.topic
+        );
+        if !self.is_cell {
+            self.status.set_warning("partitions", Some(warning));
         }
     }
 
@@ -92,12 +160,12 @@ impl Reports {
                     | Code::TopicAuthorizationFailed
                     | Code::GroupAuthorizationFailed
                     | Code::SaslAuthenticationFailed
-                    // The client would skip a message with a wrong checksum.
+                    // The client would skip messages with a wrong checksum.
                     | Code::BadMessage
             )
         );
         if is_fatal || needs_operator {
-            return Err(BrokerError::Unreachable(self.explain(error)));
+            return Err(BrokerError::Unreachable(self.describe(error)));
         }
         match error.rdkafka_error_code() {
             // Brokers close idle connections. The statistics tell whether a needed connection is
@@ -105,20 +173,15 @@ impl Reports {
             Some(Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve) => {
                 debug!(%error, "consumer is interrupted");
             }
-            _ => self.status.failed(&self.explain(error), wall_ms()),
+            _ => self.status.failed(&self.describe(error), wall_ms()),
         }
         Ok(())
     }
 }
 
-/// How many offsets of a partition were not taken from the client yet. The client's own lag begins at the stored
-/// position, so it counts the marker that ends a transaction for ever.
-fn n_unread(partition: &Partition) -> Option<u64> {
-    let first_known = |offsets: &[i64]| offsets.iter().find_map(|it| u64::try_from(*it).ok());
-    let Partition { app_offset, committed_offset, next_offset, ls_offset, hi_offset, .. } =
-        *partition;
-    let end = first_known(&[ls_offset, hi_offset])?;
-    Some(end.saturating_sub(first_known(&[app_offset, committed_offset, next_offset])?))
+/// A panic cannot leave these values half-changed, so a poisoned lock is safe to use.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AsRef<Self> for Reports {
@@ -128,32 +191,36 @@ impl AsRef<Self> for Reports {
 }
 
 impl ClientContext for Reports {
-    /// Whether the cluster can be reached, and how far the partitions of this reader are behind.
+    /// Shows what the client waits for, and how far the partitions of a consumer are behind.
     fn stats(&self, statistics: Statistics) {
-        let up = || statistics.brokers.values().filter(|broker| broker.state == "UP");
-        let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
-        let read =
-            partitions.filter(|it| !["none", "stopping", "stopped"].contains(&&*it.fetch_state));
-        let stalled = read
-            .clone()
-            .find(|it| up().all(|broker| broker.nodeid != it.leader && broker.nodeid != it.broker));
-        let was_stalled = self.was_stalled.swap(stalled.is_some(), Ordering::Relaxed);
-        if up().next().is_none() {
-            self.status.failed(&self.explain("no broker is connected"), wall_ms());
-        } else if let Some(Partition { partition, .. }) = stalled.filter(|_| was_stalled) {
-            let reason = format!("the leader of partition {partition} is not connected");
-            self.status.failed(&self.explain(reason), wall_ms());
-        } else {
-            self.status.connected(wall_ms());
+        let mut health = lock(&self.watch.health);
+        health.update(&statistics);
+        let quota = "Kafka delays the bridge, because it has used up a quota of its user or of its client.id. \
+                     kafka-configs shows and changes quotas.";
+        self.status.set_warning("quota", health.is_throttled().then(|| quota.to_owned()));
+        if health.has_new_partitions(&statistics) {
+            self.warn_of_new_partitions();
         }
-        let n_unread = read.filter_map(n_unread).reduce(u64::saturating_add);
-        self.status.set_lag(n_unread.map(|n| n + self.n_open.load(Ordering::Relaxed) as u64));
+        // A producer needs no connection while it has nothing to send.
+        if self.group.is_none() {
+            return;
+        }
+        self.status.set_warning("transaction", health.open_transaction(&self.topic));
+        match health.failure(&statistics) {
+            Some(reason) => self.status.failed(&self.explain(reason), wall_ms()),
+            None => self.status.connected(wall_ms()),
+        }
+        let n_open = self.n_open.load(Ordering::Relaxed) as u64;
+        self.status.set_lag(health::n_unread(&statistics).map(|n_unread| n_unread + n_open));
     }
 
-    fn error(&self, _: KafkaError, reason: &str) {
+    fn error(&self, error: KafkaError, reason: &str) {
         let mut last = self.last_error();
         if last.is_empty() {
             warn!(reason, "Kafka client error; retrying");
+        } else if error.rdkafka_error_code() == Some(Code::AllBrokersDown) {
+            // The error before it tells why, such as a wrong password.
+            return;
         }
         reason.clone_into(&mut last);
     }
@@ -169,13 +236,19 @@ impl ClientContext for Reports {
         }
         // The client goes on at its old offsets in the new topic. The id of a topic that it did not know yet is zero.
         if text.contains(" changed id from ") && !text.contains(ZERO_ID) {
-            self.has_topic_changed.store(true, Ordering::Relaxed);
+            self.is_topic_new.store(true, Ordering::Relaxed);
         }
         debug!(facility, "{text}");
     }
 }
 
 impl ConsumerContext for Reports {
+    fn post_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        if let Rebalance::Assign(partitions) = rebalance {
+            *lock(&self.gained) = Some(TopicPartitionList::clone(partitions));
+        }
+    }
+
     /// Reports a commit that has failed. Without commits, the next reader repeats everything.
     fn commit_callback(&self, result: KafkaResult<()>, _: &TopicPartitionList) {
         let Err(error) = result else { return };
@@ -186,9 +259,11 @@ impl ConsumerContext for Reports {
                 | Code::RebalanceInProgress
                 | Code::IllegalGeneration
                 | Code::UnknownMemberId
+                | Code::StaleMemberEpoch
+                | Code::FencedMemberEpoch
                 | Code::AssignmentLost,
             ) => {}
-            _ => self.status.failed(&error.to_string(), wall_ms()),
+            _ => self.status.failed(&self.describe(&error), wall_ms()),
         }
     }
 }

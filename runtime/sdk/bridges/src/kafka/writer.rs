@@ -1,5 +1,6 @@
 //! Writes events to a topic of Kafka.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -7,26 +8,30 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rdkafka::ClientConfig;
-use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::future_producer::{Delivery, DeliveryFuture};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer, PurgeConfig};
 use tidings_cloudevents::Binding;
 use tidings_types::offset::{EventPosition, Offset};
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::record::Record;
-use super::{PRODUCER, REQUEST_TIMEOUT, Reports, client_config, create_topic, unreachable};
+use super::topic::{find_fault, prepare};
+use super::{PRODUCER, REQUEST_TIMEOUT, Reports, client_config, unreachable};
+use crate::backoff::wall_ms;
 use crate::broker::{
     Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order, send_by_key,
 };
 use crate::message::Message;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long messages wait for their confirmation before operators are told why, and how often that is repeated.
+const DELAY_REPORT_INTERVAL: Duration = Duration::from_secs(4);
+const UNCONFIRMED: &str = "no confirmation";
 /// Settings for a producer that sends one message at a time. It needs no sequence numbers, and so
 /// it outlives a refusal.
 const ALONE: [(&str, &str); 3] =
@@ -41,6 +46,12 @@ pub(crate) struct KafkaWriter {
     needs_small_batches: Arc<AtomicBool>,
     reports: Reports,
     topic: String,
+    /// The topic's `min.insync.replicas`, if it is known.
+    in_sync_min: Option<usize>,
+    /// Why messages wait for their confirmation, as far as that was found out.
+    delay: Mutex<Option<String>>,
+    /// Held by the one worker that finds that out.
+    reporter: Mutex<()>,
 }
 
 impl Writer for KafkaWriter {
@@ -51,14 +62,12 @@ impl Writer for KafkaWriter {
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
         let topic = bridge.config.write.clone();
-        if bridge.config.create {
-            create_topic(bridge, &topic).await?;
-        }
-        let reports = Reports::new(bridge);
+        let settings = prepare(bridge, &topic).await?;
+        let reports = Reports::new(bridge, None);
         let mut config = client_config(&bridge.config.connection, &PRODUCER);
         let needs_small_batches = Arc::clone(&bridge.needs_small_batches);
         if needs_small_batches.load(Ordering::Relaxed) {
-            match batch_bytes_max(bridge, &topic).await {
+            match settings.batch_bytes_max() {
                 Some(n_bytes) => config.set("batch.size", n_bytes),
                 None => {
                     warn!(
@@ -69,7 +78,9 @@ impl Writer for KafkaWriter {
                 }
             };
         }
-        Self::new(config, reports, topic, needs_small_batches)
+        let mut writer = Self::new(config, reports, topic, needs_small_batches)?;
+        writer.in_sync_min = settings.in_sync_min();
+        Ok(writer)
     }
 
     /// Sends the messages of each key in order. Kafka keeps the order by sequence numbers, but checks them only once it
@@ -83,7 +94,12 @@ impl Writer for KafkaWriter {
         if in_flight == InFlight::One {
             return self.send_alone(messages).await;
         }
-        let sent = join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await;
+        let sending = join_all(by_key(messages).map(|of_key| self.send_key(of_key)));
+        let sent = tokio::select! {
+            biased;
+            sent = sending => sent,
+            never = self.report_delay() => match never {},
+        };
         let sent = in_batch_order(sent.concat());
         if sent.iter().all(Result::is_ok) {
             // The errors that the client reported earlier no longer apply.
@@ -101,8 +117,50 @@ impl KafkaWriter {
         needs_small_batches: Arc<AtomicBool>,
     ) -> Result<Self, BrokerError> {
         let producer = Some(config.create_with_context(reports.clone()).map_err(unreachable)?);
-        let has_failed = AtomicBool::new(false);
-        Ok(Self { producer, has_failed, config, needs_small_batches, reports, topic })
+        Ok(Self {
+            producer,
+            has_failed: AtomicBool::new(false),
+            config,
+            needs_small_batches,
+            reports,
+            topic,
+            in_sync_min: None,
+            delay: Mutex::default(),
+            reporter: Mutex::default(),
+        })
+    }
+
+    /// Shows why messages wait. The client retries without a word while a partition has no leader, or too few replicas.
+    async fn report_delay(&self) -> Infallible {
+        sleep(DELAY_REPORT_INTERVAL).await;
+        let _turn = self.reporter.lock().await;
+        loop {
+            let reason = self.find_delay().await;
+            self.reports.status.failed(&reason, wall_ms());
+            *self.delay.lock().await = Some(reason);
+            sleep(DELAY_REPORT_INTERVAL).await;
+        }
+    }
+
+    async fn find_delay(&self) -> String {
+        if self.reports.is_throttled() {
+            return format!("{UNCONFIRMED}: Kafka delays the bridge because of a quota");
+        }
+        let producer = self.producer().clone();
+        let topic = self.topic.clone();
+        let in_sync_min = self.in_sync_min;
+        let ask = move || {
+            let metadata = producer.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT);
+            metadata.map(|metadata| find_fault(&metadata, in_sync_min))
+        };
+        match spawn_blocking(ask).await {
+            Ok(Ok(Some(fault))) => format!("{UNCONFIRMED}: {fault}"),
+            Ok(Ok(None)) => self.reports.explain(format!(
+                "{UNCONFIRMED}: check that the brokers of {} answer, and that a majority of Kafka's controllers runs",
+                self.topic
+            )),
+            Ok(Err(_)) | Err(_) => self.reports.explain(format!("{UNCONFIRMED}: no broker answers")),
+        }
     }
 
     /// Sends the messages one at a time. The broker refuses whole requests, and this producer fills them with the
@@ -190,7 +248,10 @@ impl KafkaWriter {
                 Err(self.classify(&error))
             }
             Ok(Err(_)) | Err(_) => {
-                Err(BrokerError::Unreachable(self.reports.explain("no confirmation")))
+                let reason = self.delay.lock().await.clone();
+                Err(BrokerError::Unreachable(
+                    reason.unwrap_or_else(|| self.reports.explain(UNCONFIRMED)),
+                ))
             }
         }
     }
@@ -218,7 +279,7 @@ impl KafkaWriter {
                 | Code::InvalidTopic
                 | Code::TopicAuthorizationFailed
                 | Code::PolicyViolation,
-            ) => BrokerError::Retryable(reason),
+            ) => BrokerError::Retryable(self.reports.describe(error)),
             // After other errors, such as fatal errors, only a new producer can continue.
             _ => BrokerError::Unreachable(self.reports.explain(reason)),
         }
@@ -238,18 +299,6 @@ impl KafkaWriter {
         }
         error
     }
-}
-
-/// The number of bytes that the topic accepts in one request, if the broker reports it.
-async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
-    let admin: AdminClient<DefaultClientContext> =
-        client_config(&bridge.config.connection, &[]).create().ok()?;
-    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
-    let found = admin.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await;
-    // Dropping the client waits for its thread.
-    spawn_blocking(move || drop(admin));
-    let found = found.ok()?.into_iter().next()?.ok()?;
-    found.get("max.message.bytes")?.value.clone()
 }
 
 impl Drop for KafkaWriter {

@@ -1,0 +1,209 @@
+//! Creates a topic of Kafka, and finds the settings and the faults that put its messages at risk.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::metadata::Metadata;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::{POLL_TIMEOUT, REQUEST_TIMEOUT, Reports, client_config, unreachable};
+use crate::broker::{Bridge, BrokerError};
+
+/// How often the brokers are asked for a new topic. They learn of it after the controller has confirmed it.
+const APPEAR_INTERVAL: Duration = Duration::from_millis(50);
+/// The replicas from which a majority of them can confirm while one is down.
+const REPLICAS_FOR_MAJORITY: usize = 3;
+
+/// The settings of a topic. It is empty if the user may not read them.
+#[derive(Debug, Default)]
+pub(super) struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    /// The number of bytes that the topic accepts in one request.
+    pub(super) fn batch_bytes_max(&self) -> Option<&str> {
+        self.get("max.message.bytes")
+    }
+
+    pub(super) fn is_compacted(&self) -> Option<bool> {
+        self.get("cleanup.policy").map(|policy| policy.contains("compact"))
+    }
+
+    /// The replicas that must be in sync, or the topic refuses messages.
+    pub(super) fn in_sync_min(&self) -> Option<usize> {
+        self.get("min.insync.replicas")?.parse().ok()
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+}
+
+/// Where a topic is stored.
+struct Placement {
+    /// The replicas of the partition with the fewest.
+    n_replicas: usize,
+    /// The brokers in the whole cluster.
+    n_brokers: usize,
+}
+
+/// Creates a missing topic if the bridge has the setting `create`, and warns of risky settings. Without `create` it
+/// never fails, because the client that reads or writes then reports the fault.
+pub(super) async fn prepare(bridge: &Bridge, name: &str) -> Result<Settings, BrokerError> {
+    let placement = match find(bridge, name).await {
+        Ok(Some(placement)) => placement,
+        _ if !bridge.config.create => return Ok(Settings::default()),
+        Ok(None) => create(bridge, name).await?,
+        Err(error) => return Err(error),
+    };
+    let settings = read_settings(bridge, name).await.unwrap_or_default();
+    warn_of_risks(bridge, name, &placement, &settings);
+    Ok(settings)
+}
+
+/// Why a partition in this metadata takes no messages, if the metadata tells.
+pub(super) fn find_fault(metadata: &Metadata, in_sync_min: Option<usize>) -> Option<String> {
+    let topic = metadata.topics().first()?;
+    topic.partitions().iter().find_map(|partition| {
+        let name = format!("partition {} of {}", partition.id(), topic.name());
+        let replicas = partition.replicas();
+        let n_in_sync = partition.isr().len();
+        if partition.leader() < 0 {
+            return Some(format!("{name} has no leader; start the brokers {replicas:?}"));
+        }
+        // Without the setting, every missing replica can be the reason.
+        (n_in_sync < in_sync_min.unwrap_or(replicas.len())).then(|| {
+            let setting = in_sync_min.map_or("may ask for more".to_owned(), |n| format!("is {n}"));
+            format!(
+                "{name} has {n_in_sync} of {} replicas in sync, and min.insync.replicas {setting}; start the \
+                 brokers {replicas:?}, or lower that setting",
+                replicas.len()
+            )
+        })
+    })
+}
+
+fn warn_of_risks(bridge: &Bridge, name: &str, placement: &Placement, settings: &Settings) {
+    let &Placement { n_replicas, n_brokers } = placement;
+    let warn_if = |applies: bool, cause: &'static str, risk: &str| {
+        bridge.status.set_warning(cause, applies.then(|| format!("The topic {name} {risk}")));
+    };
+    warn_if(
+        n_replicas == 1 && n_brokers > 1,
+        "replicas",
+        "has one replica in a cluster. A partition stops while its broker is down, and is lost with that disk. Add \
+         replicas with kafka-reassign-partitions.",
+    );
+    let writes = !bridge.config.write.is_empty();
+    warn_if(
+        writes && n_replicas >= REPLICAS_FOR_MAJORITY && settings.in_sync_min() == Some(1),
+        "in sync",
+        "has min.insync.replicas=1, so Kafka can confirm a message that only one broker has. Set it to 2.",
+    );
+    warn_if(
+        n_replicas > 1 && settings.get("unclean.leader.election.enable") == Some("true"),
+        "elections",
+        "has unclean.leader.election.enable=true, so Kafka can lose messages that it has confirmed. Set it to false.",
+    );
+    warn_if(
+        bridge.cell.is_some() && settings.is_compacted() == Some(true),
+        "compaction",
+        "is compacted, so a cell that is behind misses events. Set cleanup.policy=delete.",
+    );
+}
+
+/// Where a topic is stored; `None` if it does not exist.
+async fn find(bridge: &Bridge, name: &str) -> Result<Option<Placement>, BrokerError> {
+    let reports = Reports::new(bridge, None);
+    let client = client_config(&bridge.config.connection, &[]).create_with_context(reports.clone());
+    let client: BaseConsumer<Reports> = client.map_err(unreachable)?;
+    let topic = name.to_owned();
+    let ask = move || -> KafkaResult<Option<Placement>> {
+        let found = client.fetch_metadata(Some(&topic), REQUEST_TIMEOUT);
+        if found.is_err() {
+            // Only now does the client report why it cannot connect.
+            client.poll(POLL_TIMEOUT);
+        }
+        let metadata = found?;
+        let error = metadata.topics().iter().find_map(|topic| topic.error()).map(Code::from);
+        if let Some(code @ Code::TopicAuthorizationFailed) = error {
+            return Err(KafkaError::MetadataFetch(code));
+        }
+        let n_brokers = metadata.brokers().len();
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        let n_replicas = partitions.map(|partition| partition.replicas().len()).min();
+        Ok(n_replicas.map(|n_replicas| Placement { n_replicas, n_brokers }))
+    };
+    let found = spawn_blocking(ask).await.expect("it does not panic");
+    found.map_err(|error| BrokerError::Unreachable(reports.describe(&error)))
+}
+
+/// Creates a topic, and waits until a broker knows it.
+async fn create(bridge: &Bridge, name: &str) -> Result<Placement, BrokerError> {
+    let model = match &bridge.dead_letters_of {
+        Some(topic) => find(bridge, topic).await?,
+        None => None,
+    };
+    let n_replicas = model.map_or(usize::from(bridge.config.replicas), |it| it.n_replicas);
+    // Numbers below zero: the defaults of the broker.
+    let n_partitions = if bridge.n_partitions == 0 { -1 } else { bridge.n_partitions.into() };
+    let replication = i32::try_from(n_replicas).ok().filter(|n| *n > 0).unwrap_or(-1);
+    let majority = (n_replicas / 2 + 1).to_string();
+    let mut topic = NewTopic::new(name, n_partitions, TopicReplication::Fixed(replication));
+    if n_replicas >= REPLICAS_FOR_MAJORITY {
+        topic = topic.set("min.insync.replicas", &majority);
+    }
+    let admin = admin_client(bridge).map_err(unreachable)?;
+    let created = admin.create_topics([&topic], &admin_options()).await;
+    close(admin);
+    let refusal = match created {
+        Ok(results) => results.into_iter().find_map(Result::err).map(|(_, code)| code),
+        Err(KafkaError::AdminOp(code)) => Some(code),
+        Err(error) => return Err(unreachable(error)),
+    };
+    if let Some(code) = refusal.filter(|code| *code != Code::TopicAlreadyExists) {
+        let remedy = match code {
+            Code::TopicAuthorizationFailed => "create it, or allow the user to Create it",
+            Code::InvalidReplicationFactor => "start more brokers, or lower the setting replicas",
+            Code::OperationTimedOut | Code::RequestTimedOut => {
+                "check that a majority of Kafka's controllers runs"
+            }
+            _ => "create it with Kafka's tools",
+        };
+        let reason = format!("topic {name} cannot be created: {code}; {remedy}");
+        return Err(BrokerError::Unreachable(reason));
+    }
+    let began = Instant::now();
+    while began.elapsed() < REQUEST_TIMEOUT {
+        if let Some(placement) = find(bridge, name).await? {
+            return Ok(placement);
+        }
+        sleep(APPEAR_INTERVAL).await;
+    }
+    Err(BrokerError::Unreachable(format!("the brokers do not know the new topic {name} yet")))
+}
+
+async fn read_settings(bridge: &Bridge, name: &str) -> Option<Settings> {
+    let admin = admin_client(bridge).ok()?;
+    let found = admin.describe_configs(&[ResourceSpecifier::Topic(name)], &admin_options()).await;
+    close(admin);
+    let entries = found.ok()?.into_iter().next()?.ok()?.entries;
+    Some(Settings(entries.into_iter().filter_map(|it| Some((it.name, it.value?))).collect()))
+}
+
+fn admin_client(bridge: &Bridge) -> KafkaResult<AdminClient<DefaultClientContext>> {
+    client_config(&bridge.config.connection, &[]).create()
+}
+
+fn admin_options() -> AdminOptions {
+    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT))
+}
+
+/// Drops the client elsewhere, because that waits for its thread.
+fn close(admin: AdminClient<DefaultClientContext>) {
+    spawn_blocking(move || drop(admin));
+}
