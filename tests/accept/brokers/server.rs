@@ -295,7 +295,7 @@ impl Drop for Broker {
 }
 
 /// Returns the paths of the authority's certificate, the server's certificate and the server's key.
-fn write_certificates(folder: &Folder) -> [String; 3] {
+pub(super) fn write_certificates(folder: &Folder) -> [String; 3] {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, "tests");
