@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 29] = [
+const LAYERS: [(&str, &str); 30] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -33,6 +33,7 @@ const LAYERS: [(&str, &str); 29] = [
     ("runtime/operate/gateway", "tidings-gateway"),
     ("runtime/sdk/derive", "tidings-derive"),
     ("runtime/sdk/tidings", "tidings"),
+    ("runtime/sdk/registry", "tidings-registry"),
     ("runtime/sdk/bridges", "tidings-bridges"),
     ("runtime/tools/checker", "tidings-checker"),
     ("runtime/tools/client", "tidings-client"),
@@ -135,8 +136,9 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 13] = [
+const EDGES: [&str; 14] = [
     "runtime/sdk/bridges/",
+    "runtime/sdk/registry/src/client.rs",
     "runtime/engine/link/",
     "runtime/engine/actors/",
     "runtime/engine/node/",
