@@ -6,6 +6,10 @@
 // In reading order.
 pub(crate) mod failure;
 
+mod registry;
+
+pub(crate) mod decoder;
+
 mod events;
 
 mod reports;
@@ -28,6 +32,7 @@ use tracing::info;
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::inbound::appender::Appender;
+use crate::inbound::decoder::Decoder;
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::publishing::publish;
 use crate::turns::take_turn;
@@ -97,12 +102,13 @@ async fn copy<R: Reader>(
     } else {
         None
     };
+    let mut decoder = Decoder::new::<R>(bridge)?;
     let resume = appender.as_mut().map(Appender::resume);
     let mut reader = Box::pin(R::connect(bridge, resume, backoff.has_failed())).await?;
     let keeps_messages = reader.keeps_messages();
     if let Some(appender) = &mut appender {
         appender.broker_keeps_messages = keeps_messages;
-        appender.append(&[], R::BINDING, Vec::new()).await?;
+        appender.append(&[], &mut decoder, Vec::new()).await?;
     }
     info!(bridge = bridge.name, from = bridge.config.read, "bridge connected");
     bridge.status.connected(wall_ms());
@@ -115,9 +121,11 @@ async fn copy<R: Reader>(
         let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
         match &mut appender {
             Some(appender) => {
-                appender.append(&messages, R::BINDING, reader.extents().await?).await?
+                appender.append(&messages, &mut decoder, reader.extents().await?).await?
             }
-            None => publish::<R>(bridge, node, topic, &messages, keeps_messages).await?,
+            None => {
+                publish::<R>(bridge, node, topic, &mut decoder, &messages, keeps_messages).await?
+            }
         }
         if !messages.is_empty() {
             reader.acknowledge(receipts).await?;

@@ -41,6 +41,12 @@ mod refusal;
 mod turns;
 
 #[cfg(feature = "_client")]
+mod marks;
+
+#[cfg(feature = "_client")]
+mod mapping;
+
+#[cfg(feature = "_client")]
 mod stamp;
 
 #[cfg(feature = "_client")]
@@ -229,6 +235,9 @@ fn webhook_spec(name: &str, config: &WebhookConfig) -> Result<ServiceSpec> {
 
 /// The service that runs a bridge, with the client that its URL asks for.
 fn spec(name: String, config: BridgeConfig) -> Result<ServiceSpec> {
+    #[cfg(feature = "_client")]
+    inbound::decoder::check(&config)
+        .map_err(|reason| Error::Bridge { table: format!("bridge.{name}"), reason })?;
     match config.connection.scheme() {
         #[cfg(feature = "nats")]
         "nats" | "tls" => Ok(bridge_service::<nats::NatsReader, nats::NatsWriter>(name, config)),

@@ -6,7 +6,8 @@
 //! those headers like any header.
 
 use bytes::Bytes;
-use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TYPE};
+use tidings_api::time_text;
+use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TIME, TYPE};
 use tidings_cloudevents::{Binding, CloudEvent, Fields, Header, check_batch};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
@@ -84,6 +85,17 @@ pub(crate) struct Defaults<'a> {
     pub(crate) source: &'a str,
 }
 
+/// The parts of an event that a bridge has found by its settings. They overrule the attributes of the message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Overrides {
+    pub(crate) id: Option<String>,
+    pub(crate) kind: Option<String>,
+    pub(crate) key: Option<String>,
+    /// Milliseconds since 1970.
+    pub(crate) time_ms: Option<u64>,
+    pub(crate) duplicate_check: Option<DuplicateCheck>,
+}
+
 /// An event that a message has brought. [`NewEvent`] borrows from it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Received {
@@ -95,28 +107,53 @@ pub(crate) struct Received {
     pub(crate) has_key_of_broker: bool,
     /// As in [`Message::time_ms`].
     time_ms: u64,
-    is_time_unknown: bool,
+    duplicate_check: DuplicateCheck,
 }
 
 impl Received {
     /// The events of a message, which are several if it is a batch.
+    #[cfg_attr(
+        not(any(feature = "nats", feature = "kafka")),
+        allow(dead_code, reason = "RabbitMQ stores no topics")
+    )]
     pub(crate) fn all(message: &Message, binding: &Binding, defaults: Defaults<'_>) -> Vec<Self> {
+        Self::with(message, &Overrides::default(), binding, defaults)
+    }
+
+    /// Like [`Self::all`], for a message of which some parts are known.
+    pub(crate) fn with(
+        message: &Message,
+        overrides: &Overrides,
+        binding: &Binding,
+        defaults: Defaults<'_>,
+    ) -> Vec<Self> {
         let events = match binding.read(&message.headers, &message.payload) {
             Ok(events) => events,
             Err(error) => return vec![Self::refused(message, error.to_string())],
         };
-        let id = message.id.as_deref().filter(|id| !id.is_empty()).unwrap_or(&message.position);
+        let own_id = message.id.as_ref().filter(|id| !id.is_empty());
+        let id = overrides.id.as_ref().or(own_id).unwrap_or(&message.position);
+        let time = overrides.time_ms.map(time_text);
         let is_batch = events.len() > 1;
         if is_batch && let Err(error) = check_batch(events.len(), id.len() + message.key.len()) {
             return vec![Self::refused(message, error.to_string())];
         }
         let receive = |(mut event, number): (CloudEvent, usize)| {
-            if message.is_id_shared {
+            if message.is_id_shared || overrides.id.is_some() {
                 event.attributes.remove(ID);
+            }
+            for (name, value) in [(TYPE, &overrides.kind), (KEY, &overrides.key), (TIME, &time)] {
+                if let Some(value) = value {
+                    event.set(name, value);
+                }
             }
             event.set_default(ID, &if is_batch { format!("{id}:{number}") } else { id.to_owned() });
             complete(&mut event, message, binding, defaults);
-            Self::new(message, event.into_fields())
+            let mut received = Self::new(message, event.into_fields());
+            if let Some(check) = overrides.duplicate_check {
+                received.duplicate_check = check;
+            }
+            received
         };
         events.into_iter().zip(1..).map(receive).collect()
     }
@@ -141,10 +178,13 @@ impl Received {
     }
 
     fn new(message: &Message, fields: Fields) -> Self {
+        let is_time_unknown = message.is_time_unknown && fields.time_ms.is_none();
+        let duplicate_check =
+            if is_time_unknown { DuplicateCheck::Content } else { DuplicateCheck::ContentAndTime };
         Self {
             position: message.position.clone(),
             error: message.error.clone(),
-            is_time_unknown: message.is_time_unknown && fields.time_ms.is_none(),
+            duplicate_check,
             time_ms: message.time_ms,
             has_key_of_broker: !message.key.is_empty() && fields.key == message.key,
             fields,
@@ -152,7 +192,7 @@ impl Received {
     }
 
     /// A message that cannot become an event, with its key, headers and payload for the report.
-    fn refused(message: &Message, reason: String) -> Self {
+    pub(crate) fn refused(message: &Message, reason: String) -> Self {
         let key = message.key.clone();
         let payload = message.payload.clone();
         let mut fields = Fields { key, payload, ..Fields::default() };
@@ -180,7 +220,7 @@ impl Received {
     /// positions repeat in a stream that was created again. Headers are not compared, because a broker may add some
     /// when it delivers again.
     pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
-        if self.is_time_unknown { DuplicateCheck::Content } else { DuplicateCheck::ContentAndTime }
+        self.duplicate_check
     }
 
     pub(crate) fn event(&self) -> NewEvent<'_> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings_actors::error::CommandError;
 use tidings_actors::telemetry::spans::PublishSpans;
-use tidings_cloudevents::{Binding, Fields};
+use tidings_cloudevents::Fields;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, ErasedKeys, SourceBatch};
 use tidings_types::duplicate::DuplicateCheck;
@@ -20,7 +20,8 @@ use crate::backoff::wall_ms;
 use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, Reader, Resume};
 use crate::exact_copy;
-use crate::inbound::events::{check_schemas, decoder, kept_payload};
+use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, payload_bytes};
+use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::Failure;
 use crate::inbound::reports;
 use crate::message::{Message, Received};
@@ -112,7 +113,7 @@ impl<'a> Appender<'a> {
     pub(super) async fn append(
         &mut self,
         messages: &[Message],
-        binding: Binding,
+        decoder: &mut Decoder<'_>,
         extents: Vec<Extent>,
     ) -> Result<(), Failure> {
         let is_rewound = !messages.iter().all(|message| self.bookmarks.check_history(message));
@@ -127,28 +128,38 @@ impl<'a> Appender<'a> {
         if is_rewound {
             return self.commit().await.and(Err(Failure::Rewound));
         }
-        let mut arrivals = self.decode(messages, binding);
-        // The cell in which an event was published has checked it.
-        let unchecked = arrivals.iter_mut().filter(|it| it.stamp.is_none());
-        let unchecked = unchecked.flat_map(|it| &mut it.events).collect();
-        check_schemas(self.node, self.topic, unchecked).await?;
-        for arrival in arrivals {
-            self.push_message(arrival).await?;
+        let mut rest = messages;
+        while !rest.is_empty() {
+            let mut arrivals = self.decode_first(rest, decoder).await?;
+            rest = rest.split_at(arrivals.len()).1;
+            // The cell in which an event was published has checked it.
+            let unchecked = arrivals.iter_mut().filter(|it| it.stamp.is_none());
+            let unchecked = unchecked.flat_map(|it| &mut it.events).collect();
+            check_schemas(self.node, self.topic, unchecked).await?;
+            for arrival in arrivals {
+                self.push_message(arrival).await?;
+            }
         }
         self.commit().await
     }
 
-    fn decode<'m>(&self, messages: &'m [Message], binding: Binding) -> Vec<Arrival<'m>> {
-        let events_of = decoder(self.bridge, binding);
+    /// Decodes the first messages, up to [`DECODED_BYTES_MAX`].
+    async fn decode_first<'m>(
+        &mut self,
+        messages: &'m [Message],
+        decoder: &mut Decoder<'_>,
+    ) -> Result<Vec<Arrival<'m>>, Failure> {
         let config = &self.bridge.config;
-        let arrive = |message| {
+        let mut arrivals = Vec::with_capacity(messages.len());
+        let mut n_bytes = 0;
+        for message in messages {
             let stamped =
                 self.shared.as_ref().and_then(|it| Some((it, Stamp::of(message, &config.read)?)));
             let (stamp, events) = match stamped {
-                None => (None, events_of(message)),
+                None => (None, decoder.events(message).await?),
                 Some((shared, stamp)) if shared.is_own(&stamp) => (None, Vec::new()),
                 Some((shared, stamp)) => {
-                    let mut events = events_of(message);
+                    let mut events = decoder.events(message).await?;
                     events
                         .iter_mut()
                         .for_each(|it| exact_copy::restore(&mut it.fields, message, &config.topic));
@@ -156,9 +167,13 @@ impl<'a> Appender<'a> {
                     (Some(stamp), events)
                 }
             };
-            Arrival { message, stamp, events }
-        };
-        messages.iter().map(arrive).collect()
+            n_bytes += payload_bytes(&events);
+            arrivals.push(Arrival { message, stamp, events });
+            if n_bytes >= DECODED_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(arrivals)
     }
 
     async fn push_message(&mut self, arrival: Arrival<'_>) -> Result<(), Failure> {

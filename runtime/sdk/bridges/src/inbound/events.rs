@@ -1,33 +1,18 @@
-//! Turns the messages of a bridge into events, and checks them.
+//! Checks the events of a bridge, and keeps the payloads of those that are refused.
 
-use tidings_cloudevents::Binding;
+use tidings_cloudevents::Fields;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
+use tidings_types::layout::headers;
 
-use crate::broker::Bridge;
-use crate::message::{Defaults, Message, Received};
+use crate::mapping::content::advice_to_decode;
+use crate::message::Received;
 use crate::refusal::{self, REFUSED_BYTES_MAX};
 
 /// Event type for the whole payload of a refused message, if its report has only the start.
 const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
-
-/// Returns a function that gives the events of a message.
-pub(super) fn decoder(bridge: &Bridge, binding: Binding) -> impl Fn(&Message) -> Vec<Received> {
-    let kind = match bridge.config.r#type.as_str() {
-        "" => format!("{}.v1", bridge.config.topic),
-        kind => kind.to_owned(),
-    };
-    let source = bridge.group();
-    move |message| {
-        if message.is_instruction {
-            Vec::new()
-        } else {
-            Received::all(message, &binding, Defaults { kind: &kind, source: source.as_str() })
-        }
-    }
-}
 
 /// Refuses the events that do not match their schema, and fills in missing keys.
 pub(super) async fn check_schemas(
@@ -50,10 +35,21 @@ pub(super) async fn check_schemas(
         let is_exempt = received.fields.payload.is_empty()
             || (refusal.is_about_key() && received.has_key_of_broker);
         if !is_exempt {
-            received.refuse(refusal.to_string());
+            let reason = with_advice(refusal.to_string(), &received.fields);
+            received.refuse(reason);
         }
     }
     Ok(())
+}
+
+/// Adds to the reason of a refusal how the payload could have been decoded.
+fn with_advice(reason: String, fields: &Fields) -> String {
+    let pairs = headers::parse(&fields.headers).unwrap_or_default().into_iter();
+    let pairs: Vec<_> = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    match advice_to_decode(&pairs, &fields.payload) {
+        Some(advice) => format!("{advice}: {reason}"),
+        None => reason,
+    }
 }
 
 /// The event that keeps a payload which is too long for its report, if it fits. The broker may have no other copy.

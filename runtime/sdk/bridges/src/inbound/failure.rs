@@ -13,6 +13,9 @@ use crate::broker::{Bridge, BrokerError};
 pub(crate) enum Failure {
     #[error(transparent)]
     Broker(#[from] BrokerError),
+    /// The schema registry cannot be used now.
+    #[error("{0}")]
+    Registry(String),
     #[error("topic: {0}")]
     Topic(#[from] CommandError),
     #[error("storing events: {0}")]

@@ -16,7 +16,8 @@ use tracing::warn;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
-use crate::inbound::events::{check_schemas, decoder, kept_payload};
+use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, payload_bytes};
+use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::reports;
 use crate::message::{Message, Received};
@@ -27,11 +28,37 @@ pub(super) async fn publish<R: Reader>(
     bridge: &Bridge,
     node: &NodeHandle,
     topic: TopicId,
+    decoder: &mut Decoder<'_>,
     messages: &[Message],
     broker_keeps_messages: bool,
 ) -> Result<(), Failure> {
+    let mut rest = messages;
+    while !rest.is_empty() {
+        let mut events = Vec::with_capacity(rest.len());
+        let mut n_messages = 0;
+        let mut n_bytes = 0;
+        while let Some(message) = rest.get(n_messages).filter(|_| n_bytes < DECODED_BYTES_MAX) {
+            let of_message = decoder.events(message).await?;
+            n_messages += 1;
+            n_bytes += payload_bytes(&of_message);
+            events.extend(of_message);
+        }
+        let (decoded, later) = rest.split_at(n_messages);
+        publish_decoded::<R>(bridge, node, topic, decoded, events, broker_keeps_messages).await?;
+        rest = later;
+    }
+    Ok(())
+}
+
+async fn publish_decoded<R: Reader>(
+    bridge: &Bridge,
+    node: &NodeHandle,
+    topic: TopicId,
+    messages: &[Message],
+    mut events: Vec<Received>,
+    broker_keeps_messages: bool,
+) -> Result<(), Failure> {
     let Some(last) = messages.last() else { return Ok(()) };
-    let mut events: Vec<_> = messages.iter().flat_map(decoder(bridge, R::BINDING)).collect();
     check_schemas(node, topic, events.iter_mut().collect()).await?;
     let mut batch = Batch { broker_keeps_messages, ..Batch::default() };
     for received in events {

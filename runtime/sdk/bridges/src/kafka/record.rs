@@ -3,7 +3,7 @@
 //! Keys and header values of Kafka are any bytes or null, while an event has only text. Headers whose
 //! names begin with `kafka-` keep the difference. They are never written to Kafka.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -12,17 +12,13 @@ use tidings_api::payload::TOMBSTONE;
 use tidings_cloudevents::{Binding, Header};
 use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 
+use crate::marks::{BASE64, HEADER_TYPES, HeaderTypes, NULL, from_hex, types_header, types_of};
 use crate::message::Message;
 
 /// The timestamp of the record, in milliseconds since 1970.
 const TIMESTAMP: &str = "kafka-timestamp";
-/// For each header that is not only text, the types of its values as JSON: `{"count":["base64"]}`.
-const HEADER_TYPES: &str = "kafka-header-types";
+/// The type of a header value that needs no encoding.
 const TEXT: &str = "text";
-const BASE64: &str = "base64";
-const NULL: &str = "null";
-
-type HeaderTypes<'a> = BTreeMap<String, VecDeque<&'a str>>;
 
 /// A record as Kafka stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,8 +63,7 @@ impl Record {
         let key = key_header.and_then(|name| message.header(name)).unwrap_or(&message.key);
         let binary_key = (message.header(KEY_ENCODING) == Some(HEX)).then(|| from_hex(key));
         let is_tombstone = message.payload.is_empty() && message.header(TOMBSTONE).is_some();
-        let types = message.header(HEADER_TYPES).and_then(|json| serde_json::from_str(json).ok());
-        let mut types: HeaderTypes<'_> = types.unwrap_or_default();
+        let mut types = types_of(&message.headers);
         let is_mark = |name: &str| {
             [KEY_ENCODING, TOMBSTONE, TIMESTAMP, HEADER_TYPES].contains(&name)
                 || key_header == Some(name)
@@ -116,19 +111,8 @@ fn text_headers(own: Vec<(String, Option<Vec<u8>>)>) -> Vec<Header> {
         }
         headers.push((name, text));
     }
-    if !types.is_empty() {
-        let json = serde_json::to_string(&types).expect("strings are always JSON");
-        headers.push((HEADER_TYPES.to_owned(), json));
-    }
+    headers.extend(types_header(&types));
     headers
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |pair| {
-        let pair = str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?;
-        u8::from_str_radix(pair, 16).ok()
-    };
-    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,204 @@
+//! Decodes the key and the value of each message, and waits for the schema registry if it must.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde_json::value::RawValue;
+use tidings_config::config::BridgeConfig;
+use tidings_config::mapping::{MessageFormat, ProtobufIndexes};
+use tidings_registry::{
+    Decoded, Error, Framed, KEY_SCHEMA_HEADER, MessageIndexes, NotFramed, Options, Unavailable,
+    VALUE_SCHEMA_HEADER, connect,
+};
+use tidings_types::layout::headers::{HEX, KEY_ENCODING};
+use tidings_types::limits::EVENT_BYTES_MAX;
+
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, Reader};
+use crate::inbound::failure::{Failure, interrupted};
+use crate::inbound::registry::{self, Registry};
+use crate::mapping::Mapping;
+use crate::mapping::content::{Body, Content, is_tombstone};
+use crate::marks::{from_hex, header_bytes};
+use crate::message::{Message, Received};
+
+/// The most JSON that one record may become. A change has two rows, each of which may fill an event.
+const JSON_BYTES_MAX: usize = 3 * EVENT_BYTES_MAX;
+/// The bytes of payloads after which a bridge stores its events before it decodes more. JSON can be far larger than the
+/// record from which it is made, so the size of a batch at the broker is no bound.
+pub(super) const DECODED_BYTES_MAX: usize = 8 << 20;
+
+/// Turns the messages of one connection to the broker into events.
+pub(super) struct Decoder<'a> {
+    bridge: &'a Bridge,
+    mapping: Mapping<'a>,
+    registry: Option<Registry>,
+    /// See [`Reader::HOLD_TIME`].
+    hold_time: Duration,
+}
+
+/// Why a key or a value was not decoded.
+enum NotDecoded {
+    Wait(Unavailable),
+    Refuse(String),
+}
+
+/// Checks the settings of the registry, and the files that they name.
+pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
+    open_registry(config).map(drop)
+}
+
+impl<'a> Decoder<'a> {
+    pub(super) fn new<R: Reader>(bridge: &'a Bridge) -> Result<Self, Failure> {
+        let mapping = Mapping::new(&bridge.config, R::BINDING, bridge.group().as_str().to_owned());
+        let registry = open_registry(&bridge.config).map_err(Failure::Registry)?;
+        Ok(Self { bridge, mapping, registry, hold_time: R::HOLD_TIME })
+    }
+
+    /// The events of a message. It fails only if the registry stays away for as long as the reader can hold a message.
+    pub(super) async fn events(&mut self, message: &Message) -> Result<Vec<Received>, Failure> {
+        match self.try_events(message).await {
+            Ok(events) => Ok(events),
+            Err(unavailable) => Box::pin(self.retry(message, unavailable)).await,
+        }
+    }
+
+    /// Keeps the connection to the broker, because some brokers count how often they deliver a message.
+    async fn retry(
+        &mut self,
+        message: &Message,
+        mut unavailable: Unavailable,
+    ) -> Result<Vec<Received>, Failure> {
+        let Bridge { config, status, .. } = self.bridge;
+        let began = Instant::now();
+        let mut backoff = Backoff::new();
+        loop {
+            let failure = Failure::Registry(unavailable.to_string());
+            if began.elapsed() >= self.hold_time || status.is_paused() {
+                return Err(failure);
+            }
+            interrupted(self.bridge, &failure, &mut backoff).await;
+            if !config.registry.password_file.as_os_str().is_empty() {
+                self.registry = open_registry(config).map_err(Failure::Registry)?;
+            }
+            match self.try_events(message).await {
+                Ok(events) => {
+                    status.connected(wall_ms());
+                    return Ok(events);
+                }
+                Err(again) => unavailable = again,
+            }
+        }
+    }
+
+    async fn try_events(&mut self, message: &Message) -> Result<Vec<Received>, Unavailable> {
+        if message.is_instruction {
+            return Ok(Vec::new());
+        }
+        let value = Body::raw(message.payload.clone());
+        let mut content = Content { message, key: Body::default(), value };
+        match self.decode(&mut content).await {
+            Ok(()) => Ok(self.mapping.events(&content)),
+            Err(NotDecoded::Refuse(reason)) => Ok(vec![self.mapping.refused(&content, reason)]),
+            Err(NotDecoded::Wait(unavailable)) => Err(unavailable),
+        }
+    }
+
+    /// Decodes the key first, so that the report about a broken value has the key of its event.
+    async fn decode(&self, content: &mut Content<'_>) -> Result<(), NotDecoded> {
+        let message = content.message;
+        if self.mapping.reads_key() {
+            let key = key_bytes(message);
+            let decoded = self.decode_body(message, &key, KEY_SCHEMA_HEADER).await;
+            content.key = match decoded {
+                Ok(decoded) => decoded.unwrap_or(Body::raw(key)),
+                Err(NotDecoded::Refuse(reason)) => {
+                    return Err(NotDecoded::Refuse(format!("the key: {reason}")));
+                }
+                Err(wait) => return Err(wait),
+            };
+        }
+        if is_tombstone(message) {
+            return Ok(());
+        }
+        match self.decode_body(message, &message.payload, VALUE_SCHEMA_HEADER).await? {
+            Some(value) => content.value = value,
+            None if self.lacks_schema(&message.payload) => {
+                return Err(NotDecoded::Refuse(format!("{}, and is not JSON", NotFramed::Missing)));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the bytes have no schema that this bridge uses.
+    async fn decode_body(
+        &self,
+        message: &Message,
+        bytes: &[u8],
+        schema_header: &str,
+    ) -> Result<Option<Body>, NotDecoded> {
+        if let Some(registry) = &self.registry {
+            let header = header_bytes(&message.headers, schema_header);
+            match Framed::parse(bytes, header.as_deref()) {
+                // Only a few messages wait for the registry, but all would pay for the size of that future.
+                Ok(framed) => return Ok(Some(body_of(Box::pin(registry.decode(framed)).await?))),
+                Err(NotFramed::Missing) => {}
+                Err(error) => return Err(NotDecoded::Refuse(error.to_string())),
+            }
+        }
+        let config = &self.bridge.config;
+        if config.format == MessageFormat::Plain {
+            return Ok(None);
+        }
+        Ok(connect::decode(bytes, &options_of(config)).map_err(Error::from)?.map(body_of))
+    }
+
+    /// Whether a value without a schema id is a mistake. JSON passes, so that producers can move to a registry one at
+    /// a time. The payload of an outbox can be any bytes.
+    fn lacks_schema(&self, value: &[u8]) -> bool {
+        self.registry.is_some()
+            && self.bridge.config.format != MessageFormat::DebeziumOutbox
+            && !value.is_empty()
+            && serde_json::from_slice::<&RawValue>(value).is_err()
+    }
+}
+
+impl From<Error> for NotDecoded {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable(unavailable) => Self::Wait(unavailable),
+            Error::Undecodable(undecodable) => Self::Refuse(undecodable.to_string()),
+        }
+    }
+}
+
+/// The size by which events count towards [`DECODED_BYTES_MAX`].
+pub(super) fn payload_bytes(events: &[Received]) -> usize {
+    events.iter().map(|received| received.fields.payload.len()).sum()
+}
+
+fn open_registry(config: &BridgeConfig) -> Result<Option<Registry>, String> {
+    let has_registry = !config.registry.url.is_empty();
+    has_registry.then(|| registry::open(&config.registry, options_of(config))).transpose()
+}
+
+const fn options_of(config: &BridgeConfig) -> Options {
+    let message_indexes = match config.registry.protobuf_indexes {
+        ProtobufIndexes::Unknown => MessageIndexes::Unknown,
+        ProtobufIndexes::WithMaps => MessageIndexes::WithMapEntries,
+        ProtobufIndexes::WithoutMaps => MessageIndexes::WithoutMapEntries,
+    };
+    Options { json_bytes_max: JSON_BYTES_MAX, message_indexes }
+}
+
+fn body_of(decoded: Decoded) -> Body {
+    Body { bytes: decoded.json.into(), is_decoded: true, name: decoded.name }
+}
+
+/// The key as its producer has written it.
+fn key_bytes(message: &Message) -> Bytes {
+    let is_hex = message.header(KEY_ENCODING) == Some(HEX);
+    let binary = is_hex.then(|| from_hex(&message.key)).flatten();
+    binary.unwrap_or_else(|| message.key.clone().into_bytes()).into()
+}
