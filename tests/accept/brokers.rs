@@ -12,6 +12,7 @@ mod bank;
 mod bridges;
 mod cells;
 mod erase;
+mod formats;
 mod kafka_cluster;
 mod launcher;
 mod nats;

@@ -11,6 +11,7 @@ mod carts;
 mod cases;
 mod customers;
 mod dispatch;
+mod formats;
 mod greedy;
 mod ledger;
 mod marks;
@@ -106,6 +107,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
         "trips" => node.service(|| trips::Trips).service(|| trips::Hotels).bridges()?,
         "dispatch" => node.service(|| dispatch::Dispatch),
+        "formats" => node.service(move || formats::Shop(handled.clone())).bridges()?,
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),
         "billing-and-refunds" => node.service(|| parcels::Billing).service(|| parcels::Refunds),
