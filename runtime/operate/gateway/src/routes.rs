@@ -264,14 +264,15 @@ impl Matched {
     }
 }
 
+/// Each request tries many patterns. They begin alike, so the comparison starts at the end.
 fn matches(pattern: &str, path: &str) -> bool {
-    let mut patterns = pattern.split('/');
-    let mut parts = path.split('/');
+    let mut patterns = pattern.as_bytes().rsplit(|&byte| byte == b'/');
+    let mut parts = path.as_bytes().rsplit(|&byte| byte == b'/');
     loop {
         match (patterns.next(), parts.next()) {
             (None, None) => return true,
             // An empty name within the path matches, so that its error is about the name.
-            (Some(pattern), Some(_)) if pattern.starts_with('{') && !path.ends_with('/') => {}
+            (Some(pattern), Some(_)) if pattern.starts_with(b"{") && !path.ends_with('/') => {}
             (Some(pattern), Some(part)) if pattern == part => {}
             _ => return false,
         }
