@@ -231,6 +231,26 @@ async def test_heartbeats_have_the_progress_and_the_step() -> None:
     assert "running" not in leases.reports[-1]
 
 
+async def test_a_step_that_outlasts_a_parallel_step_reports_its_own_start() -> None:
+    service = Service("worker")
+
+    def reported() -> list[Any]:
+        running = (it for report in leases.reports for it in report.get("running", ()))
+        return [it for it in running if it.get("step") == "long"]
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        await asyncio.gather(
+            cx.step("long", lambda key: until(reported)),
+            cx.step("short", lambda key: asyncio.sleep(0.3)),
+        )
+
+    async with leasing_to(service) as leases:
+        await leases.handle(Job())
+    short = leases.steps[0]["short"]
+    assert reported()[0]["step_started_ms"] <= short["started_ms"]
+
+
 @pytest.mark.parametrize("way", ["notice", "receipt"])
 async def test_a_cancellation_interrupts_the_handler(way: str) -> None:
     job = LongJob()

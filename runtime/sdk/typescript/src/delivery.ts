@@ -172,13 +172,14 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     return this.#steps;
   }
   get activity(): Activity {
-    const step = this.#steps?.current;
-    if (!this.#progress) return { progress: undefined, step };
+    const { name: step, started_ms: step_started_ms } = this.#steps?.current ?? {};
+    if (!this.#progress) return { progress: undefined, step, step_started_ms };
     const { done, total, message } = this.#progress;
     const text = message === undefined ? undefined : String(message).slice(0, PROGRESS_CHARS_MAX);
     return {
       progress: { done: finite(done), total: finite(total), message: text?.toWellFormed() },
       step,
+      step_started_ms,
     };
   }
 

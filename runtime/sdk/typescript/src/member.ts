@@ -222,7 +222,11 @@ export class Member implements LeaseHost {
       const requestedAt = monotonicMs();
       let response: LeaseResponse;
       try {
-        response = await this.#requests.send(this.transport, this.#request(), WAIT_MS + PATIENCE_MS);
+        response = await this.#requests.send(
+          this.transport,
+          this.#request(),
+          WAIT_MS + PATIENCE_MS,
+        );
       } catch (error) {
         if (draining.aborted) return;
         this.#noteFailure(error);

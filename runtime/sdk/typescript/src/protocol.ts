@@ -175,6 +175,7 @@ export interface Progress {
 export interface Activity {
   progress: Progress | undefined;
   step: string | undefined;
+  step_started_ms: number | undefined;
 }
 
 export interface RunningEvent extends Place, Partial<Activity> {

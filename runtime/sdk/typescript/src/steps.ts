@@ -67,12 +67,14 @@ export interface AnyStepOptions {
 
 type StepCall = (key: string) => unknown;
 
+type StartedStep = Pick<NewStep, "name" | "started_ms">;
+
 export class Steps {
   /** The first broken rule or refusal. It decides the outcome, even if the handler catches its error. */
   failure: { outcome: Outcome["outcome"]; error: Error } | undefined;
   readonly #names = new Set<string>();
   /** The steps whose calls run or whose records are under way, the newest last. */
-  readonly #running: string[] = [];
+  readonly #running: StartedStep[] = [];
   /** With it, the times of the steps agree with each other, whatever happens to the clock of the nodes. */
   readonly #clockOffsetMs: number;
   #opening: Promise<void> | undefined;
@@ -97,8 +99,8 @@ export class Steps {
     this.#clockOffsetMs = host.now().getTime() - monotonicMs();
   }
 
-  /** The name of the newest running step. */
-  get current(): string | undefined {
+  /** The newest running step. */
+  get current(): StartedStep | undefined {
     return this.#running.at(-1);
   }
 
@@ -213,7 +215,7 @@ export class Steps {
     const leftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
     if (leftMs >= 2 * this.#longestMs + DRAIN_MARGIN_MS) return false;
     const enclosing = enclosingStep();
-    return enclosing === undefined || !this.#running.includes(enclosing);
+    return !this.#running.some(({ name }) => name === enclosing);
   }
 
   /** Cancels the handler once the running steps have recorded their results, and rejects with that cancellation. */
@@ -240,10 +242,11 @@ export class Steps {
         `the step "${name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
       );
     }
-    this.#running.push(name);
+    const started_ms = this.#nowMs();
+    const started = { name, started_ms };
+    this.#running.push(started);
     try {
       probe?.called(group, event, name);
-      const started_ms = this.#nowMs();
       let value: unknown;
       let fatal: Fatal | undefined;
       try {
@@ -272,7 +275,7 @@ export class Steps {
       if (!probe?.mustCrash) return counting;
       throw this.#fail("release", `the test crashes the handler after the step "${name}"`);
     } finally {
-      this.#running.splice(this.#running.lastIndexOf(name), 1);
+      this.#running.splice(this.#running.indexOf(started), 1);
       if (this.#running.length === 0) this.#noneRunning?.resolve();
     }
   }

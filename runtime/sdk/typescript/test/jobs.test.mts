@@ -65,11 +65,13 @@ suite("long jobs", { concurrency: true }, () => {
     void cx.step("render", () => step.promise);
     const latest = () => reportsTo(node, lease).at(-1)?.running?.[0];
     await until(() => latest()?.step);
-    const { for_ms, ...running } = latest();
+    const { for_ms, step_started_ms, ...running } = latest();
     const progress = { done: 2, message: `${"x".repeat(255)}\ufffd` };
     assert.deepEqual(running, { topic: "counts", offset: 0, progress, step: "render" });
     assert.ok(for_ms > 0);
     step.resolve();
+    await until(() => node.steps[0]?.length);
+    assert.equal(step_started_ms, node.steps[0]![0].started_ms);
     finish();
     assert.deepEqual(await node.settled(), ["ack"]);
   });

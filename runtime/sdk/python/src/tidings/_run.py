@@ -16,7 +16,7 @@ from ._row import Row
 from ._step_log import LeasedStepLog
 from ._steps import StepLog
 from ._stragglers import CLEAN_UP
-from ._wire import TIMER_TYPE, Delivery, Outcome, Place, Progress, Running
+from ._wire import TIMER_TYPE, Delivery, Outcome, Place, Progress, Running, StartedStep
 from .cx import Scope
 from .plan import Handler
 
@@ -53,7 +53,7 @@ class Run:
     def __init__(self, deliveries: list[Delivery], lease: "Lease") -> None:
         self.has_several_events = len(deliveries) > 1
         self.progress: Progress | None = None
-        self.step: str | None = None
+        self.step: StartedStep | None = None
         self._lease = lease
         self._journal = lease.process.journal
         self._number = next(_numbers)
@@ -91,8 +91,11 @@ class Run:
     def running_for(self, lease: "Lease") -> list[Running]:
         """The events of the running call that belong to a lease."""
         for_ms = int((monotonic() - self._call_began) * 1000)
+        # The thread of a handler may end the step meanwhile.
+        step = self.step
+        name, started_ms = (step.name, step.started_ms) if step else (None, None)
         return [
-            Running(event.topic, event.offset, for_ms, self.progress, self.step)
+            Running(event.topic, event.offset, for_ms, self.progress, name, started_ms)
             for event in self._running
             if self.lease_of(event) is lease
         ]

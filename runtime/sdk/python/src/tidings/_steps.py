@@ -30,7 +30,7 @@ from ._step_values import (
     step_key,
 )
 from ._transport import warn_once
-from ._wire import Delivery, OpenSteps, Progress, Step
+from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
 from .errors import Unavailable
 from .failure import Fatal, Interrupted, StepFailed, Unstorable, describe, unwrap
 
@@ -91,7 +91,7 @@ class Host(Protocol):
 
     progress: Progress | None
     # The newest step that is running.
-    step: str | None
+    step: StartedStep | None
 
     def step_log(self, delivery: Delivery) -> StepLog: ...
 
@@ -104,7 +104,7 @@ class MemoryHost:
     probe: StepProbe = field(default_factory=StepProbe)
     records: dict[str, Step] = field(default_factory=dict)
     progress: Progress | None = None
-    step: str | None = None
+    step: StartedStep | None = None
     loop: None = None
     drain_deadline: float = math.inf
 
@@ -137,7 +137,8 @@ class Steps:
         self._earlier: dict[str, Step] = {}
         self._lock = threading.Lock()
         self._names: set[str] = set()
-        self._running: list[str] = []
+        # By name, the newest last.
+        self._running: dict[str, StartedStep] = {}
         self._n_new = 0
         self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
@@ -222,9 +223,9 @@ class Steps:
             return await self._call(name, call, adapter, hash)
         finally:
             with self._lock:
-                self._running.remove(name)
+                del self._running[name]
                 if not self._has_ended:
-                    self._host.step = self._running[-1] if self._running else None
+                    self._host.step = next(reversed(self._running.values()), None)
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
                 _enclosing_step.reset(enclosing)
@@ -361,8 +362,8 @@ class Steps:
                     "steps; emit an event that continues the work"
                 )
                 raise self._refuse(Unstorable(reason))
-            self._running.append(name)
-            self._host.step = name
+            self._running[name] = StartedStep(name, math.floor(self._now_ms()))
+            self._host.step = self._running[name]
 
     def _require_loop(self, name: str, awaitable: object) -> None:
         if _running_loop() is None:

@@ -273,12 +273,18 @@ class Progress(Struct, omit_defaults=True, gc=False):
     message: str | None = None
 
 
+class StartedStep(Struct, gc=False):
+    name: str
+    started_ms: int
+
+
 class Running(Struct, omit_defaults=True, gc=False):
     topic: str
     offset: int
     for_ms: int
     progress: Progress | None = None
     step: str | None = None
+    step_started_ms: int | None = None
 
 
 class Report(Struct, omit_defaults=True, gc=False):
