@@ -145,9 +145,8 @@ fn a_project_runs_clients_of_the_http_api() {
 #[ignore = "acceptance"]
 fn a_client_that_its_credential_does_not_allow_is_told_why_it_cannot_start() {
     let cluster = Cluster::new(&[RELAXED]);
-    let script =
-        "for _ in $(seq 8); do tidings consume other --topic orders -- true; sleep 1; done";
-    let command = format!("['sh', '-c', '{script}']");
+    let consume = format!("{:?} consume other --topic orders -- true", binary());
+    let command = format!("['sh', '-c', 'for _ in $(seq 8); do {consume}; sleep 1; done']");
     let service =
         format!("protocol = 'http'\ncommand = {command}\nconsume = {{ audit = ['orders'] }}");
     cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}"));
