@@ -217,15 +217,15 @@ def measure_counter(counter: Counter, options: Options) -> Figures:
 
     n_sent = 0
     wait_until(lambda: call(counter.port, *counter.ask("k0", 0)))
-    figures = {"server memory at the start, MiB": memory_mib(counter.server, "VmRSS")}
+    figures = {"server memory at the start, MiB": memory_mib(counter.server.pid, "VmRSS")}
     measure(counter.ask, 64, keys(5_000))  # warms up the JavaScript compiler
     figures |= named("ask, 1 caller", measure(counter.ask, 1, keys(2_000)))
     figures |= named("ask, 64 callers", measure(counter.ask, 64, keys(50_000)))
     figures |= named("ask, 64 callers, one key", measure(counter.ask, 64, keys(50_000, 1)))
     figures |= named("send, 64 callers", measure(counter.send, 64, keys(50_000)))
     counter.check_total(n_sent)
-    figures["server memory at the peak, MiB"] = memory_mib(counter.server, "VmHWM")
-    figures["handler memory at the peak, MiB"] = memory_mib(counter.handler, "VmHWM")
+    figures["server memory at the peak, MiB"] = memory_mib(counter.server.pid, "VmHWM")
+    figures["handler memory at the peak, MiB"] = memory_mib(counter.handler.pid, "VmHWM")
     return figures
 
 

@@ -37,7 +37,7 @@ class Processes(contextlib.ExitStack):
         super().__init__()
         self.folder = self.enter_context(tempfile.TemporaryDirectory(prefix="compare-"))
 
-    def spawn(self, *command: object, **variables: object) -> Process:
+    def spawn(self, *command: object, has_pipes: bool = False, **variables: object) -> Process:
         env = {name: value for name, value in os.environ.items() if not name.startswith("TIDINGS_")}
         for name, value in variables.items():
             is_overridden = name.startswith("RESTATE_") and name in env
@@ -46,7 +46,12 @@ class Processes(contextlib.ExitStack):
         env["TMPDIR"] = self.folder
         output = None if os.getenv("VERBOSE") else subprocess.DEVNULL
         process = subprocess.Popen(
-            list(map(str, command)), env=env, cwd=self.folder, stdout=output, stderr=output
+            list(map(str, command)),
+            env=env,
+            cwd=self.folder,
+            stdin=subprocess.PIPE if has_pipes else None,
+            stdout=subprocess.PIPE if has_pipes else output,
+            stderr=output,
         )
         self.callback(process.wait)
         self.callback(process.kill)
@@ -71,6 +76,6 @@ def cpu_us(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2) * 1e6
 
 
-def memory_mib(process: Process, field: str) -> float:
-    status = Path(f"/proc/{process.pid}/status").read_text()
+def memory_mib(pid: int, field: str) -> float:
+    status = Path(f"/proc/{pid}/status").read_text()
     return int(status.split(f"{field}:")[1].split()[0]) / 1024
