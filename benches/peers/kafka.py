@@ -33,7 +33,9 @@ N_FIRST_EVENTS = 2_000
 STEADY_RATE = 1_000
 ANSWER_SECONDS_MAX = 240
 # The heap and the collector of kafka-server-start.sh.
-SERVER_JVM = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+SERVER_JVM = (
+    "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+)
 CLIENT_JVM = "-Xmx1g -XX:+UseG1GC -Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
 
 # The least ratio of tidings to Kafka.
@@ -224,7 +226,9 @@ class Load:
     def steady_p99_ms(self, options: Options) -> float:
         # The first round takes the rest of the heavy load, and compiles the code for small batches.
         n_events = int(STEADY_RATE * options.seconds)
-        first, *times = (round(self.run(n_events, STEADY_RATE).p99_ms, 1) for _ in range(1 + N_ROUNDS))
+        first, *times = (
+            round(self.run(n_events, STEADY_RATE).p99_ms, 1) for _ in range(1 + N_ROUNDS)
+        )
         note(f"p99 in ms in the warm-up: {first}, and then: {times}")
         return statistics.median(times)
 
