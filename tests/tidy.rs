@@ -413,7 +413,8 @@ fn book_is_complete() {
 fn examples_are_in_all_languages() {
     let doc_tests = read("runtime/sdk/tidings/src/lib.rs");
     let mut wrong = Vec::new();
-    let pages = ["docs/concepts", "docs/recipes"].map(|folder| files_at(root().join(folder)));
+    let pages = ["docs/concepts", "docs/recipes", "docs/start/kafka.md"]
+        .map(|path| files_at(root().join(path)));
     for page in pages.concat().iter().map(|page| from_root(page)) {
         let text = read(&page);
         let faults = faults_of_examples(&text).into_iter();

@@ -30,7 +30,8 @@ def runnable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Writes all examples into the working directory, and returns those that need no database."""
     monkeypatch.chdir(tmp_path)
     names = []
-    for page in sorted([*DOCS.glob("concepts/*.md"), *DOCS.glob("recipes/*.md")]):
+    pages = [*DOCS.glob("concepts/*.md"), *DOCS.glob("recipes/*.md"), DOCS / "start/kafka.md"]
+    for page in sorted(pages):
         for name, code in files_of(page).items():
             assert not Path(name).exists(), f"{page} and another page both have a file {name}"
             Path(name).write_text(code)

@@ -240,6 +240,11 @@ pub mod prelude;
 #[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
 
+/// Makes the tests cover the start on Kafka.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/start/kafka.md")]
+struct StartOnKafka;
+
 /// Makes the tests cover the recipe for repeated events.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/idempotency.md")]

@@ -8,16 +8,18 @@ import { compile, execute, filesOfPage, root } from "./support.mts";
 // postgres.test.mts runs the examples of these pages, with the tables that they need.
 const NEED_POSTGRES = ["recipes/inbox.md"];
 
+function pagesIn(folder: string): string[] {
+  return readdirSync(`${root}/docs/${folder}`).map((name) => `${folder}/${name}`);
+}
+
 test("the examples of the book compile, and their tests pass", async (t) => {
   const files = new Map<string, string>();
   const imports = [];
-  for (const folder of ["concepts", "recipes"]) {
-    for (const page of readdirSync(`${root}/docs/${folder}`).map((it) => `${folder}/${it}`)) {
-      for (const [name, code] of filesOfPage(page)) {
-        assert(!files.has(name), `${page} and another page both have a file ${name}`);
-        files.set(name, code);
-        if (!NEED_POSTGRES.includes(page)) imports.push(`import "./${name.replace(/ts$/, "js")}";`);
-      }
+  for (const page of [...pagesIn("concepts"), ...pagesIn("recipes"), "start/kafka.md"]) {
+    for (const [name, code] of filesOfPage(page)) {
+      assert(!files.has(name), `${page} and another page both have a file ${name}`);
+      files.set(name, code);
+      if (!NEED_POSTGRES.includes(page)) imports.push(`import "./${name.replace(/ts$/, "js")}";`);
     }
   }
   const cwd = await compile(t, files);
