@@ -138,6 +138,13 @@ fn a_project_runs_clients_of_the_http_api() {
     let before = pids(&cluster, "audit.1");
     cluster.run("up");
     assert_eq!(pids(&cluster, "audit"), before);
+
+    // A new table for the nodes restarts them, and `up` waits until the client is back.
+    let outbox = "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'";
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}\n{outbox}"));
+    let reports = cluster.list("up");
+    assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
+    assert_eq!(pids(&cluster, "audit"), before);
 }
 
 /// A client that is refused has no instance, so only the node knows why it does not start.
