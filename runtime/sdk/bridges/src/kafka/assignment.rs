@@ -94,9 +94,9 @@ impl FixedConsumer {
         trails: &BTreeMap<u32, Trail>,
     ) -> Result<Survey, BrokerError> {
         let explain = |error: KafkaError| {
-            // Only now does the client report why it cannot connect.
-            self.member.client.poll(POLL_TIMEOUT);
-            self.member.failure(&error)
+            // Only now does the client report why it cannot connect, or that the user may not use the group.
+            let reported = self.member.poll(POLL_TIMEOUT, |_| true).err();
+            reported.unwrap_or_else(|| self.member.failure(&error))
         };
         let n_partitions = self.member.n_partitions().map_err(explain)?;
         if let Some(claim) = new_claim

@@ -1,7 +1,7 @@
 //! The changes of assignment that Kafka's group coordinator requests from a consumer.
 
 use std::mem;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 
 use rdkafka::TopicPartitionList;
@@ -19,7 +19,6 @@ use super::member::log_refused;
 pub(super) struct Changes {
     reports: Reports,
     new: Mutex<Vec<Change>>,
-    pub(super) is_closing: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -34,7 +33,7 @@ pub(super) enum Change {
 
 impl Changes {
     pub(super) const fn new(reports: Reports) -> Self {
-        Self { reports, new: Mutex::new(Vec::new()), is_closing: AtomicBool::new(false) }
+        Self { reports, new: Mutex::new(Vec::new()) }
     }
 
     pub(super) fn take(&self) -> Vec<Change> {
@@ -74,7 +73,7 @@ impl ConsumerContext for Changes {
         partitions: &mut TopicPartitionList,
     ) {
         // A client that closes would wait for ever.
-        if self.is_closing.load(Ordering::Relaxed) {
+        if self.reports.is_closing.load(Ordering::Relaxed) {
             log_refused(consumer.incremental_unassign(partitions));
             return;
         }

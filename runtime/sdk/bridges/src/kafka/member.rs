@@ -30,7 +30,7 @@ pub(super) const STORE_INTERVAL: Duration = Duration::from_secs(1);
 const SEEK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads one topic. It leaves its group when it is dropped.
-pub(super) struct Member<C: ConsumerContext> {
+pub(super) struct Member<C: ConsumerContext + AsRef<Reports>> {
     pub(super) client: BaseConsumer<C>,
     pub(super) topic: String,
     cursors: RefCell<BTreeMap<u32, Cursor>>,
@@ -42,7 +42,8 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
     /// Joins the group, whose coordinator then assigns partitions.
     pub(super) fn join(bridge: &Bridge, group: &str, context: C) -> Result<Self, BrokerError> {
         let config = consumer_config(&bridge.config.connection, group);
-        let member = Self { has_joined: true, ..Self::new(bridge, &config, context)? };
+        let mut member = Self::new(bridge, &config, context)?;
+        member.has_joined = true;
         member.client.subscribe(&[&member.topic]).map_err(unreachable)?;
         Ok(member)
     }
@@ -223,6 +224,12 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
             added.expect("it is not negative");
         }
         list
+    }
+}
+
+impl<C: ConsumerContext + AsRef<Reports>> Drop for Member<C> {
+    fn drop(&mut self) {
+        C::as_ref(self.client.context()).is_closing.store(true, Ordering::Relaxed);
     }
 }
 

@@ -345,7 +345,7 @@ impl<'a> Poller<'a> {
     /// that, it waits until every change is answered.
     fn close(self) {
         let changes = self.member.client.context();
-        changes.is_closing.store(true, Ordering::Relaxed);
+        self.member.reports().is_closing.store(true, Ordering::Relaxed);
         for change in changes.take() {
             log_refused(match change {
                 Change::Gained(partitions) => self.member.client.incremental_assign(&partitions),

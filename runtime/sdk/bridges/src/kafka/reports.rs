@@ -45,6 +45,8 @@ pub(super) struct Reports {
     pub(super) n_open: Arc<AtomicUsize>,
     /// Whether the topic was created again.
     pub(super) is_topic_new: Arc<AtomicBool>,
+    /// Whether the client closes. Its last statistics must not end the failure for which it was given up.
+    pub(super) is_closing: Arc<AtomicBool>,
     /// Partitions that the client has just taken over by itself.
     gained: Arc<Mutex<Option<TopicPartitionList>>>,
     watch: Arc<Watch>,
@@ -85,6 +87,7 @@ impl Reports {
             last_error: Arc::default(),
             n_open: Arc::default(),
             is_topic_new: Arc::default(),
+            is_closing: Arc::default(),
             gained: Arc::default(),
             watch: Arc::new(Watch { health: Mutex::default(), status: Arc::clone(&bridge.status) }),
             is_cell: bridge.cell.is_some(),
@@ -118,7 +121,10 @@ impl Reports {
         let topic = &self.topic;
         let group = self.group.as_deref().unwrap_or_default();
         let remedy = match error.rdkafka_error_code() {
-            Some(Code::TopicAuthorizationFailed) if self.is_writing => {
+            // A user who may write no topic is refused as an idempotent producer.
+            Some(Code::TopicAuthorizationFailed | Code::ClusterAuthorizationFailed)
+                if self.is_writing =>
+            {
                 format!("allow the user to Write the topic {topic}")
             }
             Some(Code::TopicAuthorizationFailed) => {
@@ -193,6 +199,9 @@ impl AsRef<Self> for Reports {
 impl ClientContext for Reports {
     /// Shows what the client waits for, and how far the partitions of a consumer are behind.
     fn stats(&self, statistics: Statistics) {
+        if self.is_closing.load(Ordering::Relaxed) {
+            return;
+        }
         let mut health = lock(&self.watch.health);
         health.update(&statistics);
         let quota = "Kafka delays the bridge, because it has used up a quota of its user or of its client.id. \

@@ -281,7 +281,10 @@ impl KafkaWriter {
                 | Code::PolicyViolation,
             ) => BrokerError::Retryable(self.reports.describe(error)),
             // After other errors, such as fatal errors, only a new producer can continue.
-            _ => BrokerError::Unreachable(self.reports.explain(reason)),
+            _ => BrokerError::Unreachable(match self.producer().client().fatal_error() {
+                Some((code, _)) => self.reports.describe(&KafkaError::MessageProduction(code)),
+                None => self.reports.explain(reason),
+            }),
         }
     }
 
