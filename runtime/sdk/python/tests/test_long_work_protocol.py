@@ -5,6 +5,7 @@ import json
 import logging
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any
@@ -532,6 +533,49 @@ async def test_a_stopping_instance_starts_no_step_that_it_would_interrupt(
     assert trail == ["outer", "cleaned up"]
     assert list(leases.steps[0]) == ["slow", "inner", "outer"]
     assert not [it for it in caplog.records if it.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("kind", ["threads", "timeout"])
+async def test_a_step_that_a_stop_holds_back_waits_for_the_step_beside_it(kind: str) -> None:
+    """The end of a step in another thread ends the wait, and so does the handler's own timeout."""
+    service, trail, is_stopping = Service("worker"), list[str](), threading.Event()
+
+    def upload(key: str) -> None:
+        trail.append("upload")
+        is_stopping.wait()
+        time.sleep(0.1)
+
+    def in_threads(job: Job, cx: Cx) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: cx.step("upload", upload))
+            is_stopping.wait()
+            cx.step("mail", trail.append)
+
+    async def with_timeout(job: Job, cx: Cx) -> None:
+        async def endless(key: str) -> None:
+            trail.append("upload")
+            await asyncio.Event().wait()
+
+        uploading = asyncio.ensure_future(cx.step("upload", endless))
+        await asyncio.to_thread(is_stopping.wait)
+        await asyncio.wait_for(cx.step("mail", trail.append), 0.01)
+        await uploading
+
+    if kind == "threads":
+        service.on(in_threads)
+    else:
+        service.on(with_timeout)
+    async with fake_leases() as leases:
+        export = {"name": "export", "started_ms": 0, "duration_ms": 40_000, "attempt": 1}
+        leases.steps[0]["export"] = export
+        async with Instance(service, server=leases.node.url, drain_timeout=60):
+            leases.grant(Job())
+            await until(lambda: trail)
+            began = time.monotonic()
+            asyncio.get_running_loop().call_later(0.1, is_stopping.set)
+        assert await leases.kinds(1) == [("L1", 0, "release")] and time.monotonic() < began + 20
+    assert trail == ["upload"]
+    assert ("upload" in leases.steps[0]) == (kind == "threads")
 
 
 async def test_a_stopping_instance_finishes_a_job_whose_steps_fit_into_the_drain() -> None:

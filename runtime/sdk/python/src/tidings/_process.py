@@ -26,13 +26,16 @@ class Process:
     # A report that is not lazy needs a slot.
     report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
     n_lazy_reports: int = 0
-    is_stopping: bool = False
     # When the running handlers of a stopping instance are interrupted.
-    drain_deadline: float = math.inf
+    drain_deadline: float | None = None
     read_models: ReadModels = field(default_factory=ReadModels)
     step_probe: StepProbe | None = None
     # When a node has last shown that it drains. That promises the hand-over of its leases.
     drain_seen_at: float = -math.inf
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.drain_deadline is not None
 
     @property
     def transport(self) -> Transport:

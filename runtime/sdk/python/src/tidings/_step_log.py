@@ -33,7 +33,7 @@ class LeasedStepLog:
         self.probe = run.lease_of(delivery).process.step_probe
 
     @property
-    def drain_deadline(self) -> float:
+    def drain_deadline(self) -> float | None:
         return self._run.lease_of(self._delivery).process.drain_deadline
 
     def give_back(self) -> None:

@@ -40,8 +40,6 @@ _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
 # The seconds of a drain that are kept for the record of a step and for the report.
 _DRAIN_MARGIN = 0.25
-# The seconds between two looks at the steps that must end before their event is given back.
-_GIVE_BACK_PAUSE = 0.01
 
 # The name of the step to whose call the running code belongs.
 _enclosing_step = ContextVar[str | None]("tidings_step", default=None)
@@ -74,8 +72,8 @@ class StepLog(Protocol):
     def probe(self) -> StepProbe | None: ...
 
     @property
-    def drain_deadline(self) -> float:
-        """When the stop of the instance interrupts the call. It is infinite before a stop."""
+    def drain_deadline(self) -> float | None:
+        """When the stop of the instance interrupts the call. It is `None` before a stop."""
 
     def give_back(self) -> None:
         """Interrupts the call, and releases its event without using an attempt."""
@@ -106,7 +104,7 @@ class MemoryHost:
     progress: Progress | None = None
     step: StartedStep | None = None
     loop: None = None
-    drain_deadline: float = math.inf
+    drain_deadline: None = None
 
     def give_back(self) -> None:
         raise AssertionError("a test without a node never drains")
@@ -139,6 +137,8 @@ class Steps:
         self._names: set[str] = set()
         # By name, the newest last.
         self._running: dict[str, StartedStep] = {}
+        # It exists once a step waits for the end of the running steps, in the loop of the log.
+        self._none_running: asyncio.Event | None = None
         self._n_new = 0
         self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
@@ -222,25 +222,28 @@ class Steps:
         try:
             return await self._call(name, call, adapter, hash)
         finally:
-            with self._lock:
-                del self._running[name]
-                if not self._has_ended:
-                    self._host.step = next(reversed(self._running.values()), None)
+            self._finish(name)
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
                 _enclosing_step.reset(enclosing)
 
     def _is_too_late(self) -> bool:
         """Whether the end of a drain would probably interrupt a new outermost step."""
-        time_left = self._log.drain_deadline - monotonic()
+        deadline = self._log.drain_deadline
+        if deadline is None:
+            return False
+        time_left = deadline - monotonic()
         is_short = time_left < 2 * self._longest_ms / 1000 + _DRAIN_MARGIN
         return is_short and _enclosing_step.get() not in self._running
 
     async def _give_back(self) -> NoReturn:
         """Interrupts the handler once the running steps have recorded their results."""
+        with self._lock:
+            if self._running and not self._none_running:
+                self._none_running = asyncio.Event()
         try:
-            while self._running:
-                await asyncio.sleep(_GIVE_BACK_PAUSE)
+            if self._none_running:
+                await self._none_running.wait()
         finally:
             # A timeout of the handler's own may end the wait, and must not fail the attempt.
             if not self._has_ended:
@@ -364,6 +367,16 @@ class Steps:
                 raise self._refuse(Unstorable(reason))
             self._running[name] = StartedStep(name, math.floor(self._now_ms()))
             self._host.step = self._running[name]
+
+    def _finish(self, name: str) -> None:
+        with self._lock:
+            del self._running[name]
+            if not self._has_ended:
+                self._host.step = next(reversed(self._running.values()), None)
+            if self._none_running and not self._running and self._log.loop:
+                # The thread of a step can outlast the loop.
+                with suppress(RuntimeError):
+                    self._log.loop.call_soon_threadsafe(self._none_running.set)
 
     def _require_loop(self, name: str, awaitable: object) -> None:
         if _running_loop() is None:

@@ -202,8 +202,8 @@ class Instance:
             # After an orderly stop, an event that has caused the exit would come again for ever.
             log.error("a task has ended the process, which counts as a crash")
             return
-        deadline = self._process.drain_deadline = monotonic() + self._drain_timeout
-        self._process.is_stopping = True
+        deadline = monotonic() + self._drain_timeout
+        self._process.drain_deadline = deadline
         for consumer in self._consumers:
             consumer.stop_taking_events()
         await self._announce("draining")
