@@ -12,7 +12,7 @@ import type { HasSteps } from "./step-types.js";
 import type { ServiceRef, HasTicket, Ticket } from "./ticket.js";
 import type { Duration } from "./time.js";
 
-/** The context of a task, a resource or a handler of batches. */
+/** The context of a task or a resource. */
 export interface ServiceCx<Resources = {}> {
   /** The name of the service. For a broadcast service that has joined, it has a suffix. */
   readonly service: string;
@@ -156,6 +156,9 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   /** Deletes the state, whatever the handler does with it, and the entries and timers that are set so far. */
   deleteState(): void;
 }
+
+/** The context of a handler of batches. Operators see its progress at each event of the batch. */
+export interface BatchCx<Resources = {}> extends ServiceCx<Resources>, Pick<Cx, "progress"> {}
 
 /** One event of a batch. Its `emit` and `replyTo` count if this event succeeds. */
 export interface Item<Data, Reply = never>

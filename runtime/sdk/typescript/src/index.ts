@@ -19,6 +19,7 @@ export type {
 } from "./client.js";
 export type { CommittedMap, Snapshot } from "./committed-map.js";
 export type {
+  BatchCx,
   Cx,
   DbCx,
   EmitOptions,

@@ -2,6 +2,7 @@
 
 import type { Answers } from "./answers.js";
 import type {
+  BatchCx,
   Cx,
   GivenUp,
   HasDb,
@@ -115,7 +116,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
     handler: IfStateful<
       State,
       "a stateful service cannot take batches",
-      NoInfer<BatchHandler<Output<Data>, Reply, WithDb<ServiceCx<Resources>, Db>>>
+      NoInfer<BatchHandler<Output<Data>, Reply, WithDb<BatchCx<Resources>, Db>>>
     >,
     options: HandlerOptions<Output<Data>, Resources, Db> = {},
   ): this {

@@ -76,6 +76,23 @@ suite("long jobs", { concurrency: true }, () => {
     assert.deepEqual(await node.settled(), ["ack"]);
   });
 
+  test("the progress of a batch is reported for each of its events", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const { promise, resolve: finish } = Promise.withResolvers<void>();
+    const batches = service("counter").onBatch(Add.withoutReply(), (_, cx) => {
+      cx.progress(1, 2);
+      return promise;
+    });
+    node.start(batches);
+    node.grant(add("a", 1), add("a", 2));
+    const running = () => reportsTo(node, node.leaseOf[0]!).at(-1)?.running;
+    await until(running);
+    const progress = { done: 1, total: 2 };
+    assert.deepEqual([running()[0].progress, running()[1].progress], [progress, progress]);
+    finish();
+    assert.deepEqual(await node.settled(), ["ack", "ack"]);
+  });
+
   for (const way of ["notice", "response"]) {
     test(`a cancellation by a ${way} aborts the signal, and holds the key until the handler ends`, async (t) => {
       const { node, calls, cx, lease, finish } = await job(t, [add("a", 1), add("a", 2)]);

@@ -239,6 +239,31 @@ suite("steps", { concurrency: true }, () => {
     }
   });
 
+  test("a timeout around a step that a stop holds back is no failure", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const stopping = Promise.withResolvers<void>();
+    const timedOut = Promise.withResolvers<void>();
+    let isRunning = false;
+    const jobs = service("counter").on(Add.withoutReply(), async (_, cx) => {
+      void cx.step("upload", () => {
+        isRunning = true;
+        return timedOut.promise;
+      });
+      await stopping.promise;
+      await Promise.race([cx.step("mail", never), sleep(10)]);
+      timedOut.resolve();
+      throw new Fatal("no mail");
+    });
+    const instance = node.start(jobs, { drainTimeout: "1m" });
+    node.steps[0] = [recorded("export", { duration_ms: 40_000 })];
+    node.grant(add("a", 1, { has_steps: true }));
+    await until(() => isRunning);
+    const stopped = instance.stop();
+    stopping.resolve();
+    await stopped;
+    assert.deepEqual(await node.settled(), ["release"]);
+  });
+
   test("the hook of a batch has no steps", async (t) => {
     const node = await ScriptedNode.listen(t);
     const batches = service("counter").onBatch(Add.withoutReply(), () => {});
