@@ -112,7 +112,7 @@ mod slow {
         let sizes: Vec<u64> = sockets.map(|n_bytes| n_bytes.parse().unwrap()).collect();
         let n_bytes: u64 = sizes.iter().sum();
         println!("nginx has sent {n_bytes} bytes over {} WebSockets", sizes.len());
-        assert!(n_bytes > number(&report["delivered"]) * POSTING_BYTES_MIN, "{log}");
+        assert!(n_bytes > number(&report["audits"][0]["events"]) * POSTING_BYTES_MIN, "{log}");
     }
 
     fn assert_journals_pass(program: &str) {
