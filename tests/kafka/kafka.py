@@ -51,10 +51,21 @@ from typing import NoReturn
 HERE = Path(__file__).resolve().parent
 POM = HERE / "kafka.xml"
 COPY_DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-QUICK_START = ["-Xms128m", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
+QUICK_START = [
+    "-Xms128m",
+    "-Xmx512m",
+    "-XX:TieredStopAtLevel=1",
+    "-XX:+UseSerialGC",
+    "-XX:-UsePerfData",
+]
 STARTED = b"Kafka Server started"
 WAIT_SECONDS_MAX = 180
-SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
+SIGNALS = {
+    "kill": signal.SIGKILL,
+    "stop": signal.SIGTERM,
+    "freeze": signal.SIGSTOP,
+    "thaw": signal.SIGCONT,
+}
 TOOLS = {
     "acls": "org.apache.kafka.tools.AclCommand",
     "configs": "org.apache.kafka.tools.ConfigCommand",
@@ -87,8 +98,17 @@ def jars_of(pom: Path) -> Path:
     with open(f"{jars}.lock", "w") as lock, tempfile.TemporaryDirectory(dir=root) as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not jars.exists():
-            maven = [program("mvn"), "--batch-mode", "--quiet", "--file", str(pom), COPY_DEPENDENCIES]
-            subprocess.run([*maven, f"-DoutputDirectory={scratch}/jars"], stdout=sys.stderr, check=True)
+            maven = [
+                program("mvn"),
+                "--batch-mode",
+                "--quiet",
+                "--file",
+                str(pom),
+                COPY_DEPENDENCIES,
+            ]
+            subprocess.run(
+                [*maven, f"-DoutputDirectory={scratch}/jars"], stdout=sys.stderr, check=True
+            )
             Path(scratch, "jars").rename(jars)
     return jars
 
@@ -148,7 +168,9 @@ def create(folder: Path, arguments: list[str]) -> None:
             server_id,
             plain=next(addresses) if server_id > 0 else None,
             tls=next(addresses) if server_id > 0 and options.tls else None,
-            controller=next(addresses) if server_id == 0 or not options.separate_controller else None,
+            controller=next(addresses)
+            if server_id == 0 or not options.separate_controller
+            else None,
         )
         for server_id in ids
     ]
@@ -161,7 +183,9 @@ def create(folder: Path, arguments: list[str]) -> None:
             name, _, value = setting.removeprefix(f"{each.id}:").partition("=")
             if ":" not in name:
                 settings[name.strip()] = value.strip().replace("{id}", str(each.id))
-        (folder / f"{each.id}.properties").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+        (folder / f"{each.id}.properties").write_text(
+            "".join(f"{name}={value}\n" for name, value in settings.items())
+        )
     format_storage(folder, options.scram)
 
     bootstrap = ",".join(each.plain for each in servers if each.plain)
@@ -172,7 +196,10 @@ def create(folder: Path, arguments: list[str]) -> None:
 
 def free_ports(n_ports: int) -> list[int]:
     with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(n_ports)]
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for _ in range(n_ports)
+        ]
 
 
 def settings_of(own: Server, servers: list[Server]) -> dict[str, object]:
@@ -184,7 +211,9 @@ def settings_of(own: Server, servers: list[Server]) -> dict[str, object]:
     return {
         "node.id": own.id,
         "process.roles": ",".join(role for role, address in roles.items() if address),
-        "listeners": ",".join(f"{name}://{address}" for name, address in listeners.items() if address),
+        "listeners": ",".join(
+            f"{name}://{address}" for name, address in listeners.items() if address
+        ),
         "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
         "controller.listener.names": "CONTROLLER",
         "controller.quorum.voters": ",".join(voters),
@@ -215,11 +244,18 @@ def tls_settings(key_and_certificate: Path) -> dict[str, object]:
 
 
 def format_storage(folder: Path, users: list[str]) -> None:
-    arguments = ["format", "--cluster-id=" + base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")]
+    arguments = [
+        "format",
+        "--cluster-id=" + base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("="),
+    ]
     for user in users:
         name, _, password = user.partition(":")
-        arguments += [f"--add-scram=SCRAM-SHA-{bits}=[name={name},password={password}]" for bits in (256, 512)]
-    commands = [tool("storage", *arguments, f"--config={path}") for path in folder.glob("*.properties")]
+        arguments += [
+            f"--add-scram=SCRAM-SHA-{bits}=[name={name},password={password}]" for bits in (256, 512)
+        ]
+    commands = [
+        tool("storage", *arguments, f"--config={path}") for path in folder.glob("*.properties")
+    ]
     processes = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in commands]
     if any([process.wait() for process in processes]):
         sys.exit(f"the storage in {folder} could not be formatted")
@@ -268,7 +304,9 @@ def send(folder: Path, ids: list[int], sent: signal.Signals) -> None:
     for pid in filter(None, (running_pid(folder, each) for each in ids)):
         os.kill(pid, sent)
     if sent in (signal.SIGKILL, signal.SIGTERM):
-        wait_until(lambda: not any(running_pid(folder, each) for each in ids), "a server still runs")
+        wait_until(
+            lambda: not any(running_pid(folder, each) for each in ids), "a server still runs"
+        )
 
 
 def wait_until(condition: Callable[[], bool], problem: str) -> None:
