@@ -99,9 +99,7 @@ async fn a_lost_position_is_reported() {
     let cluster = Kafka::start(1).await;
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, ["a"]);
-    let mut known = TopicPartitionList::new();
-    known.add_partition_offset("source", 0, Offset::Offset(100)).expect("it is not negative");
-    member(&brokers).commit(&known, CommitMode::Sync).expect("the group has no members");
+    commit(&brokers, "source", 100).await;
     let dir = TempDir::new().expect("a temporary directory can be created");
     let bridge = BridgeConfig { group: "tidings-shop".to_owned(), ..reading() };
     let running = start_only(&dir, &brokers, bridge).await;

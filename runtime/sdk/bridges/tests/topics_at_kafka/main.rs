@@ -98,6 +98,18 @@ fn member(brokers: &str) -> BaseConsumer {
     config.create().expect("the configuration is valid")
 }
 
+/// Commits a position in the first partition for the group of the service. A new broker refuses that at first.
+async fn commit(brokers: &str, topic: &str, offset: i64) {
+    let consumer = member(brokers);
+    let mut known = TopicPartitionList::new();
+    known.add_partition_offset(topic, 0, Offset::Offset(offset)).expect("it is not negative");
+    let began = Instant::now();
+    while let Err(error) = consumer.commit(&known, CommitMode::Sync) {
+        assert!(began.elapsed() < LIMIT, "{error}");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// The position that the group of the service has committed.
 async fn position(brokers: &str) -> Offset {
     let consumer = member(brokers);
@@ -146,9 +158,7 @@ async fn a_group_that_starts_now_gets_what_is_published_while_it_is_down() {
 async fn a_known_group_skips_nothing() {
     let cluster = Kafka::start(2).await;
     let brokers = cluster.bootstrap_servers();
-    let mut known = TopicPartitionList::new();
-    known.add_partition_offset("orders", 0, Offset::Offset(100)).expect("it is not negative");
-    member(&brokers).commit(&known, CommitMode::Sync).expect("the group has no members");
+    commit(&brokers, "orders", 100).await;
     let ids = ["a", "b", "c", "d", "e", "f", "g", "h"];
     publish(&brokers, &ids).await;
 
@@ -200,13 +210,15 @@ async fn events_do_not_overtake_a_refused_request() {
     let running = start(Node::with(config)).await;
     let publisher = running.publisher();
     let event = Placed { id: "a".to_owned() };
-    publisher.publish(&event).await.expect("the broker stores it");
+    // The mock never tells the settings of a topic, and the first publish times out while the writer waits for them.
+    let _ = publisher.publish(&event).await;
+    let first = publisher.publish(&event).await.expect("the broker stores it").offset.get();
 
     let error = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD;
     cluster.request_errors(RDKafkaApiKey::Produce, &[error]);
     let published = publisher.publish_all(&vec![event; 3]).await.expect("the retry succeeds");
     let offsets: Vec<_> = published.iter().map(|it| it.offset.get()).collect();
-    assert_eq!(offsets, [1, 2, 3]);
+    assert_eq!(offsets, [first + 1, first + 2, first + 3]);
     running.stop().await;
 }
 

@@ -9,6 +9,8 @@ use tidings_types::name::GroupName;
 use super::*;
 
 const LAST_PRICE: u32 = 20;
+/// Longer than `session.timeout.ms`, after which a consumer without an answer gives up its partitions.
+const SESSION_OUTLASTED: Duration = Duration::from_secs(10);
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
 #[event(topic = "prices", type = "price.changed.v1", key = product)]
@@ -110,21 +112,14 @@ impl Checkout {
     }
 }
 
-const PRICE_TOPICS: [&str; 2] = ["prices", "prices.prices.dead"];
-
+/// One partition of the prices is empty. The other ends with the marker of a transaction, which no position passes.
 async fn cluster_with_prices() -> Kafka {
     let cluster = Kafka::start(1).await;
-    for topic in PRICE_TOPICS {
+    for topic in ["prices", "prices.prices.dead"] {
         cluster.create_topic(topic, 2).await;
     }
-    produce_prices(&cluster.bootstrap_servers());
-    cluster
-}
-
-/// One partition of the prices stays empty. The other ends with the marker of a transaction, which no position passes.
-fn produce_prices(brokers: &str) {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", brokers).set("transactional.id", "catalog");
+    config.set("bootstrap.servers", cluster.bootstrap_servers()).set("transactional.id", "catalog");
     let producer: BaseProducer = config.create().expect("the configuration is valid");
     producer.init_transactions(LIMIT).expect("the cluster has transactions");
     producer.begin_transaction().expect("it is the first one");
@@ -145,6 +140,7 @@ fn produce_prices(brokers: &str) {
         producer.send(record.headers(headers)).expect("the queue has room");
     }
     producer.commit_transaction(LIMIT).expect("the broker stores them");
+    cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,15 +157,11 @@ async fn orders_wait_for_the_replay_of_prices_at_kafka() {
     checkout.running.stop().await;
 }
 
-/// The orders are in the log, so only the read model sends the heartbeat that the coordinator refuses.
+/// The orders are in the log, so only the read model needs the broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "broker"]
 async fn orders_wait_after_the_read_model_has_lost_its_partitions() {
-    let cluster = mock_cluster();
-    for topic in PRICE_TOPICS {
-        cluster.create_topic(topic, 2, 1).unwrap();
-    }
-    produce_prices(&cluster.bootstrap_servers());
+    let cluster = cluster_with_prices().await;
     let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.topics.clear();
@@ -182,8 +174,7 @@ async fn orders_wait_after_the_read_model_has_lost_its_partitions() {
     let price = PriceChanged { product: "tea".to_owned(), cents: LAST_PRICE + 1 };
     checkout.running.publisher().publish(&price).await.unwrap();
     prices.wait_for_failures(1).await;
-    let error = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
-    cluster.request_errors(RDKafkaApiKey::Heartbeat, &[error]);
+    cluster.freeze_for(SESSION_OUTLASTED).await;
     // The read model has joined again, and has got a new copy of the price.
     prices.wait_for_failures(2).await;
     checkout.place_order().await;

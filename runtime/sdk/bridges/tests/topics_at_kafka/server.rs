@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
@@ -9,6 +10,7 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use tempfile::TempDir;
+use tokio::time::sleep;
 
 use super::LIMIT;
 
@@ -38,6 +40,13 @@ impl Kafka {
 
     pub(crate) fn bootstrap_servers(&self) -> String {
         self.address.clone()
+    }
+
+    pub(crate) async fn freeze_for(&self, time: Duration) {
+        let run = |action| script(action, self.folder.path()).status().expect("Python runs");
+        assert!(run("freeze").success());
+        sleep(time).await;
+        assert!(run("thaw").success());
     }
 
     pub(crate) async fn create_topic(&self, name: &str, n_partitions: i32) {
