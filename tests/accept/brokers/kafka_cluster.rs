@@ -457,44 +457,53 @@ mod alone {
     use super::*;
 
     /// Broker 2 misses the orders from 50 on, and then leads. More orders than were lost take their offsets, so the
-    /// positions of all readers exist again. One set of readers runs meanwhile, and the other is stopped.
+    /// positions of all readers exist again.
+    fn assert_follows_unclean_election(is_stopped: bool) {
+        // The groups must work while only broker 3 runs.
+        let mut kafka = KafkaCluster::of_three("--separate-controller min.insync.replicas=1");
+        kafka.admin("create source 1 1,2 min.insync.replicas=1");
+        let mut readers = start_readers(&kafka, "source");
+        kafka.put("source", 5..50, "");
+        kafka.kill(2);
+        kafka.put("source", 50..55, "");
+        readers.iter().for_each(|it| it.assert_handled_at_least_once(0..55));
+        for group in ["tidings-payment", "relay"] {
+            becomes(PATIENCE, json!(0), || kafka.admin(&format!("lag source {group}")));
+        }
+        if is_stopped {
+            readers.iter_mut().for_each(|reader| reader.node.stop());
+        }
+        kafka.kill(1);
+        kafka.wait_for_in_sync("source", &[]);
+        if !is_stopped {
+            readers.iter().for_each(|reader| reader.assert_shows("has no leader"));
+        }
+        kafka.revive(&[2]);
+        kafka.admin("elect source");
+        kafka.put("source", 55..70, "");
+        kafka.revive(&[1]);
+        for reader in &mut readers {
+            if is_stopped {
+                reader.restart();
+            }
+            reader.assert_handled_at_least_once(0..70);
+            reader.assert_shows("has lost messages at its broker");
+            let n_repeats = reader.handled().len() - 70;
+            println!("{n_repeats} repeats");
+            assert!(n_repeats < 40, "the partition was read from its start");
+        }
+    }
+
     #[test]
     #[ignore = "broker"]
-    fn an_unclean_election_is_reported_and_skips_no_new_record() {
-        for is_stopped in [false, true] {
-            let mut kafka = KafkaCluster::of_three("--separate-controller");
-            kafka.admin("create source 1 1,2 min.insync.replicas=1");
-            let mut readers = start_readers(&kafka, "source");
-            kafka.put("source", 5..50, "");
-            kafka.kill(2);
-            kafka.put("source", 50..55, "");
-            readers.iter().for_each(|it| it.assert_handled_at_least_once(0..55));
-            for group in ["tidings-payment", "relay"] {
-                becomes(PATIENCE, json!(0), || kafka.admin(&format!("lag source {group}")));
-            }
-            if is_stopped {
-                readers.iter_mut().for_each(|reader| reader.node.stop());
-            }
-            kafka.kill(1);
-            kafka.wait_for_in_sync("source", &[]);
-            if !is_stopped {
-                readers.iter().for_each(|reader| reader.assert_shows("has no leader"));
-            }
-            kafka.revive(&[2]);
-            kafka.admin("elect source");
-            kafka.put("source", 55..70, "");
-            kafka.revive(&[1]);
-            for reader in &mut readers {
-                if is_stopped {
-                    reader.restart();
-                }
-                reader.assert_handled_at_least_once(0..70);
-                reader.assert_shows("has lost messages at its broker");
-                let n_repeats = reader.handled().len() - 70;
-                println!("{n_repeats} repeats");
-                assert!(n_repeats < 40, "the partition was read from its start");
-            }
-        }
+    fn running_readers_report_an_unclean_election_and_skip_no_new_record() {
+        assert_follows_unclean_election(false);
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn stopped_readers_report_an_unclean_election_and_skip_no_new_record() {
+        assert_follows_unclean_election(true);
     }
 
     #[test]

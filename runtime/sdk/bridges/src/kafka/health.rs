@@ -18,6 +18,8 @@ pub(super) struct Health {
     now: Duration,
     leaderless_since: Option<Duration>,
     groupless_since: Option<Duration>,
+    /// Whether the consumer has tried to join its group. One with fixed partitions never does.
+    is_member: bool,
     /// The oldest open transaction of each partition that has one.
     transactions: BTreeMap<i32, Transaction>,
     throttled_until: Duration,
@@ -38,7 +40,8 @@ impl Health {
         self.now = now;
         let since = |applies: bool, known: Option<Duration>| applies.then(|| known.unwrap_or(now));
         self.leaderless_since = since(leaderless(statistics).is_some(), self.leaderless_since);
-        self.groupless_since = since(group_fault(statistics).is_some(), self.groupless_since);
+        self.is_member |= statistics.cgrp.as_ref().is_some_and(|it| it.join_state != "init");
+        self.groupless_since = since(self.group_fault(statistics).is_some(), self.groupless_since);
         let open = read(statistics).filter(|it| is_at_transaction(it));
         let follow = |it: &Partition| {
             let known = self.transactions.get(&it.partition).copied();
@@ -73,7 +76,8 @@ impl Health {
                 }
             });
         }
-        let fault = group_fault(statistics).filter(|_| has_lasted(self.groupless_since, WAIT_MAX));
+        let fault =
+            self.group_fault(statistics).filter(|_| has_lasted(self.groupless_since, WAIT_MAX));
         fault.map(str::to_owned)
     }
 
@@ -94,6 +98,21 @@ impl Health {
 
     pub(super) fn has_new_partitions(&self, statistics: &Statistics) -> bool {
         self.n_first_partitions.is_some_and(|n_first| partitions(statistics).count() > n_first)
+    }
+
+    fn group_fault(&self, statistics: &Statistics) -> Option<&'static str> {
+        let group = statistics.cgrp.as_ref()?;
+        if group.state != "up" {
+            return Some(
+                "the consumer group has no coordinator; start the brokers that store __consumer_offsets",
+            );
+        }
+        // A member whose attempts fail goes through all these states, again and again.
+        let joining = ["init", "wait-join", "wait-metadata", "wait-sync"];
+        (self.is_member && joining.contains(&&*group.join_state)).then_some(
+            "the consumer group does not finish its rebalance; check its other members, and that \
+             __consumer_offsets has enough replicas in sync",
+        )
     }
 }
 
@@ -139,21 +158,9 @@ fn leaderless(statistics: &Statistics) -> Option<&Partition> {
         .min_by_key(|it| it.partition)
 }
 
-fn group_fault(statistics: &Statistics) -> Option<&'static str> {
-    let group = statistics.cgrp.as_ref()?;
-    if group.state != "up" {
-        return Some(
-            "the consumer group has no coordinator; start the brokers that store __consumer_offsets",
-        );
-    }
-    ["wait-join", "wait-sync"].contains(&&*group.join_state).then_some(
-        "the consumer group waits for its other members; kafka-consumer-groups lists them",
-    )
-}
-
 #[cfg(test)]
 mod tests {
-    use rdkafka::statistics::Topic;
+    use rdkafka::statistics::{Broker, ConsumerGroup, Topic};
 
     use super::*;
 
@@ -164,6 +171,29 @@ mod tests {
         let topic = Topic { partitions: [(0, partition)].into(), ..Topic::default() };
         let topics = [("orders".to_owned(), topic)].into();
         Statistics { ts: second * 1_000_000, topics, ..Statistics::default() }
+    }
+
+    /// The coordinator cannot store the group, so each attempt to join fails.
+    #[test]
+    fn a_member_that_joins_again_and_again_is_failing() {
+        let mut health = Health::default();
+        let mut is_failing = |second: i64, join_state: &str| {
+            let broker = Broker { state: "UP".to_owned(), ..Broker::default() };
+            let state = "up".to_owned();
+            let join_state = join_state.to_owned();
+            let statistics = Statistics {
+                brokers: [(String::new(), broker)].into(),
+                cgrp: Some(ConsumerGroup { state, join_state, ..ConsumerGroup::default() }),
+                ..statistics(second, 100)
+            };
+            health.update(&statistics);
+            health.failure(&statistics).is_some()
+        };
+        assert!(!is_failing(0, "init"));
+        assert!(!is_failing(20, "init"), "it has fixed partitions");
+        assert!(!is_failing(22, "wait-join"));
+        assert!(is_failing(40, "init"));
+        assert!(!is_failing(42, "steady"));
     }
 
     /// A busy producer always has a transaction open, but not the same one.
