@@ -49,7 +49,7 @@ loom() {
 # Checks the types and the format of the Python library, and of the programs that use it.
 lint_python() (
     cd runtime/sdk/python || return
-    programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
+    programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/brokers/formats/handlers.py,tests/accept/verify/bank})
     programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,kafka} ../../../services/marketplace)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
         mypy --strict src tests "${programs[@]}"
@@ -58,7 +58,7 @@ lint_python() (
 # The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
 lint_typescript() {
     npm run --silent --workspace tidings check &&
-        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/languages/*.mts \
+        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/{languages,brokers/formats}/*.mts \
             runtime/tools/cli/templates/typescript/*.mts
 }
 

@@ -46,7 +46,9 @@ fn envelopes_at_nats_are_unwrapped() {
         .publish_fields("sent", [envelope("e1", 7), lacking, envelope("e1", 7), envelope("e2", 8)]);
 
     shop.handles(&["placed 7 0.10".to_owned(), "placed 8 0.10".to_owned()]);
-    assert_eq!(shop.wait_for_events("shop", "in", 2), ["OrderPlaced.v1 7", "OrderPlaced.v1 8"]);
+    let id_and_key = |event: &Value| json!([event["id"], event["key"]]);
+    let stored: Vec<_> = shop.node.events("shop").iter().map(id_and_key).collect();
+    assert_eq!(stored, [json!(["e1", "7"]), json!(["e2", "8"])]);
     let [report] = shop.node.events("bridge.in.refused").try_into().unwrap();
     assert_contains(&report["data"]["reason"].to_string(), "payload_from is /data");
     assert_eq!(report["data"]["start"], r#"{"meta":{}}"#);
@@ -98,13 +100,13 @@ fn records_of_confluents_clients_reach_typed_handlers() {
     assert_contains(&read, "4\tnull");
 
     // Without the registry, the bytes pass unchanged, unless a schema of the topic refuses them.
-    let settings = [
-        bridge("bytes", &kafka.url, "read", "items", "bytes"),
-        bridge("typed", &kafka.url, "read", "items", "shop") + "type = \"shop.Item.v1\"\n",
-    ];
+    shop.node.run("topic create typed");
+    shop.node.command("schema put typed typed.v1").arg(file("item.json")).text();
+    let settings = ["bytes", "typed"].map(|name| bridge(name, &kafka.url, "read", "items", name));
     shop.restart(&settings.concat());
     shop.wait_for_events("bytes", "bytes", 8);
     assert_eq!(shop.node.events("bytes")[1]["data_base64"], report["data"]["start_base64"]);
+    shop.node.wait_for_text("bridge show bytes", "set the bridge's registry.url");
     for format in ["Avro or Protobuf", "JSON"] {
         let advice = format!("the value is {format} with schema");
         let reports =

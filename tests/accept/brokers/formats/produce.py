@@ -17,7 +17,13 @@ from confluent_kafka.schema_registry.confluent.type import decimal_pb2
 from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format, timestamp_pb2
+from google.protobuf import (
+    descriptor_pb2,
+    descriptor_pool,
+    message_factory,
+    text_format,
+    timestamp_pb2,
+)
 
 HERE = Path(__file__).parent
 BROKERS, REGISTRY, TOPIC = sys.argv[1:]
@@ -27,7 +33,9 @@ KEY_SCHEMA = '{"type": "record", "name": "Key", "fields": [{"name": "id", "type"
 SETTINGS = {"subject.name.strategy": topic_subject_name_strategy}
 
 client = SchemaRegistryClient({"url": REGISTRY})
-proto_file = text_format.Parse((HERE / "item.textproto").read_text(), descriptor_pb2.FileDescriptorProto())
+proto_file = text_format.Parse(
+    (HERE / "item.textproto").read_text(), descriptor_pb2.FileDescriptorProto()
+)
 
 
 def serialize(serializer, subject, value):
@@ -37,10 +45,14 @@ def serialize(serializer, subject, value):
 
 def values_of_python():
     item = {"id": LARGE + 1, "name": "Zoë", "price": Decimal("-12.34"), "changed_at": TIME}
-    yield serialize(AvroSerializer(client, (HERE / "item.avsc").read_text(), conf=SETTINGS), "avro", item)
+    yield serialize(
+        AvroSerializer(client, (HERE / "item.avsc").read_text(), conf=SETTINGS), "avro", item
+    )
 
     as_json = item | {"id": LARGE + 3, "price": "-12.34", "changed_at": TIME.isoformat()}
-    yield serialize(JSONSerializer((HERE / "item.json").read_text(), client, conf=SETTINGS), "json", as_json)
+    yield serialize(
+        JSONSerializer((HERE / "item.json").read_text(), client, conf=SETTINGS), "json", as_json
+    )
 
     descriptor = descriptor_pool.Default().AddSerializedFile(proto_file.SerializeToString())
     message_type = message_factory.GetMessageClass(descriptor.message_types_by_name["Item"])
@@ -55,7 +67,9 @@ def values_of_javascript():
         module.DESCRIPTOR.CopyToProto(files.file.add())
     files.file.append(proto_file)
     command = ["node", HERE / "serialize.cjs", REGISTRY, TOPIC]
-    lines = subprocess.run(command, input=files.SerializeToString(), stdout=subprocess.PIPE, check=True).stdout
+    lines = subprocess.run(
+        command, input=files.SerializeToString(), stdout=subprocess.PIPE, check=True
+    ).stdout
     return map(b64decode, lines.split())
 
 

@@ -3,7 +3,12 @@
 
 const { readFileSync } = require("node:fs");
 const confluent = require("@confluentinc/schemaregistry");
-const { create, createFileRegistry, createMutableRegistry, fromBinary } = require("@bufbuild/protobuf");
+const {
+  create,
+  createFileRegistry,
+  createMutableRegistry,
+  fromBinary,
+} = require("@bufbuild/protobuf");
 const { FileDescriptorSetSchema } = require("@bufbuild/protobuf/wkt");
 
 const [url, topic] = process.argv.slice(2);
@@ -14,7 +19,10 @@ const unscaledPrice = Buffer.from([0xfb, 0x2e]);
 
 // A subject holds one format, so each format gets a subject of its own.
 async function print(Serializer, subject, settings, value) {
-  const serializer = new Serializer(client, confluent.SerdeType.VALUE, { subjectNameStrategyType: "TOPIC", ...settings });
+  const serializer = new Serializer(client, confluent.SerdeType.VALUE, {
+    subjectNameStrategyType: "TOPIC",
+    ...settings,
+  });
   console.log((await serializer.serialize(subject, value)).toString("base64"));
 }
 

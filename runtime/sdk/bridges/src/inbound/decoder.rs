@@ -18,7 +18,7 @@ use crate::broker::{Bridge, Reader};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::registry::{self, Registry};
 use crate::mapping::Mapping;
-use crate::mapping::content::{Body, Content, is_tombstone};
+use crate::mapping::content::{Body, Content, advice_to_decode, is_tombstone};
 use crate::marks::{from_hex, header_bytes};
 use crate::message::{Message, Received};
 
@@ -35,6 +35,8 @@ pub(super) struct Decoder<'a> {
     registry: Option<Registry>,
     /// See [`Reader::HOLD_TIME`].
     hold_time: Duration,
+    /// Whether the status still has room for advice about a message that was not decoded.
+    can_advise: bool,
 }
 
 /// Why a key or a value was not decoded.
@@ -52,7 +54,9 @@ impl<'a> Decoder<'a> {
     pub(super) fn new<R: Reader>(bridge: &'a Bridge) -> Result<Self, Failure> {
         let mapping = Mapping::new(&bridge.config, R::BINDING, bridge.group().as_str().to_owned());
         let registry = open_registry(&bridge.config).map_err(Failure::Registry)?;
-        Ok(Self { bridge, mapping, registry, hold_time: R::HOLD_TIME })
+        // A cell has no settings for decoding.
+        let can_advise = bridge.cell.is_none() && bridge.status.info(wall_ms()).note.is_none();
+        Ok(Self { bridge, mapping, registry, hold_time: R::HOLD_TIME, can_advise })
     }
 
     /// The events of a message. It fails only if the registry stays away for as long as the reader can hold a message.
@@ -98,9 +102,26 @@ impl<'a> Decoder<'a> {
         let value = Body::raw(message.payload.clone());
         let mut content = Content { message, key: Body::default(), value };
         match self.decode(&mut content).await {
-            Ok(()) => Ok(self.mapping.events(&content)),
+            Ok(()) => {
+                self.advise(&content);
+                Ok(self.mapping.events(&content))
+            }
             Err(NotDecoded::Refuse(reason)) => Ok(vec![self.mapping.refused(&content, reason)]),
             Err(NotDecoded::Wait(unavailable)) => Err(unavailable),
+        }
+    }
+
+    /// A topic without a schema takes any bytes, and the dead letters of its typed handlers only say that these are not
+    /// JSON. So the status names the setting that would decode them.
+    fn advise(&mut self, content: &Content<'_>) {
+        let Content { message, value, .. } = content;
+        if self.can_advise
+            && !value.is_decoded
+            && let Some(advice) = advice_to_decode(&message.headers, &message.payload)
+        {
+            let position = &message.position;
+            self.bridge.status.set_note(&format!("At {position}, it seems that {advice}."));
+            self.can_advise = false;
         }
     }
 
