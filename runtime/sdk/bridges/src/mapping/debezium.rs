@@ -17,6 +17,8 @@ use crate::mapping::json::{Json, Object};
 use crate::mapping::mongodb;
 use crate::message::Overrides;
 
+/// The name of PostgreSQL's connector, as its messages have it.
+const POSTGRESQL: &str = "postgresql";
 /// The header in which Debezium 3.3 and newer names the connector.
 const CONNECTOR_HEADER: &str = "__debezium.context.connectorName";
 
@@ -83,7 +85,8 @@ impl Changes {
             Operation::Truncate => Some(Json::empty_object()),
         };
         if payload.is_none() && config.payload_from.is_none() {
-            return Err("the change has no row; set payload_from = \"value\" to get its envelope"
+            return Err("the change has no row, as after an update of a document that is deleted by now; to get \
+                 such changes, set payload_from = \"value\""
                 .to_owned());
         }
         Ok(Some(Parts { overrides, payload, is_bare: change.operation == Operation::Truncate }))
@@ -147,12 +150,11 @@ impl Change {
 
     /// An id that only the repeats of this change share, if there is one.
     fn id(&self, content: &Content<'_>, key: Option<&Json>) -> Option<String> {
-        let position: &[&str] = match self.connector.as_str() {
-            "postgresql" => &["lsn"],
-            "mysql" | "mariadb" => &["file", "pos", "row"],
-            // At MongoDB, all changes of a transaction have one position.
-            _ => return None,
-        };
+        // At MongoDB, all changes of a transaction have one position. So they do at MySQL, if it has compressed the
+        // transaction, which no message tells.
+        if self.connector != POSTGRESQL || self.source.get("lsn").is_none() {
+            return None;
+        }
         let is_distinct = match self.operation {
             // The rows of one COPY share a position, so equal rows without a primary key look like repeats.
             Operation::Create | Operation::Update | Operation::Delete => key.is_some(),
@@ -161,20 +163,20 @@ impl Change {
             // A snapshot that runs again reads newer rows.
             Operation::Read => false,
         };
-        if !is_distinct || position.iter().any(|name| self.source.get(name).is_none()) {
+        if !is_distinct {
             return None;
         }
         // A restored database uses its positions again, at another time.
-        let of_source = position.iter().chain(&["name", "db", "schema", "table", "ts_ms"]);
-        let of_source = of_source.map(|name| self.source.get(name));
+        let of_source =
+            ["lsn", "name", "db", "schema", "table", "ts_ms"].map(|name| self.source.get(name));
         let of_envelope = ["op", "before", "after"].map(|name| self.envelope.get(name));
         let mut hash = Xxh3::new();
-        for value in of_source.chain(of_envelope).chain([key]) {
+        for value in of_source.into_iter().chain(of_envelope).chain([key]) {
             hash.update(value.map_or(&[][..], |it| it.bytes().as_ref()));
             // No JSON has this byte.
             hash.update(&[0]);
         }
-        Some(format!("{}:{:032x}", self.connector, hash.digest128()))
+        Some(format!("{POSTGRESQL}:{:032x}", hash.digest128()))
     }
 }
 

@@ -238,21 +238,17 @@ fn a_tombstone_that_compaction_has_left_still_deletes_its_row() {
 fn only_a_repeat_of_a_change_has_its_id() {
     let config = config(MessageFormat::Debezium);
     let id = |message| only(&config, message).fields.id;
-    for source in [POSTGRES, MYSQL] {
-        let first = change(r#"{"id":1}"#, "c", "null", "{}", source);
-        let payload =
-            str::from_utf8(&first.payload).unwrap().replace(r#""ts_ms":1}"#, r#""ts_ms":2}"#);
-        let repeat = only(&config, Message { payload: payload.into(), ..first.clone() });
-        assert_eq!(repeat.duplicate_check(), DuplicateCheck::Id);
-        assert_eq!(repeat.fields.id, id(first));
-        let later = source.replace("24023128", "24023129").replace(r#""row":0"#, r#""row":1"#);
-        for other in [
-            change(r#"{"id":2}"#, "c", "null", "{}", source),
-            change(r#"{"id":1}"#, "u", "null", "{}", source),
-            change(r#"{"id":1}"#, "c", "null", "{}", &later),
-        ] {
-            assert_ne!(id(other), repeat.fields.id);
-        }
+    let first = change(r#"{"id":1}"#, "c", "null", "{}", POSTGRES);
+    let payload = str::from_utf8(&first.payload).unwrap().replace(r#""ts_ms":1}"#, r#""ts_ms":2}"#);
+    let repeat = only(&config, Message { payload: payload.into(), ..first.clone() });
+    assert_eq!(repeat.duplicate_check(), DuplicateCheck::Id);
+    assert_eq!(repeat.fields.id, id(first));
+    for other in [
+        change(r#"{"id":2}"#, "c", "null", "{}", POSTGRES),
+        change(r#"{"id":1}"#, "u", "null", "{}", POSTGRES),
+        change(r#"{"id":1}"#, "c", "null", "{}", &POSTGRES.replace("24023128", "24023129")),
+    ] {
+        assert_ne!(id(other), repeat.fields.id);
     }
 }
 
@@ -262,6 +258,7 @@ fn a_change_that_its_position_does_not_identify_is_never_a_duplicate() {
     for message in [
         change("", "c", "null", "{}", POSTGRES),
         change(r#"{"id":1}"#, "r", "null", "{}", POSTGRES),
+        change(r#"{"id":1}"#, "u", "{}", "{}", MYSQL),
         change("shop.public.items", "t", "null", "null", POSTGRES),
         change(r#"{"id":"1"}"#, "u", "null", r#""{}""#, MONGODB),
     ] {
@@ -288,7 +285,7 @@ fn a_value_that_is_no_change_is_refused_with_the_key_of_its_row() {
 fn documents_of_mongodb_become_plain_json() {
     let key = r#"{"id":"{\"$oid\": \"65a1\"}"}"#;
     let document = r#"{"_id": {"$oid": "65a1"},"n": [{"$numberLong": "9007199254740993"}],
-        "price": {"$numberDecimal": "12.30"},"at": {"$date": 1700000000123},"x": {"$minKey": 1}}"#;
+        "price": {"$numberDecimal": "12.30"},"at": {"$date": -310435199877},"x": {"$minKey": 1}}"#;
     let after = serde_json::to_string(document).unwrap();
     let messages = [
         change(key, "c", "null", &after, MONGODB),
@@ -296,7 +293,7 @@ fn documents_of_mongodb_become_plain_json() {
         tombstone(key),
     ];
     let events = events(&config(MessageFormat::Debezium), &messages);
-    let plain = r#"{"_id":"65a1","n":[9007199254740993],"price":"12.30","at":"2023-11-14T22:13:20.123Z","x":{"$minKey":1}}"#;
+    let plain = r#"{"_id":"65a1","n":[9007199254740993],"price":"12.30","at":"1960-03-01T00:00:00.123Z","x":{"$minKey":1}}"#;
     assert_eq!(shown(&events[0]), ["items.created.v1", "65a1", plain]);
     assert_eq!(shown(&events[1]), ["items.deleted.v1", "65a1", r#"{"_id":"65a1"}"#]);
     assert_eq!(shown(&events[2]), ["items.deleted.v1", "65a1", ""]);

@@ -1,7 +1,7 @@
 //! Turns the Extended JSON in which Debezium writes MongoDB's documents into JSON that typed handlers decode.
 
-use tidings_api::{json, time_text};
-use tidings_config::quantity::TIME_MS_MAX;
+use jiff::Timestamp;
+use tidings_api::json;
 
 use crate::mapping::json::{Json, Object};
 
@@ -63,8 +63,8 @@ fn scalar(object: &Object) -> Option<String> {
             Some(value.text()?.parse::<i64>().ok()?.to_string())
         }
         [(name, value)] if name == "$date" => {
-            let time_ms = value.text()?.parse().ok().filter(|ms| *ms <= TIME_MS_MAX)?;
-            Some(quoted(&time_text(time_ms)))
+            let time = Timestamp::from_millisecond(value.text()?.parse().ok()?).ok()?;
+            Some(quoted(&format!("{time:.3}")))
         }
         [(name, base64), (next, _)] if name == "$binary" && next == "$type" => {
             Some(quoted(&base64.text()?))
