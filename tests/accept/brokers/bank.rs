@@ -64,9 +64,11 @@ mod alone {
     #[ignore = "broker"]
     fn money_adds_up_when_three_brokers_of_kafka_fail_in_turn() {
         let mut kafka = KafkaCluster::of_three("");
-        let load = sized("--for 45s --rate 50 --ids 2000", "--for 5m --rate 300 --ids 200000");
+        let load = sized("--rate 50 --ids 2000", "--rate 300 --ids 200000");
         let flags =
             format!("cells {} --nodes 3 --accounts 1000 --fault kill:25s {load}", kafka.url);
-        kafka.fail_in_turn_during(|| assert_money_adds_up(&verify(&flags)));
+        kafka.fail_in_turn_during(|seconds| {
+            assert_money_adds_up(&verify(&format!("{flags} --for {seconds}s")));
+        });
     }
 }

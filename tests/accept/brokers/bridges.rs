@@ -267,8 +267,9 @@ mod alone {
         route.broker.fill(&route.source, 0);
         let node = Node::serving(&route.bridges());
         let mut feeder = route.broker.load("fill", &route.source, route.n_messages);
-        feeder.arg(sized("50", "300"));
-        let n_outages = kafka.fail_in_turn_during(|| print!("{}", feeder.text()));
+        let n_outages = kafka.fail_in_turn_during(|seconds| {
+            feeder.arg(seconds.to_string()).text();
+        });
         route.assert_copied(&node, n_outages * DUPLICATES_PER_FAULT);
         assert_eq!(n_read(&node), route.n_messages, "a message was stored twice");
     }

@@ -91,27 +91,31 @@ impl KafkaCluster {
         command
     }
 
-    /// Runs `work`, and meanwhile freezes and kills the three brokers in turn. Returns the number of outages, when all
-    /// brokers run again.
-    pub(super) fn fail_in_turn_during(&mut self, work: impl FnOnce()) -> u64 {
-        let [n_outages] = meanwhile([self], Self::fail_in_turn, work);
-        println!("the brokers had {n_outages} outages");
-        assert!(n_outages >= 2, "the work has ended before a broker was frozen and one was killed");
+    /// Runs `work`, and meanwhile freezes and kills the three brokers in turn. Returns the number of outages.
+    ///
+    /// `work` gets the seconds for its load. They outlast the outages, because `verify` expects a recovery at their end.
+    pub(super) fn fail_in_turn_during(&mut self, work: impl FnOnce(u64)) -> u64 {
+        let n_outages = sized(2, 10);
+        let fail = |cluster: &mut Self, is_working: &dyn Fn() -> bool| {
+            cluster.fail_in_turn(n_outages, is_working);
+            is_working()
+        };
+        let [has_outlasted] = meanwhile([self], fail, || work(sized(80, 300)));
+        assert!(has_outlasted, "the work has ended before the last outage");
         n_outages
     }
 
-    fn fail_in_turn(&mut self, is_working: &dyn Fn() -> bool) -> u64 {
+    fn fail_in_turn(&mut self, n_outages: u64, is_working: &dyn Fn() -> bool) {
         let let_pass = |time: Duration| {
             let due = Instant::now() + time;
             wait_until(2 * time, || Instant::now() > due || !is_working());
         };
-        let mut n_outages = 0;
-        for id in BROKERS.into_iter().cycle() {
+        for (outage_idx, id) in (0..n_outages).zip(BROKERS.into_iter().cycle()) {
             let_pass(RECOVERY);
             if !is_working() {
-                break;
+                return;
             }
-            if n_outages % 2 == 0 {
+            if outage_idx % 2 == 0 {
                 self.freeze(id);
                 let_pass(OUTAGE);
                 self.thaw(id);
@@ -120,9 +124,7 @@ impl KafkaCluster {
                 let_pass(OUTAGE);
                 self.revive(&[id]);
             }
-            n_outages += 1;
         }
-        n_outages
     }
 
     /// Returns how often the server has started before.

@@ -49,9 +49,10 @@ mod alone {
     #[ignore = "broker"]
     fn guarantees_hold_when_three_brokers_of_kafka_fail_in_turn() {
         let mut kafka = KafkaCluster::of_three("");
-        let load = sized("--for 45s --rate 100", "--for 5m --rate 1000");
-        let flags = format!("broker {} {load} --fault kill:25s", kafka.url);
-        kafka.fail_in_turn_during(|| _ = verify(&flags));
+        let flags = format!("broker {} --rate {} --fault kill:25s", kafka.url, sized(100, 1_000));
+        kafka.fail_in_turn_during(|seconds| {
+            verify(&format!("{flags} --for {seconds}s"));
+        });
     }
 
     /// The stream exists already, and has no partitions.
