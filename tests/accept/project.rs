@@ -138,13 +138,6 @@ fn a_project_runs_clients_of_the_http_api() {
     let before = pids(&cluster, "audit.1");
     cluster.run("up");
     assert_eq!(pids(&cluster, "audit"), before);
-
-    // A new table for the nodes restarts them, and `up` waits until the client is back.
-    let outbox = "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'";
-    cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}\n{outbox}"));
-    let reports = cluster.list("up");
-    assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
-    assert_eq!(pids(&cluster, "audit"), before);
 }
 
 /// A client that is refused has no instance, so only the node knows why it does not start.
@@ -202,6 +195,22 @@ fn a_service_can_own_topics_and_name_the_topic_of_its_ticks() {
     cluster.folder.write(FILE, format!("nodes = 1\n[services.nightly]\n{service}"));
     cluster.up("").text();
     assert_eq!(cluster.list("credential ls")[0]["own"], json!(["reports.*"]));
+}
+
+/// An instance needs a moment to connect again after a restart of its node. Here its probe fails once instead.
+#[test]
+#[ignore = "acceptance"]
+fn up_waits_for_the_instances_after_it_has_restarted_a_node() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let project = "nodes = 1\n[services.cache]\nprotocol = 'http'\ncommand = ['sleep', '600']\n\
+                   ready = ['sh', '-c', '! rm cold']";
+    cluster.folder.write(FILE, project);
+    cluster.up("").text();
+    let outbox = "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'";
+    cluster.folder.write(FILE, format!("{project}\n{outbox}"));
+    cluster.folder.write("cold", "");
+    let reports = cluster.list("up");
+    assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
 }
 
 #[test]
