@@ -182,7 +182,6 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
 }
 
-/// The lease is so long that only the progress itself can cause a report.
 #[test]
 #[ignore = "acceptance"]
 fn the_progress_of_a_command_is_shown_and_is_not_its_error() {
@@ -199,6 +198,19 @@ fn the_progress_of_a_command_is_shown_and_is_not_its_error() {
     assert!(consumer.wait(secs(60)).success());
     node.wait_until_settled();
     assert_eq!(node.json("/v1/groups/shell/dead/users/0")["message"], "no address");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn a_cancellation_ends_the_command_of_its_event() {
+    let node = node_with_sign_ups(1);
+    let script = "trap 'echo ended >state; exit 1' TERM; echo running >state; sleep 300 & wait";
+    let mut consumer = consume(&node, "-n 1 --lease 5m", script);
+    consumer.wait_until(secs(60), || text_of(node.folder.join("state")) == "running\n");
+    node.run("event cancel users@0 --service shell");
+    assert!(consumer.wait(secs(60)).success());
+    assert_eq!(text_of(node.folder.join("state")), "ended\n");
+    node.wait_until_settled();
 }
 
 #[test]

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tidings::api::routes::{Lease, Report, StopClient};
 use tidings::api::{
-    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ProgressInfo, ReportRequest,
-    ReportedOutcome, ReportedRunning, Request, StopClientRequest,
+    ClientRequest, ClientState, LeaseRequest, LeaseStateInfo, OutcomeKind, ProgressInfo,
+    ReportRequest, ReportedOutcome, ReportedRunning, Request, StopClientRequest,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -41,8 +41,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 /// The number of heartbeats that fit into one lease.
 const HEARTBEATS_PER_LEASE: u32 = 3;
-/// New progress is reported when the last heartbeat is this old.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two heartbeats, which carry progress and learn of a cancellation.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Run a command for each event, as an instance of a service
 ///
@@ -51,7 +51,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// error. Start several instances to handle several keys at once. After SIGTERM or Ctrl-C the running command
 /// finishes; a second signal ends it.
 ///
-/// A line such as `progress: 3/10 copying` on standard error shows operators how far the command has come.
+/// A line such as `progress: 3/10 copying` on standard error shows operators how far the command has come. If the
+/// event is cancelled, the command gets SIGTERM.
 ///
 /// It sends the credential in TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
 #[derive(Debug, clap::Args)]
@@ -182,16 +183,17 @@ impl Consumer<'_> {
         })?;
         // Line breaks in JSON are white space, because strings escape them.
         let line = event.get().replace(['\n', '\r'], " ") + "\n";
-        // The channel stays open when the command closes its standard error.
         let (progress, seen) = watch::channel(None);
+        let (cancel, is_cancelled) = watch::channel(false);
         let ended = tokio::select! {
-            ended = run_command(&self.args.command, line, progress.clone()) => ended,
-            error = self.keep_lease(lease, &topic, offset, seen) => {
+            ended = run_command(&self.args.command, line, progress, is_cancelled) => ended,
+            error = self.keep_lease(lease, &topic, offset, seen, &cancel) => {
                 self.context.output.hint(&format!("{topic}@{offset} is delivered again, so its command gets SIGTERM: {error}"));
                 return Ok(());
             }
         };
         let (outcome, error, delay_ms) = match &ended {
+            Ok(_) if *cancel.borrow() => (OutcomeKind::Release, None, None),
             Ok((status, _)) if status.success() => (OutcomeKind::Ack, None, None),
             Ok((status, error)) if status.code() == Some(EXIT_DEAD_LETTER) => {
                 (OutcomeKind::DeadLetter, Some(error.clone()), None)
@@ -213,31 +215,33 @@ impl Consumer<'_> {
             .map_err(|error| CliError::File { path: program.into(), reason: not_run(error) })
     }
 
-    /// Sends heartbeats with the progress of the command, until the lease is lost.
+    /// Sends heartbeats with the progress of the command, and passes a cancellation on, until the lease is lost.
     async fn keep_lease(
         &self,
         lease: &str,
         topic: &TopicName,
         offset: Offset,
-        mut progress: watch::Receiver<Option<ProgressInfo>>,
+        progress: watch::Receiver<Option<ProgressInfo>>,
+        cancel: &watch::Sender<bool>,
     ) -> ClientError {
         let began = Instant::now();
         loop {
-            let new_progress = async {
-                sleep(PROGRESS_INTERVAL).await;
-                progress.changed().await
-            };
-            let _ = timeout(self.args.lease / HEARTBEATS_PER_LEASE, new_progress).await;
+            sleep(HEARTBEAT_INTERVAL_MAX.min(self.args.lease / HEARTBEATS_PER_LEASE)).await;
             let running = ReportedRunning {
                 topic: topic.clone(),
                 offset,
                 for_ms: millis(began.elapsed()),
-                progress: progress.borrow_and_update().clone(),
+                progress: progress.borrow().clone(),
                 step: None,
                 step_started_ms: None,
             };
-            if let Err(error) = self.report(lease, Vec::new(), vec![running]).await {
-                return error;
+            let state = match self.report(lease, Vec::new(), vec![running]).await {
+                Ok(state) => state,
+                Err(error) => return error,
+            };
+            if !state.cancelled.is_empty() && !cancel.send_replace(true) {
+                let hint = format!("{topic}@{offset} was cancelled, so its command gets SIGTERM");
+                self.context.output.hint(&hint);
             }
         }
     }
@@ -248,7 +252,7 @@ impl Consumer<'_> {
         lease: &str,
         outcomes: Vec<ReportedOutcome>,
         running: Vec<ReportedRunning>,
-    ) -> Result<(), ClientError> {
+    ) -> Result<LeaseStateInfo, ClientError> {
         let body = ReportRequest { give_back: false, outcomes, running };
         let began = Instant::now();
         loop {
@@ -256,7 +260,7 @@ impl Consumer<'_> {
                 Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
                     sleep(RETRY_DELAY).await;
                 }
-                reported => return reported.map(drop),
+                reported => return reported,
             }
         }
     }
@@ -293,11 +297,13 @@ fn is_temporary(error: &ClientError) -> bool {
 }
 
 /// Returns the exit status, and the last line of standard error or else the status as text. If the future is
-/// dropped, the command gets SIGTERM: another consumer may have its event.
+/// dropped, the command gets SIGTERM: another consumer may have its event. After a cancellation it gets SIGTERM too, but
+/// its end is awaited, because the next event of its key must not run beside it.
 async fn run_command(
     words: &[String],
     input: String,
     progress: watch::Sender<Option<ProgressInfo>>,
+    mut is_cancelled: watch::Receiver<bool>,
 ) -> io::Result<(ExitStatus, String)> {
     let (program, arguments) = words.split_first().expect("the command is a required argument");
     let mut command = Command::new(program);
@@ -313,7 +319,14 @@ async fn run_command(
     // the pipe open.
     thread::Builder::new().spawn(move || copy_errors(stderr, &last_line, &progress))?;
     let mut running = RunningCommand(Some(Pid::from_child(&child)));
-    let status = spawn_blocking(move || child.wait()).await??;
+    let mut exit = spawn_blocking(move || child.wait());
+    let status = tokio::select! {
+        status = &mut exit => status??,
+        Ok(()) = is_cancelled.changed() => {
+            running.terminate();
+            exit.await??
+        }
+    };
     running.0 = None;
     let _ = timeout(LAST_LINES_WAIT, async { while seen.changed().await.is_ok() {} }).await;
     let last_line = seen.borrow().clone();
@@ -323,12 +336,18 @@ async fn run_command(
 /// A guard that signals the process group of a command when it is dropped, unless the command has ended.
 struct RunningCommand(Option<Pid>);
 
-impl Drop for RunningCommand {
-    fn drop(&mut self) {
+impl RunningCommand {
+    fn terminate(&self) {
         if let Some(group) = self.0 {
             // The command may have ended just now.
             let _ = kill_process_group(group, rustix::process::Signal::TERM);
         }
+    }
+}
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        self.terminate();
     }
 }
 
