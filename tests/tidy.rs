@@ -1192,7 +1192,8 @@ fn toml_keys(text: &str) -> BTreeSet<String> {
             // A further table is a setting, after the name of a bridge.
             let name = parts.nth(usize::from(!matches!(table, "broker" | "cell")));
             keys.extend(name.map(|key| format!("{table}.{key}")));
-            has_free_keys = name.is_some();
+            has_free_keys = name.is_some_and(|name| name != "registry");
+            table = name.unwrap_or(table);
         } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key))
             && !has_free_keys
         {
