@@ -16,6 +16,8 @@ use crate::broker::{Bridge, BrokerError};
 
 /// How often the brokers are asked for a new topic. They learn of it after the controller has confirmed it.
 const APPEAR_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a connection waits for the settings of its topic. It can do without them, and a publish may be waiting.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The replicas from which a majority of them can confirm while one is down.
 const REPLICAS_FOR_MAJORITY: usize = 3;
 
@@ -158,7 +160,8 @@ async fn create(bridge: &Bridge, name: &str) -> Result<Placement, BrokerError> {
         topic = topic.set("min.insync.replicas", &majority);
     }
     let admin = admin_client(bridge).map_err(unreachable)?;
-    let created = admin.create_topics([&topic], &admin_options()).await;
+    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+    let created = admin.create_topics([&topic], &options).await;
     close(admin);
     let refusal = match created {
         Ok(results) => results.into_iter().find_map(Result::err).map(|(_, code)| code),
@@ -189,7 +192,8 @@ async fn create(bridge: &Bridge, name: &str) -> Result<Placement, BrokerError> {
 
 async fn read_settings(bridge: &Bridge, name: &str) -> Option<Settings> {
     let admin = admin_client(bridge).ok()?;
-    let found = admin.describe_configs(&[ResourceSpecifier::Topic(name)], &admin_options()).await;
+    let options = AdminOptions::new().request_timeout(Some(SETTINGS_TIMEOUT));
+    let found = admin.describe_configs(&[ResourceSpecifier::Topic(name)], &options).await;
     close(admin);
     let entries = found.ok()?.into_iter().next()?.ok()?.entries;
     Some(Settings(entries.into_iter().filter_map(|it| Some((it.name, it.value?))).collect()))
@@ -197,10 +201,6 @@ async fn read_settings(bridge: &Bridge, name: &str) -> Option<Settings> {
 
 fn admin_client(bridge: &Bridge) -> KafkaResult<AdminClient<DefaultClientContext>> {
     client_config(&bridge.config.connection, &[]).create()
-}
-
-fn admin_options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT))
 }
 
 /// Drops the client elsewhere, because that waits for its thread.

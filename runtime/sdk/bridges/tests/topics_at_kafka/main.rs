@@ -210,8 +210,6 @@ async fn events_do_not_overtake_a_refused_request() {
     let running = start(Node::with(config)).await;
     let publisher = running.publisher();
     let event = Placed { id: "a".to_owned() };
-    // The mock never tells the settings of a topic, and the first publish times out while the writer waits for them.
-    let _ = publisher.publish(&event).await;
     let first = publisher.publish(&event).await.expect("the broker stores it").offset.get();
 
     let error = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD;
