@@ -115,10 +115,11 @@ fn records_of_confluents_clients_reach_typed_handlers() {
     }
 }
 
-/// Debezium is killed before it has stored its position, so it sends each change twice.
+/// Debezium is killed before it has stored its position, so it sends each change twice. The changes of a table are
+/// repeated in their order, and the rows of an outbox count once.
 #[test]
 #[ignore = "broker"]
-fn changes_and_outbox_of_debezium_reach_typed_handlers_once() {
+fn changes_and_outbox_of_debezium_reach_typed_handlers() {
     let registry = Apicurio::start();
     let kafka = KafkaCluster::start("");
     let postgres = Postgres::with_settings(&["wal_level=logical"]);
@@ -165,7 +166,7 @@ fn changes_and_outbox_of_debezium_reach_typed_handlers_once() {
     wait_for(1, 1);
     debezium.terminate();
 
-    // The row comes back after its deletion, so a repeated delete or tombstone would be fatal.
+    // The row comes back after its deletion, so it would be fatal to store only the older repeats.
     let large = (1_u64 << 53) + 1;
     let insert =
         format!("insert into items values ({large}, 'Zoë', -12.34, '2026-03-01 12:30:00.25Z')");
@@ -181,33 +182,39 @@ fn changes_and_outbox_of_debezium_reach_typed_handlers_once() {
 
     database.run(&format!("update items set name = 'last'; {}", order(8)));
     let _debezium = start_debezium();
-    let (changes, orders) = wait_for(8, 3);
-    let expected = [
-        "items.read.v1 1".to_owned(),
+    let repeated = [
         "items.truncated.v1".to_owned(),
         format!("items.created.v1 {large}"),
         format!("items.updated.v1 {large}"),
         format!("items.deleted.v1 {large}"),
         format!("items.deleted.v1 {large} tombstone"),
         format!("items.created.v1 {large}"),
-        format!("items.updated.v1 {large}"),
     ];
+    let mut expected = vec!["items.read.v1 1".to_owned()];
+    expected.extend_from_slice(&repeated);
+    expected.extend(repeated);
+    expected.push(format!("items.updated.v1 {large}"));
+    let (changes, orders) = wait_for(expected.len(), 3);
     changes.iter().for_each(|found| assert_eq!(*found, expected));
     let expected = [7, large, 8].map(|id| format!("OrderPlaced.v1 {id}"));
     orders.iter().for_each(|found| assert_eq!(*found, expected));
     for bridge in of_items.into_iter().chain(of_outbox) {
         let shown = shop.node.bridge_becomes(bridge, json!({"state": "running", "refused": 0}));
-        assert!(number(&shown["repeated"]) > 0, "Debezium has repeated nothing: {shown}");
+        if of_outbox.contains(&bridge) {
+            assert!(number(&shown["repeated"]) > 0, "Debezium has repeated nothing: {shown}");
+        }
     }
 
-    let changes = [
-        format!("read 1 Ada 0.10 {TIME_MS}"),
+    let repeated = [
         format!("created {large} Zoë -12.34 {TIME_MS}"),
         format!("updated {large} Zoë 9999999999.99 {TIME_MS}"),
         format!("deleted {large}"),
         format!("created {large} Zoë -12.34 {TIME_MS}"),
-        format!("updated {large} last -12.34 {TIME_MS}"),
     ];
+    let mut changes = vec![format!("read 1 Ada 0.10 {TIME_MS}")];
+    changes.extend_from_slice(&repeated);
+    changes.extend(repeated);
+    changes.push(format!("updated {large} last -12.34 {TIME_MS}"));
     let orders = ["7 0.10", &format!("{large} 9999999999.99"), "8 9999999999.99"];
     let orders = orders.map(|order| format!("placed {order}"));
     let mut lines = of_items.map(|_| changes.clone()).concat();

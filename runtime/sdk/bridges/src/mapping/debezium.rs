@@ -1,24 +1,20 @@
 //! Reads Debezium's change events.
 //!
-//! After a crash, Debezium sends its last changes again, in their order. Either all repeats of a row must count as
-//! duplicates, or none: a repeat that passes would otherwise undo a later change whose repeat is dropped. So a table's
-//! changes get ids only if each of them can get one, and a tombstone gets its id from the delete before it.
+//! After a crash, Debezium sends its last changes again, in their order. All these repeats are stored, so each row ends
+//! with its newest change. Ids from the positions in the database would break that: a topic forgets its oldest ids
+//! first, so it could store the older repeats of a row, and drop the newer ones.
 
 use std::collections::BTreeMap;
 
 use tidings_config::config::BridgeConfig;
 use tidings_config::quantity::TIME_MS_MAX;
-use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::limits::KEY_BYTES_MAX;
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::mapping::content::{Content, Parts, key_fields, key_of};
 use crate::mapping::json::{Json, Object};
 use crate::mapping::mongodb;
 use crate::message::Overrides;
 
-/// The name of PostgreSQL's connector, as its messages have it.
-const POSTGRESQL: &str = "postgresql";
 /// The header in which Debezium 3.3 and newer names the connector.
 const CONNECTOR_HEADER: &str = "__debezium.context.connectorName";
 
@@ -67,14 +63,11 @@ impl Changes {
         let table = change.source.text("table").or_else(|| change.source.text("collection"));
         let table = table.ok_or("the change names no table in `source`")?;
         let key = record_key(content, change.is_of_mongodb());
-        let id = change.id(content, key.as_ref());
         let overrides = Overrides {
             kind: Some(change.operation.event_type(&table)),
             key: key.as_ref().map(|key| key_of(key_fields(key))),
             time_ms: change.time_ms(),
-            // The time of processing differs in a repeat, and the payload has it if it is the whole envelope.
-            duplicate_check: id.is_some().then_some(DuplicateCheck::Id),
-            id,
+            ..Overrides::default()
         };
         let payload = match change.operation {
             Operation::Create | Operation::Update | Operation::Read => change.row("after"),
@@ -95,9 +88,7 @@ impl Changes {
     fn expect_tombstone(&mut self, content: &Content<'_>, delete: &Overrides) {
         // No event can have a longer key, so the memory for a partition is bounded.
         if delete.key.as_ref().is_some_and(|key| key.len() <= KEY_BYTES_MAX) {
-            let id = delete.id.as_ref().map(|id| format!("{id}:tombstone"));
-            let tombstone = Overrides { id, ..delete.clone() };
-            self.next_tombstones.insert(content.message.at.partition, tombstone);
+            self.next_tombstones.insert(content.message.at.partition, delete.clone());
         }
     }
 
@@ -146,37 +137,6 @@ impl Change {
 
     pub(super) fn is_of_mongodb(&self) -> bool {
         self.connector == mongodb::CONNECTOR
-    }
-
-    /// An id that only the repeats of this change share, if there is one.
-    fn id(&self, content: &Content<'_>, key: Option<&Json>) -> Option<String> {
-        // At MongoDB, all changes of a transaction have one position. So they do at MySQL, if it has compressed the
-        // transaction, which no message tells.
-        if self.connector != POSTGRESQL || self.source.get("lsn").is_none() {
-            return None;
-        }
-        let is_distinct = match self.operation {
-            // The rows of one COPY share a position, so equal rows without a primary key look like repeats.
-            Operation::Create | Operation::Update | Operation::Delete => key.is_some(),
-            // A subject or a routing key in place of a null key shows that the rows have no keys either.
-            Operation::Truncate => content.message.key.is_empty(),
-            // A snapshot that runs again reads newer rows.
-            Operation::Read => false,
-        };
-        if !is_distinct {
-            return None;
-        }
-        // A restored database uses its positions again, at another time.
-        let of_source =
-            ["lsn", "name", "db", "schema", "table", "ts_ms"].map(|name| self.source.get(name));
-        let of_envelope = ["op", "before", "after"].map(|name| self.envelope.get(name));
-        let mut hash = Xxh3::new();
-        for value in of_source.into_iter().chain(of_envelope).chain([key]) {
-            hash.update(value.map_or(&[][..], |it| it.bytes().as_ref()));
-            // No JSON has this byte.
-            hash.update(&[0]);
-        }
-        Some(format!("{POSTGRESQL}:{:032x}", hash.digest128()))
     }
 }
 

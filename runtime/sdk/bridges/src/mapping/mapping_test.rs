@@ -223,7 +223,6 @@ fn each_change_has_its_type_its_row_and_a_short_key() {
         ]
     );
     assert!(events.iter().all(|it| it.fields.time_ms == Some(1_700_000_000_123)));
-    assert_eq!(events[4].fields.id, format!("{}:tombstone", events[3].fields.id));
 }
 
 #[test]
@@ -231,39 +230,21 @@ fn a_tombstone_that_compaction_has_left_still_deletes_its_row() {
     let messages = [change(r#"{"id":1}"#, "d", "{}", "null", POSTGRES), tombstone(r#"{"id":2}"#)];
     let events = events(&config(MessageFormat::Debezium), &messages);
     assert_eq!(shown(&events[1]), ["items.deleted.v1", "2", ""]);
-    assert_eq!(events[1].fields.id, POSITION);
 }
 
+/// A topic forgets its oldest ids first. If it dropped only the newer repeats, a row would end with an old change.
 #[test]
-fn only_a_repeat_of_a_change_has_its_id() {
-    let config = config(MessageFormat::Debezium);
-    let id = |message| only(&config, message).fields.id;
-    let first = change(r#"{"id":1}"#, "c", "null", "{}", POSTGRES);
-    let payload = str::from_utf8(&first.payload).unwrap().replace(r#""ts_ms":1}"#, r#""ts_ms":2}"#);
-    let repeat = only(&config, Message { payload: payload.into(), ..first.clone() });
-    assert_eq!(repeat.duplicate_check(), DuplicateCheck::Id);
-    assert_eq!(repeat.fields.id, id(first));
-    for other in [
-        change(r#"{"id":2}"#, "c", "null", "{}", POSTGRES),
-        change(r#"{"id":1}"#, "u", "null", "{}", POSTGRES),
-        change(r#"{"id":1}"#, "c", "null", "{}", &POSTGRES.replace("24023128", "24023129")),
-    ] {
-        assert_ne!(id(other), repeat.fields.id);
-    }
-}
-
-/// Two such changes can be equal in all their fields, and none of them may be dropped.
-#[test]
-fn a_change_that_its_position_does_not_identify_is_never_a_duplicate() {
-    for message in [
-        change("", "c", "null", "{}", POSTGRES),
-        change(r#"{"id":1}"#, "r", "null", "{}", POSTGRES),
-        change(r#"{"id":1}"#, "u", "{}", "{}", MYSQL),
-        change("shop.public.items", "t", "null", "null", POSTGRES),
-        change(r#"{"id":"1"}"#, "u", "null", r#""{}""#, MONGODB),
-    ] {
-        assert_eq!(only(&config(MessageFormat::Debezium), message).fields.id, POSITION);
-    }
+fn a_repeated_change_is_never_a_duplicate() {
+    let key = r#"{"id":1}"#;
+    let messages = [
+        change(key, "c", "null", "{}", POSTGRES),
+        change(key, "u", "{}", "{}", POSTGRES),
+        change(key, "d", "{}", "null", POSTGRES),
+        tombstone(key),
+    ];
+    let events = events(&config(MessageFormat::Debezium), &messages);
+    let ids: Vec<_> = events.iter().map(|event| event.fields.id.as_str()).collect();
+    assert_eq!(ids, [POSITION; 4]);
 }
 
 #[test]
