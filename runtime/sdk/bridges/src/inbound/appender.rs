@@ -20,7 +20,7 @@ use crate::backoff::wall_ms;
 use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, Reader, Resume};
 use crate::exact_copy;
-use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, payload_bytes};
+use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::Failure;
 use crate::inbound::reports;
@@ -167,7 +167,7 @@ impl<'a> Appender<'a> {
                     (Some(stamp), events)
                 }
             };
-            n_bytes += payload_bytes(&events);
+            n_bytes += decoded_bytes(&events);
             arrivals.push(Arrival { message, stamp, events });
             if n_bytes >= DECODED_BYTES_MAX {
                 break;

@@ -24,8 +24,8 @@ use crate::message::{Message, Received};
 
 /// The most JSON that one record may become. A change has two rows, each of which may fill an event.
 const JSON_BYTES_MAX: usize = 3 * EVENT_BYTES_MAX;
-/// The bytes of payloads after which a bridge stores its events before it decodes more. JSON can be far larger than the
-/// record from which it is made, so the size of a batch at the broker is no bound.
+/// The bytes of keys and payloads after which a bridge stores its events before it decodes more. JSON can be far larger
+/// than the record from which it is made, so the size of a batch at the broker is no bound.
 pub(super) const DECODED_BYTES_MAX: usize = 8 << 20;
 
 /// Turns the messages of one connection to the broker into events.
@@ -194,9 +194,9 @@ impl From<Error> for NotDecoded {
     }
 }
 
-/// The size by which events count towards [`DECODED_BYTES_MAX`].
-pub(super) fn payload_bytes(events: &[Received]) -> usize {
-    events.iter().map(|received| received.fields.payload.len()).sum()
+/// The size by which events count towards [`DECODED_BYTES_MAX`]. A decoded key can be as large as a payload.
+pub(super) fn decoded_bytes(events: &[Received]) -> usize {
+    events.iter().map(|received| received.fields.key.len() + received.fields.payload.len()).sum()
 }
 
 fn open_registry(config: &BridgeConfig) -> Result<Option<Registry>, String> {

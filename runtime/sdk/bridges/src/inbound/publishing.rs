@@ -16,7 +16,7 @@ use tracing::warn;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
-use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, payload_bytes};
+use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::reports;
@@ -40,7 +40,7 @@ pub(super) async fn publish<R: Reader>(
         while let Some(message) = rest.get(n_messages).filter(|_| n_bytes < DECODED_BYTES_MAX) {
             let of_message = decoder.events(message).await?;
             n_messages += 1;
-            n_bytes += payload_bytes(&of_message);
+            n_bytes += decoded_bytes(&of_message);
             events.extend(of_message);
         }
         let (decoded, later) = rest.split_at(n_messages);
