@@ -115,7 +115,7 @@ impl KafkaCluster {
             if !is_working() {
                 return;
             }
-            if outage_idx % 2 == 0 {
+            if outage_idx.is_multiple_of(2) {
                 self.freeze(id);
                 let_pass(OUTAGE);
                 self.thaw(id);

@@ -46,9 +46,9 @@ mod tests {
     fn few_landmarks_keep_the_repeats_in_proportion_to_the_loss() {
         for batch_len in [1, 7, 2_000] {
             let mut landmarks = Landmarks::default();
-            for end in 1..=28_000 {
+            for end in 1..=28_000_u64 {
                 landmarks.push(Landmark { offset: end - 1, fingerprint: 0 });
-                if end % batch_len == 0 {
+                if end.is_multiple_of(batch_len) {
                     landmarks.thin_out(end);
                 }
             }
