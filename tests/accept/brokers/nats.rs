@@ -143,6 +143,35 @@ fn different_events_with_equal_ids_are_kept_apart() {
     nats.wait_for_messages("both", 2);
 }
 
+/// A field that `id_from` names need not be unique. The server must drop only the message that was sent twice.
+#[test]
+#[ignore = "broker"]
+fn different_messages_with_one_mapped_id_all_reach_a_stream() {
+    let nats = JetStream::start("");
+    for stream in ["first", "second", "target"] {
+        nats.create(stream, json!({}));
+    }
+    let placed = r#"{"order":7,"state":"placed"}"#;
+    let paid = r#"{"order":7,"state":"paid"}"#;
+    for payload in [placed, placed, paid] {
+        request(&nats.0, "first.k", &[], payload);
+        request(&nats.0, "second.k", &[], payload);
+    }
+    let mapping = "id_from = '/order'\n";
+    let settings = [
+        format!("[broker]\nurl = {:?}\ntopics = ['orders']\n", nats.0.url),
+        nats.bridge("read", "first", "orders") + mapping,
+        nats.bridge("read", "second", "copied") + mapping,
+        nats.bridge("write", "target", "copied"),
+    ];
+    let node = Node::serving(&settings.concat());
+
+    node.bridge_becomes("first", json!({ "copied": 3 }));
+    nats.wait_for_messages("orders", 2);
+    node.bridge_becomes("target", json!({ "copied": 2 }));
+    nats.wait_for_messages("target", 2);
+}
+
 /// A schedule tells the server to publish a message later. Only that message is an event.
 #[test]
 #[ignore = "broker"]

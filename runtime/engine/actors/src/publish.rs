@@ -414,7 +414,7 @@ impl RawPublisher {
             && let Some(name) = self.inner.catalog.topics.name(topic)
             && store.address_of(&name).is_some()
         {
-            return store.publish(&name, events, permit).map(Pending::Store);
+            return store.publish(&name, events, checks, permit).map(Pending::Store);
         }
         // The state machine would refuse them too, but only after they have taken space in the log.
         self.check_room(topic, EventTiming::Immediate)?;
@@ -503,7 +503,7 @@ pub trait TopicStore: fmt::Debug + Send + Sync {
     fn address_of(&self, topic: &TopicName) -> Option<&str>;
 
     /// Begins to store events of a topic that has an [address](Self::address_of). The permit is held
-    /// until they have a result.
+    /// until they have a result. A store that drops duplicates must keep the events that `checks` tell apart.
     ///
     /// # Errors
     /// No event is stored.
@@ -511,6 +511,7 @@ pub trait TopicStore: fmt::Debug + Send + Sync {
         &self,
         topic: &TopicName,
         events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<StoreReceipt, PublishError>;
 

@@ -39,6 +39,8 @@ pub(crate) struct Message {
     pub(crate) id: Option<String>,
     /// Whether the attribute `id` does not identify this message, as in the firings of a repeating schedule.
     pub(crate) is_id_shared: bool,
+    /// For a message that is sent, if a different event can have the same id: a hash of what tells the two apart.
+    pub(crate) content_hash: Option<u64>,
     /// The source within which the id of a message that is sent is unique.
     pub(crate) source: String,
     /// The type that the broker's own property names.

@@ -17,6 +17,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::node_handler;
 use tidings_types::cell::{Cell, partition_key};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
@@ -25,6 +26,7 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::info;
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
@@ -283,8 +285,11 @@ impl<W: Writer> Sender<W> {
     /// Returns a result for each event.
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
         let topic = &self.bridge.config.topic;
-        let messages =
-            batch.iter().map(|it| Message::of(&it.as_new(), topic, &W::BINDING)).collect();
+        let message_of = |event: &Event| Message {
+            content_hash: content_hash(event),
+            ..Message::of(&event.as_new(), topic, &W::BINDING)
+        };
+        let messages = batch.iter().map(message_of).collect();
         self.send_messages(messages).await
     }
 
@@ -404,6 +409,22 @@ impl<W: Writer> Sender<W> {
     }
 }
 
+/// A hash of the parts that the duplicate check of an event compares besides its id and its source, if there are any.
+fn content_hash(event: &Event) -> Option<u64> {
+    let time_ms = match event.check {
+        DuplicateCheck::Off | DuplicateCheck::Id => return None,
+        DuplicateCheck::Content => 0,
+        DuplicateCheck::ContentAndTime => event.time_ms,
+    };
+    let mut hash = Xxh3::new();
+    hash.update(&time_ms.to_le_bytes());
+    for part in [event.kind().as_bytes(), event.key(), event.payload()] {
+        hash.update(&(part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    Some(hash.digest())
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -412,7 +433,6 @@ mod tests {
     use tidings_cloudevents::Binding;
     use tidings_config::config::BridgeConfig;
     use tidings_node::testkit::{TestCore, TestOptions};
-    use tidings_types::duplicate::DuplicateCheck;
     use tidings_types::event::NewEvent;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};

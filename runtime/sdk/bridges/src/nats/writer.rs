@@ -216,12 +216,13 @@ impl NatsWriter {
 
     /// The id by which the server recognizes a repeat of this message. The server drops a message whose id it knows.
     /// The id of an event is only unique together with its topic and its source, and several bridges can write the same
-    /// event to one stream. None of the four parts has a space.
+    /// event to one stream. None of the parts has a space.
     fn unique_id(&self, message: &Message) -> String {
         let id = message.id.as_deref().unwrap_or_default();
         let [source, id] = [&message.source, id].map(|part| Self::BINDING.encode(part));
         let topic = message.header(TOPIC).unwrap_or_default();
-        format!("{source} {id} {} {topic}", self.subject)
+        let content = message.content_hash.map(|hash| format!(" {hash:x}")).unwrap_or_default();
+        format!("{source} {id} {} {topic}{content}", self.subject)
     }
 
     /// The partition of a message; `None` if the stream has no partitions.

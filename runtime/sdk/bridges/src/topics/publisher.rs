@@ -8,6 +8,7 @@ use tidings_actors::publish::{Published, StoreReceipt};
 use tidings_actors::service::{ServiceEnv, TaskSpec};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
@@ -42,10 +43,11 @@ impl TopicPublisher {
     pub(super) fn publish(
         &self,
         events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<StoreReceipt, PublishError> {
         let mut records = RecordsBuilder::with_capacity(0);
-        events.iter().for_each(|event| records.push(event));
+        records.push_all(events, checks);
         // No topic of the log has this id.
         let records = records.finish(TopicId::new(0), ProducerId::NONE, Sequence::new(0));
         let records = Records::parse(records).expect("it was just built");

@@ -13,6 +13,7 @@ use tidings_actors::service::EventSource;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::handle::NodeHandle;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadLetter;
@@ -42,9 +43,13 @@ impl<P: Rebalancing> TopicStore for BrokerStore<P> {
         &self,
         topic: &TopicName,
         events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
         permit: Permit,
     ) -> Result<StoreReceipt, PublishError> {
-        self.publishers.get(topic).expect("the topic has an address").publish(events, permit)
+        self.publishers
+            .get(topic)
+            .expect("the topic has an address")
+            .publish(events, checks, permit)
     }
 
     fn give_up<'a>(
