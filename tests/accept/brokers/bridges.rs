@@ -133,6 +133,26 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     assert!(whole["data"]["grams"] == heavy);
 }
 
+/// The bridge copies before the service exists, as in a new project. Its message names no type.
+#[test]
+#[ignore = "broker"]
+fn a_bridge_warns_while_no_service_handles_its_types() {
+    let broker = Broker::any(Kind::chosen());
+    let place = new_place();
+    broker.fill(&place, 1);
+    let node = Node::serving(&bridge("in", &broker.url, "read", &place, "orders"));
+    node.bridge_becomes("in", json!({"copied": 1}));
+    let copied = node.events("orders")[0]["type"].as_str().unwrap().to_owned();
+
+    node.publish_fields("orders", [json!({})]);
+    node.printed("consume billing --topic orders --type a.v1 -n 1 -- true");
+    node.bridge_becomes("in", json!({"warnings": format!("such as {copied}.")}));
+    node.status_shows(&["No service handles the types that the bridge copies", "and handle a.v1"]);
+
+    node.printed(&format!("consume audit --topic orders --type {copied} -n 1 -- true"));
+    wait_until(PATIENCE, || !node.status().to_string().contains("No service handles"));
+}
+
 /// The broker keeps the refused message, so the bridge may go on without its report.
 #[test]
 #[ignore = "broker"]

@@ -14,6 +14,8 @@ mod events;
 
 mod reports;
 
+mod copied_types;
+
 mod appender;
 
 pub(crate) mod publishing;
@@ -32,6 +34,7 @@ use tracing::info;
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::inbound::appender::Appender;
+use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::Decoder;
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::publishing::publish;
@@ -44,18 +47,28 @@ pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
     let run = node_task(move |node| {
         let bridge = Arc::clone(&bridge);
         async move {
-            loop {
-                let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
-                if has_bookmarks::<R>(&bridge, &node) {
-                    take_turn(&bridge.status, &node, copying).await
-                } else {
-                    copying.await
-                }
+            let types = CopiedTypes::default();
+            tokio::select! {
+                biased;
+                () = types.watch(&bridge, &node) => {}
+                () = copy_in_turns::<R>(&bridge, &node, &types) => {}
             }
         }
     });
     let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
     ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }
+}
+
+/// Copies whenever it is the turn of this node. It never returns.
+async fn copy_in_turns<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &CopiedTypes) {
+    loop {
+        let copying = Box::pin(copy_for_ever::<R>(bridge, node, types));
+        if has_bookmarks::<R>(bridge, node) {
+            take_turn(&bridge.status, node, copying).await
+        } else {
+            copying.await
+        }
+    }
 }
 
 /// Whether the reader keeps its positions in the log. Events that go to a topic at a broker do not pass through the
@@ -65,11 +78,11 @@ fn has_bookmarks<R: Reader>(bridge: &Bridge, node: &NodeHandle) -> bool {
 }
 
 /// Copies messages until the task is stopped. It reconnects by itself, however long the broker is away.
-async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
+async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &CopiedTypes) {
     let mut backoff = Backoff::new();
     loop {
         bridge.status.wait_until(false).await;
-        match copy::<R>(bridge, node, &mut backoff).await {
+        match copy::<R>(bridge, node, types, &mut backoff).await {
             Ok(()) => {}
             // The last batch of the previous leader can arrive after this node has read the bookmarks.
             Err(
@@ -91,6 +104,7 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
 async fn copy<R: Reader>(
     bridge: &Bridge,
     node: &NodeHandle,
+    types: &CopiedTypes,
     backoff: &mut Backoff,
 ) -> Result<(), Failure> {
     // After a restart, the bookmarks and the schemas of an old checkpoint must not count.
@@ -98,7 +112,7 @@ async fn copy<R: Reader>(
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
     let mut appender = if has_bookmarks::<R>(bridge, node) {
-        Some(Appender::open::<R>(bridge, node, topic).await?)
+        Some(Appender::open::<R>(bridge, node, topic, types).await?)
     } else {
         None
     };
@@ -124,7 +138,8 @@ async fn copy<R: Reader>(
                 appender.append(&messages, &mut decoder, reader.extents().await?).await?
             }
             None => {
-                publish::<R>(bridge, node, topic, &mut decoder, &messages, keeps_messages).await?
+                publish::<R>(bridge, node, topic, types, &mut decoder, &messages, keeps_messages)
+                    .await?
             }
         }
         if !messages.is_empty() {

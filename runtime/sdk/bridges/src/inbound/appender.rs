@@ -20,6 +20,7 @@ use crate::backoff::wall_ms;
 use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, Reader, Resume};
 use crate::exact_copy;
+use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::Failure;
@@ -36,6 +37,7 @@ pub(super) struct Appender<'a> {
     bridge: &'a Bridge,
     node: &'a NodeHandle,
     topic: TopicId,
+    types: &'a CopiedTypes,
     shared: Option<SharedTopic>,
     bookmarks: Bookmarks,
     erased: ErasedKeys,
@@ -71,6 +73,7 @@ impl<'a> Appender<'a> {
         bridge: &'a Bridge,
         node: &'a NodeHandle,
         topic: TopicId,
+        types: &'a CopiedTypes,
     ) -> Result<Self, Failure> {
         loop {
             let name = bridge.source();
@@ -92,6 +95,7 @@ impl<'a> Appender<'a> {
                 bridge,
                 node,
                 topic,
+                types,
                 shared,
                 bookmarks,
                 erased,
@@ -214,6 +218,7 @@ impl<'a> Appender<'a> {
         };
         let spans = PublishSpans::start(|| self.bridge.config.topic.clone(), &[event]);
         self.push(self.topic, &spans.traced_one(&event), check).await?;
+        self.types.note(event.kind);
         self.uncommitted.spans.push(spans);
         self.uncommitted.n_events += 1;
         self.uncommitted.position = Some(received.position);

@@ -16,6 +16,7 @@ use tracing::warn;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
+use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::{Failure, interrupted};
@@ -28,6 +29,7 @@ pub(super) async fn publish<R: Reader>(
     bridge: &Bridge,
     node: &NodeHandle,
     topic: TopicId,
+    types: &CopiedTypes,
     decoder: &mut Decoder<'_>,
     messages: &[Message],
     broker_keeps_messages: bool,
@@ -44,7 +46,8 @@ pub(super) async fn publish<R: Reader>(
             events.extend(of_message);
         }
         let (decoded, later) = rest.split_at(n_messages);
-        publish_decoded::<R>(bridge, node, topic, decoded, events, broker_keeps_messages).await?;
+        publish_decoded::<R>(bridge, node, topic, types, decoded, events, broker_keeps_messages)
+            .await?;
         rest = later;
     }
     Ok(())
@@ -54,6 +57,7 @@ async fn publish_decoded<R: Reader>(
     bridge: &Bridge,
     node: &NodeHandle,
     topic: TopicId,
+    types: &CopiedTypes,
     messages: &[Message],
     mut events: Vec<Received>,
     broker_keeps_messages: bool,
@@ -76,6 +80,7 @@ async fn publish_decoded<R: Reader>(
         }
         interrupted(bridge, &failure, &mut backoff).await;
     }
+    batch.events.iter().for_each(|received| types.note(&received.fields.kind));
     let position = Some(last.position.clone());
     bridge.status.copied(batch.n_stored as u64, position, batch.offset, wall_ms());
     let n_delivered_before = messages.iter().filter(|it| it.is_repeated).count() as u64;
