@@ -61,7 +61,12 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     (
         "env::var",
         "tidings_config::load",
-        &["cluster-config/", "runtime/base/protobuf-build/", "services/marketplace/src/main.rs"],
+        &[
+            "cluster-config/",
+            "runtime/base/protobuf-build/",
+            "runtime/tools/launcher/src/secrets.rs",
+            "services/marketplace/src/main.rs",
+        ],
     ),
 ];
 

@@ -1,5 +1,6 @@
-//! Starts, reaches and stops several cells with `tidings up --cells`.
+//! Starts cells, and the bridges of a project, with `tidings up`.
 
+use crate::brokers::route::{PATIENCE, bridge};
 use crate::brokers::server::{Broker, Kind, new_place};
 use crate::harness::*;
 
@@ -16,6 +17,33 @@ impl Drop for Down<'_> {
 fn running(cells: &Cluster, names: &str) -> Vec<u64> {
     let rows = cells.list(&format!("ps {names}"));
     rows.iter().filter(|row| row["pid"].is_number()).map(|row| number(&row["cell"])).collect()
+}
+
+/// Only `up` needs the password, and it restarts the nodes when the password has changed.
+#[test]
+#[ignore = "broker"]
+fn a_bridge_of_a_project_takes_its_password_from_a_variable_or_a_file() {
+    let (broker, tls) = Broker::protected(Kind::Nats);
+    let place = new_place();
+    broker.fill(&place, 1);
+    let cluster = Cluster::new(&[RELAXED]);
+    let table = |name: &str, password: &str| {
+        let table = bridge(name, &tls.url, "read", &place, name);
+        format!("{table}{}password = {password:?}\n", tls.settings)
+    };
+    let tables = [table("one", "${env:BROKER_PASSWORD}"), table("two", "${file:password}")];
+    cluster.folder.write("tidings.project.toml", format!("nodes = 1\n{}", tables.concat()));
+    cluster.folder.write("password", "guest\n");
+    assert_contains(&cluster.up("").error(), "the variable BROKER_PASSWORD is not set");
+
+    cluster.up("").env("BROKER_PASSWORD", "wrong").text();
+    cluster.wait_for_text("bridge show one", "authorization violation");
+    cluster.command("up").env("BROKER_PASSWORD", "guest").text();
+    cluster.printed("ps");
+    for topic in ["one", "two"] {
+        let tail = format!("tail {topic} --from start --no-follow");
+        wait_until(PATIENCE, || cluster.try_list(&tail).is_ok_and(|events| events.len() == 1));
+    }
 }
 
 /// `up`, `ps` and `down` cover all cells, other commands reach exactly one, and a later `up` needs no flags.

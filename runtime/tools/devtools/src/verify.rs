@@ -140,6 +140,7 @@ fn carry_out(
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let project = scenario.project().map(|host| Project::load(&host.file)).transpose()?;
+    let project = project.map(Project::with_secrets).transpose()?;
     let faults = scenario.faults(project.as_ref())?;
     if let Some(build) = project.as_ref().and_then(|project| project.build.as_ref()) {
         output.hint(&format!("build: {}", build.line));

@@ -45,6 +45,8 @@ pub mod ready_check;
 
 pub mod daemon;
 
+mod secrets;
+
 pub mod project;
 
 pub mod credentials;

@@ -3,6 +3,7 @@
 //! `docs/recipes/project.md` describes its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tidings_config::config::Config;
 use tidings_config::key::variable;
-use tidings_config::load::load_tables;
+use tidings_config::load::{Options, load_from, load_tables};
 use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::id::NodeId;
@@ -24,6 +25,7 @@ use crate::error::LaunchError;
 use crate::hook::Hook;
 use crate::process::NodeCommand;
 use crate::ready_check::ReadyCheck;
+use crate::secrets::insert_secrets;
 
 /// The file that `tidings up` looks for in the current directory.
 pub const DEFAULT_FILE: &str = "tidings.project.toml";
@@ -249,13 +251,32 @@ impl Project {
             .map_err(|reason| LaunchError::Project { file: path.to_owned(), reason })
     }
 
-    /// The same project with other ports, one for each dependency.
+    /// The same project with other ports, one for each dependency, and without its [secrets](Self::with_secrets).
     ///
     /// # Errors
     /// [`LaunchError::Project`] if a service has one of these ports.
     pub fn with_ports(&self, ports: &[u16]) -> Result<Self, LaunchError> {
         Self::parse(&self.text, self.file.clone(), ports)
             .map_err(|reason| LaunchError::Project { file: self.file.clone(), reason })
+    }
+
+    /// The same project, with `${env:NAME}` and `${file:PATH}` replaced in the settings of the nodes. Only commands
+    /// that give these settings to nodes call it, so the other commands need no secret.
+    ///
+    /// # Errors
+    /// [`LaunchError::Project`] if a variable or a file is missing, or its value makes a setting invalid.
+    pub fn with_secrets(mut self) -> Result<Self, LaunchError> {
+        let file = self.file.clone();
+        let dir = file.parent().expect("an absolute path of a file has a parent");
+        let wrong = |reason: String| LaunchError::Project { file: file.clone(), reason };
+        let mut variables = Vec::new();
+        for (name, value) in &mut self.node_variables {
+            *value = insert_secrets(value, dir).map_err(wrong)?;
+            variables.push((OsString::from(name.as_str()), OsString::from(value.as_str())));
+        }
+        let loaded = load_from(&Options::default(), &variables);
+        self.node_settings = loaded.map_err(|error| wrong(error.to_string()))?.config;
+        Ok(self)
     }
 
     /// The dependencies, and then the services.

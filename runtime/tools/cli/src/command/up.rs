@@ -285,7 +285,7 @@ fn find_project(args: &Args, dir: &Path) -> Result<Option<Project>, CliError> {
     let last = cluster.as_ref().and_then(Cluster::project_file);
     let found = last.into_iter().chain([Path::new(DEFAULT_FILE)]).find(|file| file.exists());
     let Some(file) = args.project.as_deref().or(found) else { return Ok(None) };
-    Ok(Some(Project::load(file)?))
+    Ok(Some(Project::load(file)?.with_secrets()?))
 }
 
 async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError> {

@@ -185,7 +185,8 @@ pub(super) fn with_own_ports(
     project: &Project,
     nodes: &[TemporaryNode],
 ) -> Result<Project, CliError> {
-    Ok(project.with_ports(&free_ports(project.dependencies.len() as u16, nodes, Some(project))?)?)
+    let ports = free_ports(project.dependencies.len() as u16, nodes, Some(project))?;
+    Ok(project.with_ports(&ports)?.with_secrets()?)
 }
 
 /// Finds at least so many free ports. The ports of the nodes and of the project are still free, and must not be chosen
