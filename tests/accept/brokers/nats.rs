@@ -1,7 +1,7 @@
 //! The features and settings of the streams of NATS JetStream.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -170,6 +170,20 @@ fn different_messages_with_one_mapped_id_all_reach_a_stream() {
     nats.wait_for_messages("orders", 2);
     node.bridge_becomes("target", json!({ "copied": 2 }));
     nats.wait_for_messages("target", 2);
+}
+
+/// The registry accepts connections, and never answers. The bridge must not look healthy until each request ends.
+#[test]
+#[ignore = "broker"]
+fn a_bridge_is_failing_while_its_registry_is_silent() {
+    let nats = JetStream::start("");
+    nats.create("orders", json!({}));
+    request(&nats.0, "orders.k", &[], "\0\0\0\0\x01{}");
+    let registry = TcpListener::bind("127.0.0.1:0").unwrap();
+    let setting = format!("registry.url = 'http://{}'\n", registry.local_addr().unwrap());
+    let node = Node::serving(&(nats.bridge("read", "orders", "orders") + &setting));
+    let error = "the schema registry has not answered yet";
+    node.bridge_becomes("orders", json!({ "state": "failing", "last_error": error, "refused": 0 }));
 }
 
 /// A schedule tells the server to publish a message later. Only that message is an event.

@@ -1,5 +1,6 @@
 //! Decodes the key and the value of each message, and waits for the schema registry if it must.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use tidings_registry::{
 };
 use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 use tidings_types::limits::EVENT_BYTES_MAX;
+use tokio::time::timeout;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
@@ -27,6 +29,9 @@ const JSON_BYTES_MAX: usize = 3 * EVENT_BYTES_MAX;
 /// The bytes of keys and payloads after which a bridge stores its events before it decodes more. JSON can be far larger
 /// than the record from which it is made, so the size of a batch at the broker is no bound.
 pub(super) const DECODED_BYTES_MAX: usize = 8 << 20;
+/// How often a request that the registry does not answer counts as a failure. Its deadline is too rare for that: the
+/// broker answers in between, so the bridge would show as running.
+const SILENCE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Turns the messages of one connection to the broker into events.
 pub(super) struct Decoder<'a> {
@@ -163,7 +168,10 @@ impl<'a> Decoder<'a> {
             let header = header_bytes(&message.headers, schema_header);
             match Framed::parse(bytes, header.as_deref()) {
                 // Only a few messages wait for the registry, but all would pay for the size of that future.
-                Ok(framed) => return Ok(Some(body_of(Box::pin(registry.decode(framed)).await?))),
+                Ok(framed) => {
+                    let decoded = Box::pin(self.decode_framed(registry, framed)).await?;
+                    return Ok(Some(body_of(decoded)));
+                }
                 Err(NotFramed::Missing) => {}
                 Err(error) => return Err(NotDecoded::Refuse(error.to_string())),
             }
@@ -173,6 +181,28 @@ impl<'a> Decoder<'a> {
             return Ok(None);
         }
         Ok(connect::decode(bytes, &options_of(config)).map_err(Error::from)?.map(body_of))
+    }
+
+    /// Decodes a record, and shows the bridge as failing while the registry is silent.
+    async fn decode_framed(
+        &self,
+        registry: &Registry,
+        framed: Framed<'_>,
+    ) -> Result<Decoded, Error> {
+        let status = &self.bridge.status;
+        let mut decoding = pin!(registry.decode(framed));
+        let mut was_silent = false;
+        let result = loop {
+            if let Ok(result) = timeout(SILENCE_INTERVAL, decoding.as_mut()).await {
+                break result;
+            }
+            was_silent = true;
+            status.failed("the schema registry has not answered yet", wall_ms());
+        };
+        if was_silent && !matches!(result, Err(Error::Unavailable(_))) {
+            status.connected(wall_ms());
+        }
+        result
     }
 
     /// Whether a value without a schema id is a mistake. JSON passes, so that producers can move to a registry one at
