@@ -6,7 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::FileDescriptor;
 use prost_reflect::prost::Message;
-use prost_reflect::prost_types::FileDescriptorProto;
+use prost_reflect::prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+    UninterpretedOption,
+};
 use protox::file::{ChainFileResolver, File, FileResolver, GoogleFileResolver};
 use protox::{Compiler, Error};
 
@@ -46,11 +49,12 @@ impl FileResolver for Registered {
     fn open_file(&self, name: &str) -> Result<File, Error> {
         let text = self.texts.get(name).ok_or_else(|| Error::file_not_found(name))?;
         // Clients register a descriptor in base64, and not every registry turns it into source text.
-        let Ok(encoded) = STANDARD.decode(text) else {
-            return File::from_source(name, text);
+        let mut descriptor = match STANDARD.decode(text) {
+            Ok(encoded) => FileDescriptorProto::decode(encoded.as_slice()).map_err(Error::new)?,
+            Err(_) => File::from_source(name, text)?.file_descriptor_proto().clone(),
         };
-        let mut descriptor = FileDescriptorProto::decode(encoded.as_slice()).map_err(Error::new)?;
         descriptor.name = Some(name.to_owned());
+        strip_file(&mut descriptor);
         Ok(File::from_file_descriptor_proto(descriptor))
     }
 }
@@ -62,4 +66,43 @@ impl FileResolver for BuiltIn {
         let (_, text) = found.ok_or_else(|| Error::file_not_found(name))?;
         File::from_source(name, &format!("syntax = \"proto3\";\n{text}"))
     }
+}
+
+/// Removes services and custom options. They do not change how a record is read, so they must not make its schema fail.
+fn strip_file(file: &mut FileDescriptorProto) {
+    file.options = None;
+    file.service.clear();
+    file.message_type.iter_mut().for_each(strip_message);
+    file.enum_type.iter_mut().for_each(strip_enum);
+    file.extension.iter_mut().for_each(strip_field);
+}
+
+fn strip_message(message: &mut DescriptorProto) {
+    if let Some(options) = &mut message.options {
+        options.uninterpreted_option.retain(is_standard);
+    }
+    message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
+    message.extension_range.iter_mut().for_each(|range| range.options = None);
+    message.field.iter_mut().chain(&mut message.extension).for_each(strip_field);
+    message.nested_type.iter_mut().for_each(strip_message);
+    message.enum_type.iter_mut().for_each(strip_enum);
+}
+
+fn strip_enum(enumeration: &mut EnumDescriptorProto) {
+    if let Some(options) = &mut enumeration.options {
+        options.uninterpreted_option.retain(is_standard);
+    }
+    enumeration.value.iter_mut().for_each(|value| value.options = None);
+}
+
+fn strip_field(field: &mut FieldDescriptorProto) {
+    if let Some(options) = &mut field.options {
+        options.uninterpreted_option.retain(is_standard);
+    }
+}
+
+/// Whether it is one of Protobuf's own options with a plain value, such as `map_entry` or `default`.
+fn is_standard(option: &UninterpretedOption) -> bool {
+    matches!(option.name.as_slice(), [name] if !name.is_extension)
+        && option.aggregate_value.is_none()
 }

@@ -176,6 +176,21 @@ async fn a_map_with_a_declared_entry_is_a_map() {
     assert_eq!(json, Ok(json!({ "counts": { "x": 1 } })));
 }
 
+/// None of these options is declared.
+#[tokio::test]
+async fn custom_options_are_ignored() {
+    let text = "syntax = 'proto3';
+        option (owner) = 'sales';
+        message A {
+          option (table) = { name: 'a' };
+          int32 n = 1 [(rules).int32.gt = 0, deprecated = true];
+          oneof either { option (required) = true; Size size = 2; }
+          enum Size { option (closed) = true; S = 0 [(label) = 'small']; }
+        }
+        service Shop { rpc Get(A) returns (A) { option (http) = { get: '/a' }; } }";
+    assert_eq!(protobuf(text, &[8, 7]).await.unwrap()["n"], 7);
+}
+
 #[tokio::test]
 async fn every_built_in_file_can_be_imported() {
     let lines = include_str!("../../src/protobuf/built_in.txt").lines();
