@@ -70,7 +70,7 @@ fn keys_and_tenants_are_named(cluster: &Cluster) {
     cluster.wait_for_text("service retrying dispatch", "parcels@3 1 (1 not counted)");
     let shown = cluster.wait_for_text(SHOW, "RUNNING slow 30 30 20");
     assert!(shown.contains(r"<b>odd\u{202e}:1 3 parcels@0 an instance that handles"), "{shown}");
-    assert!(shown.contains("later:1 2 parcels@3 the next attempt"), "{shown}");
+    assert!(shown.contains("later:1 2 parcels@3 the end of a retry delay"), "{shown}");
     for node in NODES {
         let lines = [
             r#"tidings_tenant_waiting_events{group="dispatch",tenant="slow"} 30"#,
