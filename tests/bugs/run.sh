@@ -31,8 +31,10 @@ for bug in "$@"; do
         fi
     elif violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "${run[@]}")"); then
         echo "ok   $bug: $violation"
-        if [[ $violation =~ ^seed\ ([0-9]+) ]]; then run+=(--seeds "${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"); fi
-        controls+=("${run[*]}")
+        control=${run[*]}
+        # A patch that names seeds does so at the end of its line.
+        if [[ $violation =~ ^seed\ ([0-9]+) ]]; then control="${control% --seeds *} --seeds ${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"; fi
+        controls+=("$control")
     else
         echo "FAIL $bug: the simulator reported no violation" && status=1
     fi
