@@ -26,6 +26,8 @@ use crate::{credentials, ports};
 /// The time that an instance has to become ready. It is longer than the time after which an instance gives up its
 /// search for a node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the cluster is asked to prepare a service, while its responses get lost.
+const PREPARE_TRIES: usize = 3;
 
 /// A project on a cluster. Only its dependencies can start while the nodes do not run.
 pub struct Deployment<'a> {
@@ -75,8 +77,7 @@ impl Deployment<'_> {
         let kept = self.remove_surplus(&self.project.services, instances).await?;
         self.withdraw_unused_credentials().await?;
         for service in &self.project.services {
-            create_topics(&self.cluster.client()?, service).await?;
-            self.provide_credential(service).await?;
+            self.provide_topics_and_credential(service).await?;
         }
         self.update(&self.project.services, &kept).await
     }
@@ -193,11 +194,25 @@ impl Deployment<'_> {
         if service.is_dependency() {
             return Ok(());
         }
-        create_topics(&self.cluster.client()?, service).await?;
-        self.provide_credential(service).await
+        self.provide_topics_and_credential(service).await
     }
 
-    async fn provide_credential(&self, service: &ProjectService) -> Result<(), LaunchError> {
+    /// A node can die during a request. All these requests may be repeated, and then go to another node.
+    async fn provide_topics_and_credential(
+        &self,
+        service: &ProjectService,
+    ) -> Result<(), LaunchError> {
+        for _ in 1..PREPARE_TRIES {
+            match self.try_to_provide(service).await {
+                Err(LaunchError::Client(error)) if error.is_outcome_unknown() => {}
+                result => return result,
+            }
+        }
+        self.try_to_provide(service).await
+    }
+
+    async fn try_to_provide(&self, service: &ProjectService) -> Result<(), LaunchError> {
+        create_topics(&self.cluster.client()?, service).await?;
         let file = self.cluster.credentials_dir().join(service.name.as_str());
         let replaced = credentials::provide(&self.cluster.client()?, service, &file).await?;
         if replaced.permissions {
