@@ -26,8 +26,9 @@ use crate::lease_requests::{REQUEST_NUMBER, UNANSWERED_FROM};
 use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;
 
-/// The headers that travel with a request.
-const FORWARDED_HEADERS: [&str; 3] = ["content-type", REQUEST_NUMBER, UNANSWERED_FROM];
+/// The headers that travel with a request. Without its user agent, the host would take a client for another one.
+const FORWARDED_HEADERS: [&str; 4] =
+    ["content-type", "user-agent", REQUEST_NUMBER, UNANSWERED_FROM];
 
 /// Marks a request that another node has sent to this node.
 #[derive(Clone, Copy)]
