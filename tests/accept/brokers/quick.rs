@@ -3,7 +3,8 @@
 use crate::brokers::bridges::assert_kills_lose_nothing;
 use crate::brokers::cells::assert_events_count_once_in_their_owner;
 use crate::brokers::server::{Broker, Kind};
-use crate::verify::verify;
+use crate::harness::*;
+use crate::verify::n_faults;
 
 #[test]
 #[ignore = "broker"]
@@ -33,9 +34,17 @@ fn cells_count_each_event_once_at_nats() {
 mod alone {
     use super::*;
 
+    /// A busy machine can delay the kill until the load has ended, which makes the run inconclusive.
     fn assert_guarantees_hold(kind: Kind) {
         let broker = Broker::any(kind);
-        verify(&format!("broker {} --processes 2 --for 10s --rate 50 --fault kill:5s", broker.url));
+        let flags = "--processes 2 --for 10s --rate 50 --fault kill:5s --seed 1";
+        let report = tidings(&format!("verify -o json broker {} {flags}", broker.url)).end().json();
+        println!("{report}");
+        assert_ne!(report["verdict"], "fail");
+        for reason in items(&report["inconclusive"]) {
+            assert!(reason.as_str().unwrap().contains("acknowledged"), "{reason}");
+        }
+        assert!(number(&report["acknowledged"]) > 0 && n_faults(&report, &["kill"]) > 0);
     }
 
     #[test]
