@@ -41,7 +41,7 @@ mod alone {
         let report = tidings(&format!("verify -o json broker {} {flags}", broker.url)).end().json();
         println!("{report}");
         assert_ne!(report["verdict"], "fail");
-        for reason in items(&report["inconclusive"]) {
+        for reason in report["inconclusive"].as_array().unwrap() {
             assert!(reason.as_str().unwrap().contains("acknowledged"), "{reason}");
         }
         assert!(number(&report["acknowledged"]) > 0 && n_faults(&report, &["kill"]) > 0);
