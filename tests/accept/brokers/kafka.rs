@@ -93,27 +93,31 @@ impl KafkaCluster {
 
     /// Runs `work`, and meanwhile freezes and kills the three brokers in turn. Returns the number of outages.
     ///
-    /// `work` gets the seconds for its load. They outlast the outages, because `verify` expects a recovery at their end.
+    /// `work` gets the seconds for its load. No outage starts near their end, because `verify` then expects a recovery.
+    /// So a machine that restarts brokers slowly has fewer outages; in full size, each broker is still frozen and killed.
     pub(super) fn fail_in_turn_during(&mut self, work: impl FnOnce(u64)) -> u64 {
-        let n_outages = sized(2, 10);
+        let seconds = sized(80, 300);
+        let last_start = Instant::now() + secs(seconds) - OUTAGE - 2 * RECOVERY;
         let fail = |cluster: &mut Self, is_working: &dyn Fn() -> bool| {
-            cluster.fail_in_turn(n_outages, is_working);
-            is_working()
+            cluster.fail_in_turn(last_start, is_working)
         };
-        let [has_outlasted] = meanwhile([self], fail, || work(sized(80, 300)));
-        assert!(has_outlasted, "the work has ended before the last outage");
+        let [n_outages] = meanwhile([self], fail, || work(seconds));
+        println!("{n_outages} outages of a broker in {seconds} s");
+        assert!(n_outages >= sized(2, 6), "the load has met only {n_outages} outages");
         n_outages
     }
 
-    fn fail_in_turn(&mut self, n_outages: u64, is_working: &dyn Fn() -> bool) {
+    /// Returns the number of outages.
+    fn fail_in_turn(&mut self, last_start: Instant, is_working: &dyn Fn() -> bool) -> u64 {
         let let_pass = |time: Duration| {
             let due = Instant::now() + time;
             wait_until(2 * time, || Instant::now() > due || !is_working());
         };
-        for (outage_idx, id) in (0..n_outages).zip(BROKERS.into_iter().cycle()) {
+        let n_outages_max: u64 = sized(2, 10);
+        for (outage_idx, id) in (0..n_outages_max).zip(BROKERS.into_iter().cycle()) {
             let_pass(RECOVERY);
-            if !is_working() {
-                return;
+            if !is_working() || Instant::now() > last_start {
+                return outage_idx;
             }
             if outage_idx.is_multiple_of(2) {
                 self.freeze(id);
@@ -125,6 +129,7 @@ impl KafkaCluster {
                 self.revive(&[id]);
             }
         }
+        n_outages_max
     }
 
     /// Returns how often the server has started before.
