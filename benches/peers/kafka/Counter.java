@@ -34,7 +34,8 @@ final class Counter implements FixedKeyProcessor<String, byte[], byte[]> {
   public void process(FixedKeyRecord<String, byte[]> order) {
     long count = Objects.requireNonNullElse(counts.get(order.key()), 0L) + 1;
     counts.put(order.key(), count);
-    byte[] result = Stamp.of(order.value()).payload(order.key(), "count", Long.toString(count));
+    Stamp stamp = Payload.parse(order.value()).stamp();
+    byte[] result = stamp.payload(order.key(), "count", Long.toString(count));
     context.forward(order.withValue(result));
   }
 

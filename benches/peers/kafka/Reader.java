@@ -63,8 +63,8 @@ final class Reader {
   /** An event that comes again counts once. */
   private synchronized void receive(ConsumerRecords<byte[], byte[]> records) {
     for (var record : records) {
-      byte[] payload = record.value();
-      Stamp stamp = Stamp.of(payload);
+      Payload payload = Payload.parse(record.value());
+      Stamp stamp = payload.stamp();
       int number = Math.toIntExact(stamp.number());
       if (!received.get(number)) {
         received.set(number);
@@ -73,7 +73,7 @@ final class Reader {
         latenciesUs.add(lastUs - stamp.sentUs());
       }
       if (readsCounts) {
-        highestCounts.merge(Stamp.field(payload, 2), Stamp.field(payload, 3), Math::max);
+        highestCounts.merge(payload.key(), payload.count(), Math::max);
       }
     }
     notifyAll();
