@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 30] = [
+const LAYERS: [(&str, &str); 31] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -25,6 +25,7 @@ const LAYERS: [(&str, &str); 30] = [
     ("runtime/storage/backup", "tidings-backup"),
     ("runtime/engine/core", "tidings-core"),
     ("runtime/engine/node-core", "tidings-node-core"),
+    ("runtime/engine/cells", "tidings-cells"),
     ("runtime/engine/link", "tidings-link"),
     ("runtime/engine/actors", "tidings-actors"),
     ("runtime/engine/node", "tidings-node"),
@@ -220,7 +221,7 @@ fn crates_use_only_those_below() {
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
         let cores =
-            ["types", "checker", "log", "store", "state-machine", "replica", "core", "node-core"];
+            ["types", "checker", "log", "store", "state-machine", "replica", "core", "node-core", "cells"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

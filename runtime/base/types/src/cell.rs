@@ -1,8 +1,11 @@
-//! Cells: clusters that divide the keys of some topics among them, by the partitions of a broker.
+//! Cells: clusters that divide the keys of some topics among them, by partitions.
 //!
-//! An event of such a *shared topic* is stored in the cell in which it was published. The *sender* of that cell, an
-//! outbound bridge, copies it to the broker, from where it reaches the cell that owns its key. Only the groups of the
-//! owner handle it.
+//! An event of such a *shared topic* is stored in the cell in which it was published. A broker carries it from there to
+//! the cell that owns the partition of its key, and only the groups of that cell handle it. The crate `tidings-cells`
+//! explains the design.
+
+pub mod command;
+pub mod ownership;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,23 +14,28 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::name::TopicName;
+use crate::offset::{LogIndex, Offset};
 
-/// The most cells that can share a topic.
+/// The most cells that can share topics.
 pub const CELLS_MAX: u16 = 64;
-/// With the name of a topic after it, this is the group of the topic's sender.
-pub const SENDER_PREFIX: &str = "bridge.broker.";
-/// With the name of a topic after it, this is the group of the bridge that reads the partitions of a cell.
-pub const READER_PREFIX: &str = "bridge.cell.";
-/// The publisher of the events that a cell has read from the broker. No client can have this name.
+/// The most partitions among which cells can divide their keys.
+pub const PARTITIONS_MAX: u16 = 256;
+/// The group whose ack floors say which events of the shared topics the broker has confirmed. It has no members.
+pub const SENDER_GROUP: &str = "bridge.cell";
+/// With the name of a topic after it, this is the group of the bridge that reads the entrance of that topic.
+pub const ENTRANCE_PREFIX: &str = "bridge.cell.";
+/// Begins the publisher of an event that a cell has read from the broker, before the name of the original publisher.
+/// No client can have such a name.
 pub const FROM_BROKER: &str = "(broker)";
 
-/// The place of a cluster among the cells. It never changes, because state cannot move between cells.
+/// The place of a cluster among the cells. It never changes; only the owners of partitions do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cell {
-    /// The number of this cell, from 1 to `n_cells`.
+    /// The number of this cell, from 1 to [`CELLS_MAX`].
     pub number: u16,
-    pub n_cells: u16,
-    /// The partitions of each shared topic; at least `n_cells`.
+    /// The number of cells among which the partitions were divided at first. A later cell begins without partitions.
+    pub n_founders: u16,
+    /// The number of partitions, from `n_founders` to [`PARTITIONS_MAX`].
     pub n_partitions: u16,
     pub partitioner: Partitioner,
 }
@@ -35,54 +43,33 @@ pub struct Cell {
 impl Cell {
     /// Whether its numbers are within their bounds. The other methods panic unless they are.
     pub fn is_valid(&self) -> bool {
-        (1..=self.n_cells).contains(&self.number)
-            && self.n_cells <= CELLS_MAX.min(self.n_partitions)
+        (1..=CELLS_MAX).contains(&self.number)
+            && (1..=CELLS_MAX).contains(&self.n_founders)
+            && (self.n_founders..=PARTITIONS_MAX).contains(&self.n_partitions)
     }
 
-    pub fn partition_of(&self, key: &[u8]) -> u32 {
-        self.partitioner.partition_of(key, self.n_partitions)
+    pub fn partition_of(&self, key: &[u8]) -> u16 {
+        self.partitioner.partition_of(key, self.n_partitions) as u16
     }
 
-    /// The number of the cell that owns a key.
-    pub fn owner_of(&self, key: &[u8]) -> u16 {
-        self.owner_of_partition(self.partition_of(key))
-    }
-
-    pub fn owns_partition(&self, partition: u32) -> bool {
-        self.owner_of_partition(partition) == self.number
-    }
-
-    /// The partitions that this cell owns, in ascending order.
-    pub fn partitions(&self) -> impl Iterator<Item = u16> {
-        (0..self.n_partitions).filter(|&partition| self.owns_partition(partition.into()))
-    }
-
-    /// Checks that this cell owns a key.
-    ///
-    /// # Errors
-    /// If another cell owns the key.
-    pub fn check_key(&self, key: &[u8]) -> Result<(), ForeignKey> {
-        let owner = self.owner_of(key);
-        if owner == self.number { Ok(()) } else { Err(ForeignKey { owner, asked: self.number }) }
-    }
-
-    fn owner_of_partition(&self, partition: u32) -> u16 {
-        (partition % u32::from(self.n_cells)) as u16 + 1
+    /// The number of the cell that has owned a partition before any move.
+    pub const fn founder_of(&self, partition: u16) -> u16 {
+        partition % self.n_founders + 1
     }
 }
 
-/// `2/4`, and with `{:#}` also its partitions.
+/// Its number, and with `{:#}` also the settings that all cells have in common.
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.number, self.n_cells)?;
-        let broker = match self.partitioner {
+        let Self { number, n_founders, n_partitions, partitioner } = self;
+        let broker = match partitioner {
             Partitioner::Murmur2 => "Kafka",
             Partitioner::Fnv1a => "NATS",
         };
         if f.alternate() {
-            write!(f, " ({} partitions at {broker})", self.n_partitions)
+            write!(f, "{number} (founders: {n_founders}, partitions at {broker}: {n_partitions})")
         } else {
-            Ok(())
+            write!(f, "{number}")
         }
     }
 }
@@ -92,6 +79,57 @@ impl fmt::Display for Cell {
 pub struct CellSettings {
     pub cell: Cell,
     pub topics: BTreeSet<TopicName>,
+}
+
+/// An ordered log at the broker, to which any cell appends. It is a stream at NATS, and a partition at Kafka.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Channel {
+    /// Reaches whichever cell owns this partition.
+    Partition(u16),
+    /// Reaches the cell with this number.
+    Cell(u16),
+    /// Carries the partitions that move to the cell with this number, so that no other message waits behind them.
+    Moves(u16),
+}
+
+impl fmt::Display for Channel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Partition(partition) => write!(f, "partition {partition}"),
+            Self::Cell(number) => write!(f, "cell {number}"),
+            Self::Moves(number) => write!(f, "the moves to cell {number}"),
+        }
+    }
+}
+
+/// The place of a section in the log. Places compare in the order of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LogPlace {
+    /// The entry that contains the section.
+    pub index: LogIndex,
+    /// The start of the section in the entry's data.
+    pub at: u32,
+}
+
+impl LogPlace {
+    /// A place after all sections of all entries.
+    pub const MAX: Self = Self::end_of(LogIndex::new(u64::MAX));
+
+    /// A place after all sections of this entry, and before the next entry.
+    pub const fn end_of(index: LogIndex) -> Self {
+        Self { index, at: u32::MAX }
+    }
+}
+
+/// Names an event among all events that a cell has ever stored, in any topic. Serials compare in the order of its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Serial {
+    /// A restored cell uses the places of its lost events again, so each restore begins a new *era*. Its number is the
+    /// wall time of its beginning, in milliseconds since 1970.
+    pub era: u64,
+    pub place: LogPlace,
+    /// The offset of the event in its topic, which orders the events of one section.
+    pub offset: Offset,
 }
 
 /// The bytes that choose the partition of an event: its key, or its id if it has no key.
@@ -144,29 +182,26 @@ fn murmur2(key: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// A request that only the owner of a key can answer has reached another cell.
+/// This cell does not own a key at present, so the question has to go to the channel of its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
-#[error("the key belongs to cell {owner}, and this is cell {asked}; ask cell {owner}")]
+#[error("the key belongs to partition {partition}, which this cell does not own at present")]
 #[non_exhaustive]
 pub struct ForeignKey {
-    /// The number of the cell that owns the key, from 1.
-    pub owner: u16,
-    /// The number of the cell that got the request.
-    pub asked: u16,
+    pub partition: u16,
 }
 
 /// The settings of a node contradict the data of its cluster. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum CellConflict {
     #[error(
-        "the data belongs to cell {stored:#}, but the settings name {}; state cannot move between cells, so \
-         restore cell.number, cell.count and cell.partitions",
+        "the data belongs to cell {stored:#}, but the settings name {}; restore cell.number, cell.founders and \
+         cell.partitions, which never change. To add a cell, give it the next number and run `tidings cell move`",
         given.map_or_else(|| "no cell".to_owned(), |cell| format!("cell {cell:#}"))
     )]
     OtherCell { stored: Cell, given: Option<Cell> },
     #[error(
-        "the topic {topic} already has events, whose keys were not divided among cells; take it out of \
-         cell.topics, or start the cell with new data directories"
+        "the topic {topic} already has events of all partitions, so only a cell that owns all partitions can begin \
+         to share it; start a cluster with data as cell 1 with cell.founders = 1, or take the topic out of cell.topics"
     )]
     HasEvents { topic: TopicName },
 }
@@ -185,11 +220,15 @@ mod tests {
     }
 
     #[test]
-    fn each_partition_has_one_owner() {
-        let cell =
-            |number| Cell { number, n_cells: 3, n_partitions: 7, partitioner: Partitioner::Fnv1a };
-        let owned = [1, 2, 3].map(|number| cell(number).partitions().collect::<Vec<_>>());
-        assert_eq!(owned, [vec![0, 3, 6], vec![1, 4], vec![2, 5]]);
-        assert_eq!([0, 3, 4].map(|number| cell(number).is_valid()), [false, true, false]);
+    fn the_founders_divide_the_partitions_and_later_cells_get_none() {
+        let cell = |number| Cell {
+            number,
+            n_founders: 3,
+            n_partitions: 7,
+            partitioner: Partitioner::Fnv1a,
+        };
+        let founders: Vec<_> = (0..7).map(|partition| cell(4).founder_of(partition)).collect();
+        assert_eq!(founders, [1, 2, 3, 1, 2, 3, 1]);
+        assert_eq!([0, 4, 65].map(|number| cell(number).is_valid()), [false, true, false]);
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::answer::Answer;
-use crate::cell::{Cell, FROM_BROKER, partition_key};
+use crate::cell::ownership::CellFilter;
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
@@ -68,6 +68,8 @@ pub enum Effect {
     /// including sections in a transaction. If a section has duplicates, it is sent for each run of events
     /// between them.
     Accepted(Accepted),
+    /// The link of a cell has work other than events: a note to send, or a partition with another role.
+    CellChanged,
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },
     /// A group was created, or its topics or event types changed.
@@ -250,27 +252,6 @@ pub struct GroupSnapshot {
     pub cell_filters: BTreeMap<TopicId, CellFilter>,
     /// The timers that must still leave their rows.
     pub cancelled_timers: Vec<CancelledTimer>,
-}
-
-/// The events of a topic that a group gets in a [cell](crate::cell). The leader acks the others without a handler.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CellFilter {
-    /// The events whose keys this cell owns.
-    OwnedBy(Cell),
-    /// The events that the sender has to copy to the broker.
-    PublishedHere,
-}
-
-impl CellFilter {
-    pub fn accepts(&self, event: &Event) -> bool {
-        let is_from_broker = event.publisher() == Some(FROM_BROKER);
-        match self {
-            Self::OwnedBy(cell) => {
-                is_from_broker || cell.check_key(partition_key(event.key(), event.id())).is_ok()
-            }
-            Self::PublishedHere => !is_from_broker,
-        }
-    }
 }
 
 /// A group's position on one topic.

@@ -230,6 +230,8 @@ pub enum Refused {
     Cell(Box<CellConflict>),
     #[error(transparent)]
     ForeignKey(ForeignKey),
+    #[error("the state of the cell has changed since the command was made")]
+    CellChanged,
     #[error(
         "this needs cluster version {needed}; upgrade all nodes first, and see `tidings status` for the progress"
     )]
@@ -317,6 +319,7 @@ impl Refused {
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
             | Self::AskChanged
+            | Self::CellChanged
             | Self::SourceMoved { .. }
             | Self::NoSuchType
             | Self::NoSuchCredential { .. }

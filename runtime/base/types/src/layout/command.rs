@@ -23,7 +23,7 @@ use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::ScheduledRef;
 use crate::ask::AnswersRef;
 use crate::attachment::Attachment;
-use crate::cell::CellSettings;
+use crate::cell::command::CellCommand;
 use crate::codec;
 use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
@@ -239,12 +239,8 @@ pub enum Command {
         /// Records sections, which may be marked as scheduled.
         sections: Vec<Attachment>,
     },
-    /// Makes the cluster a [cell](crate::cell), or adds shared topics to it. Repeating it changes nothing.
-    JoinCells {
-        settings: CellSettings,
-        /// A random number. Other cells tell the events of a newly shared topic from all other events by it.
-        seed: u64,
-    },
+    /// Changes the state of a [cell](crate::cell).
+    Cell(CellCommand),
 
     // Credentials, instances and the audit topic
     /// Creates, changes or revokes a credential.
@@ -532,7 +528,7 @@ impl Command {
             | Self::RemoveScheduled { .. }
             | Self::ChangeCron(_)
             | Self::AppendFromSource { .. }
-            | Self::JoinCells { .. }
+            | Self::Cell(_)
             | Self::ChangeCredential { .. }
             | Self::OpenInstance { .. }
             | Self::CloseInstance { .. }
@@ -614,6 +610,7 @@ impl Command {
             | Self::RemoveScheduled { released: sections, .. }
             | Self::SendRequests { sections, .. }
             | Self::AppendFromSource { sections, .. } => sections,
+            Self::Cell(command) => command.attachments_mut(),
             Self::CreateTopic { .. }
             | Self::SetRetention { .. }
             | Self::RemoveTopic { .. }
@@ -640,7 +637,6 @@ impl Command {
             | Self::SetStateLimit { .. }
             | Self::ResetState { .. }
             | Self::ChangeCron(ScheduleChange::Store { .. } | ScheduleChange::Remove { .. })
-            | Self::JoinCells { .. }
             | Self::ChangeCredential { .. }
             | Self::OpenInstance { .. }
             | Self::CloseInstance { .. }

@@ -17,6 +17,7 @@ use bytes::{Buf, BufMut};
 
 use super::byte_reader::Malformed;
 use super::records::{Event, REPLY_ADDRESS_MARK};
+use crate::cell::FROM_BROKER;
 use crate::event::BadEvent;
 use crate::key::key_hash;
 use crate::limits::HEADERS_BYTES_MAX;
@@ -152,6 +153,22 @@ pub fn with_publisher(encoded: &[u8], publisher: &str) -> Vec<u8> {
     [address, &PUBLISHER_MARK, &length, publisher.as_bytes(), pairs].concat()
 }
 
+/// Appends the headers that an event has after its way [through the broker](Event::is_from_broker).
+pub fn put_from_broker(encoded: &[u8], target: &mut Vec<u8>) {
+    let (address, rest) = split_address(encoded);
+    let (publisher, pairs) = split_publisher(encoded).unwrap_or(("", rest));
+    let publisher = publisher.strip_prefix(FROM_BROKER).unwrap_or(publisher);
+    // Only a faulty instance names a publisher that is longer than a name.
+    let publisher = publisher.get(..publisher.len().min(usize::from(u8::MAX) - FROM_BROKER.len()));
+    let publisher = publisher.unwrap_or_default();
+    target.put_slice(address);
+    target.put_slice(&PUBLISHER_MARK);
+    target.put_u8((FROM_BROKER.len() + publisher.len()) as u8);
+    target.put_slice(FROM_BROKER.as_bytes());
+    target.put_slice(publisher.as_bytes());
+    target.put_slice(pairs);
+}
+
 /// The publisher that encoded headers name, and their pairs.
 fn split_publisher(encoded: &[u8]) -> Option<(&str, &[u8])> {
     let (&n_bytes, rest) = split_address(encoded).1.strip_prefix(&PUBLISHER_MARK)?.split_first()?;
@@ -182,7 +199,13 @@ impl Event {
     /// The credential or the [program](program_as_publisher) that has published the event over HTTP, or scheduled it
     /// from an instance.
     pub fn publisher(&self) -> Option<&str> {
-        split_publisher(self.headers()).map(|(publisher, _)| publisher)
+        let (publisher, _) = split_publisher(self.headers())?;
+        Some(publisher.strip_prefix(FROM_BROKER).unwrap_or(publisher)).filter(|it| !it.is_empty())
+    }
+
+    /// Whether the event has come to this [cell](crate::cell) through the broker.
+    pub fn is_from_broker(&self) -> bool {
+        split_publisher(self.headers()).is_some_and(|(name, _)| name.starts_with(FROM_BROKER))
     }
 
     /// The name under which operators see its [publisher](Self::publisher).
@@ -217,10 +240,10 @@ impl Event {
         self.origin().map_or(epoch.get().into(), |origin| origin.fence)
     }
 
-    /// Whether the event has a part that no publisher may choose: an origin, or a hash that does not belong to its
-    /// key. With such a hash, the event would overtake the earlier events of its key.
+    /// Whether the event has a part that no publisher may choose: an origin, the mark of the broker, or a hash that
+    /// does not belong to its key. With such a hash, the event would overtake the earlier events of its key.
     pub fn is_forged(&self) -> bool {
-        self.key_hash != key_hash(self.key(), self.id()) || self.origin().is_some()
+        self.key_hash != key_hash(self.key(), self.id()) || self.origin().is_some() || self.is_from_broker()
     }
 }
 

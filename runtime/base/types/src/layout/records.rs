@@ -218,6 +218,16 @@ pub fn renumber(section: Bytes, producer: ProducerId, sequence: Sequence) -> Byt
     bytes.freeze()
 }
 
+/// Gives a section to another topic. Topics have other ids in other cells.
+///
+/// # Panics
+/// If the section has no header.
+pub fn with_topic(section: Bytes, topic: TopicId) -> Bytes {
+    let mut bytes = BytesMut::from(section);
+    bytes.get_mut(..4).expect("a finished section has a header").put_u32_le(topic.get());
+    bytes.freeze()
+}
+
 /// Describes a section in the log, so that it can be read and verified without the rest of its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredSection {

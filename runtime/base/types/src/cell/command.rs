@@ -1,0 +1,128 @@
+//! The commands with which a cell records what it has sent and received.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::answer::Answer;
+use crate::attachment::Attachment;
+use crate::cell::{CellSettings, Channel, Serial};
+use crate::id::TopicId;
+use crate::name::GroupName;
+use crate::offset::{Offset, TopicOffset};
+
+/// A change of the replicated state of a cell. The order is persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CellCommand {
+    /// Makes the cluster a cell, or adds shared topics to it. Repeating it changes nothing.
+    Join {
+        settings: CellSettings,
+        /// A random number, which tells this cell from another cluster that claims its number.
+        seed: u64,
+    },
+    /// Records that the other cells agree with the settings of this cell, which may send from now on.
+    Admit,
+    /// Stores the content of messages together with the positions after them.
+    Receive(Received),
+    /// Records what the broker has confirmed.
+    Sent(Sent),
+    /// Lets a restored cell run its handlers, after it has searched the broker for what it has done since its backup.
+    Confirm {
+        /// The partitions that have moved away since the backup, each with its epoch after that move.
+        released: BTreeMap<u16, u32>,
+        /// The end of each channel of a partition at the time of the search.
+        ends: BTreeMap<u16, u64>,
+    },
+    /// Ends the recovery of a restored cell, which has handled its lost events again.
+    Recovered(RecoveryReport),
+}
+
+impl CellCommand {
+    pub(crate) fn attachments_mut(&mut self) -> &mut [Attachment] {
+        match self {
+            Self::Receive(received) => &mut received.sections,
+            Self::Join { .. }
+            | Self::Admit
+            | Self::Sent(_)
+            | Self::Confirm { .. }
+            | Self::Recovered(_) => &mut [],
+        }
+    }
+}
+
+/// How far a cell has read a channel. It moves with its partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelCursor {
+    /// Counts its changes, so that the log can refuse a command that does not continue it.
+    pub revision: u64,
+    /// The offset of the next message at the broker. It decreases if the broker loses messages.
+    pub next: u64,
+    /// For each sending cell, the serial up to which its events are stored. These decide what is new.
+    pub marks: BTreeMap<u16, Serial>,
+}
+
+/// The content of some messages. All of it is stored, or nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Received {
+    /// The new cursors. Each must have the revision after the stored one, and a partition must be owned.
+    pub cursors: BTreeMap<Channel, ChannelCursor>,
+    /// Records sections of shared topics, whose events are [from the broker](super::FROM_BROKER).
+    pub sections: Vec<Attachment>,
+    /// For each section, the cell that has sent it, and that gets the answers to its requests.
+    pub senders: Vec<u16>,
+    pub notes: Vec<Note>,
+    /// The numbers of this cell's notes that have reached their receivers.
+    pub delivered_notes: Vec<u64>,
+}
+
+/// What the broker has confirmed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sent {
+    /// For each shared topic, the offset below which all events are sent.
+    pub floors: BTreeMap<TopicId, Offset>,
+    /// The last packs of the partitions that have got one.
+    pub partitions: BTreeMap<u16, LastPack>,
+}
+
+/// The last pack that a cell has sent to a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastPack {
+    /// All events of the partition up to this serial are in this pack or in earlier ones.
+    pub through: Serial,
+    /// Its offset at the broker. After a restore, the search for lost packs begins there.
+    pub offset: u64,
+}
+
+/// Names a request in all cells, also if a restored cell sends it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RequestName(pub u64);
+
+/// What one cell tells another about a request. A note may come several times, and in any order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Note {
+    /// The request has ended.
+    Answer { request: RequestName, answer: Answer },
+    /// Its handler has taken a ticket, which expires at this wall time.
+    Deferred { request: RequestName, deadline_ms: u64 },
+    /// A handler answers a [ticket](crate::ticket::Ticket) that the receiver has given out.
+    TicketAnswer {
+        position: TopicOffset,
+        identity: u64,
+        deadline_ms: Option<u64>,
+        group: GroupName,
+        json: String,
+    },
+}
+
+/// How the events that a restored cell has emitted again differ from those that it had sent before.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryReport {
+    /// The events that were not sent again.
+    pub n_left_out: u64,
+    /// Those of them whose content has changed. The other cells have the earlier content.
+    pub n_changed: u64,
+    /// The events that handlers had emitted, and have not emitted again. The other cells have them.
+    pub n_missing: u64,
+    /// The first of the changed and the missing events, each as `TOPIC/ID`.
+    pub examples: Vec<String>,
+}
