@@ -20,7 +20,6 @@ use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-const PARTITIONS_DEFAULT: u16 = 12;
 
 /// Default HTTP port of a node.
 #[doc(hidden)]
@@ -393,23 +392,28 @@ impl BrokerConfig {
 #[serde(default)]
 #[non_exhaustive]
 pub struct CellConfig {
-    /// The number of this cell, from 1 to `count`; 0 if this cluster is no cell.
+    /// The number of this cell, from 1 to 64; 0 if this cluster is no cell.
     #[serde(with = "value")]
     pub number: u16,
-    /// The number of cells.
+    /// The number of cells among which the partitions were divided at first.
     #[serde(with = "value")]
-    pub count: u16,
+    pub founders: u16,
     #[serde(flatten)]
     pub connection: ConnectionConfig,
-    /// Topics whose keys the cells divide, each with its name at the broker.
+    /// Begins the names of the streams or topics through which the cells reach each other.
+    pub name: String,
+    /// Topics whose keys the cells divide, each with the name of its entrance at the broker.
     #[serde(with = "value")]
     pub topics: BTreeMap<String, String>,
-    /// Partitions of each of these topics; at least `count`.
+    /// Partitions among which the keys are divided; at least `founders`.
     #[serde(with = "value")]
     pub partitions: u16,
-    /// Replicas of the topics that tidings creates there; 0: three in a cluster of NATS, and the default of Kafka.
+    /// Replicas of the streams or topics that tidings creates there; 0: three, as far as the broker has servers.
     #[serde(with = "value")]
     pub replicas: u16,
+    /// How long those streams or topics keep a message.
+    #[serde(with = "value")]
+    pub retention: Duration,
 }
 
 #[doc(hidden)]
@@ -417,7 +421,7 @@ impl CellConfig {
     /// Whether it names a cell, a broker or topics.
     pub fn is_set(&self) -> bool {
         self.number > 0
-            || self.count > 0
+            || self.founders > 1
             || !self.connection.url.is_empty()
             || !self.topics.is_empty()
     }
@@ -426,7 +430,7 @@ impl CellConfig {
     pub fn cell(&self) -> Option<Cell> {
         let cell = Cell {
             number: self.number,
-            n_cells: self.count,
+            n_founders: self.founders,
             n_partitions: self.partitions,
             partitioner: Partitioner::of_url(&self.connection.url),
         };
@@ -695,7 +699,7 @@ impl Default for BrokerConfig {
         Self {
             connection: ConnectionConfig::default(),
             topics: BTreeMap::new(),
-            partitions: PARTITIONS_DEFAULT,
+            partitions: 12,
             replicas: 0,
         }
     }
@@ -705,11 +709,13 @@ impl Default for CellConfig {
     fn default() -> Self {
         Self {
             number: 0,
-            count: 0,
+            founders: 1,
             connection: ConnectionConfig::default(),
+            name: "tidings".to_owned(),
             topics: BTreeMap::new(),
-            partitions: PARTITIONS_DEFAULT,
+            partitions: 24,
             replicas: 0,
+            retention: 7 * DAY,
         }
     }
 }

@@ -384,7 +384,7 @@ mod tests {
     const CELL: &str = r#"
         [cell]
         number = 2
-        count = 4
+        founders = 2
         url = "kafka://a:9092"
         topics = ["orders=ORDERS"]
     "#;
@@ -399,7 +399,8 @@ mod tests {
         ];
         let loaded = load_from(&options, &variables(&set)).unwrap();
         let Config { cell, broker, .. } = &loaded.config;
-        assert_eq!(cell.cell().unwrap().to_string(), "3/4");
+        let described = format!("{:#}", cell.cell().unwrap());
+        assert_eq!(described, "3 (founders: 2, partitions at Kafka: 24)");
         assert_eq!(cell.topics["orders"], "ORDERS");
         assert_eq!(cell.connection.options["sasl.password"].expose(), "sesame");
         assert!(!broker.is_set());
@@ -416,10 +417,14 @@ mod tests {
             ("BROKER__TOPICS", "users", "broker.topics: [broker] and [cell] exclude each other"),
             ("BROKER__PARTITIONS", "24", "has no effect beside [cell]: set cell.partitions"),
             ("BROKER__PASSWORD", "sesame", "has no effect beside [cell]: set cell.password"),
-            ("BROKER__CELL", "2/4", "TIDINGS_CELL__NUMBER=2 and TIDINGS_CELL__COUNT=4"),
+            ("BROKER__CELL", "2/4", "TIDINGS_CELL__NUMBER=2 for the second cell"),
             ("CELL__NUMBER", "2/4", "cell.number: \"2/4\" is not a whole number"),
-            ("CELL__NUMBER", "5", "cell.number: 5 is not within 1 to 4"),
-            ("CELL__COUNT", "13", "each needs one of the 12 partitions"),
+            ("CELL__NUMBER", "65", "cell.number: 65 is not within 1 to 64"),
+            ("CELL__FOUNDERS", "0", "cell.founders: 0 is not a possible number"),
+            ("CELL__FOUNDERS", "25", "each needs one of the 24 partitions"),
+            ("CELL__NAME", "my.shop", "letters, digits and hyphens"),
+            ("CELL__RETENTION", "5s", "cell.retention: must be at least 1m"),
+            ("CELL__TOPICS", "a=tidings.packs", "a name that the cells use among themselves"),
             ("CELL__URL", "", "cell.url: must name the broker"),
             ("CELL__URL", "amqp://a", "cell.url: \"amqp\" is not nats, tls or kafka"),
             ("CELL__TOPICS", "", "cell.topics: must name the topics"),

@@ -125,12 +125,11 @@ fn unknown_key(origin: Origin, name: &str, nearest: String) -> ConfigProblem {
     // The most similar name would lead to topics at a broker, which are another design.
     let reason = match name {
         "broker.cell" => {
-            "a cell has its own table: write [cell] in place of [broker], with number = 2 and count = 4 for the \
-             second of four cells"
+            "a cell has its own table: write [cell] in place of [broker], with number = 2 for the second cell"
         }
         "TIDINGS_BROKER__CELL" => {
             "a cell has its own variables: write TIDINGS_CELL__* in place of TIDINGS_BROKER__*, with \
-             TIDINGS_CELL__NUMBER=2 and TIDINGS_CELL__COUNT=4 for the second of four cells"
+             TIDINGS_CELL__NUMBER=2 for the second cell"
         }
         _ => return ConfigProblem::UnknownKey { origin, key: name.to_owned(), nearest },
     };

@@ -1,8 +1,9 @@
 //! Rules for the two tables that have topics at a broker: `[broker]` and `[cell]`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use tidings_types::cell::CELLS_MAX;
+use tidings_types::cell::{CELLS_MAX, PARTITIONS_MAX};
 use tidings_types::name::TopicName;
 
 use crate::config::{BrokerConfig, CellConfig, Config, ConnectionConfig};
@@ -10,11 +11,13 @@ use crate::file::entries_of;
 use crate::key::default_of;
 use crate::validate_bridges::{Check, check_replicas};
 
-const PARTITIONS_MAX: u16 = 256;
+const CELL_NAME_BYTES_MAX: usize = 64;
+/// A message has to outlast a failover of the cell that reads it.
+const CELL_RETENTION_MIN: Duration = Duration::from_secs(60);
 
 /// The violated rules of both tables, each with the key to change.
 ///
-/// A client may lack the broker and the numbers of a cell, because `tidings up` can give them to its nodes.
+/// A client may lack the broker and the number of a cell, because `tidings up` can give them to its nodes.
 pub(crate) fn validate_brokers(config: &Config, is_client: bool) -> Vec<(String, String)> {
     let Config { broker, cell, .. } = config;
     let mut wrong = Vec::new();
@@ -61,27 +64,44 @@ fn validate_broker(broker: &BrokerConfig, check: Check<'_>) {
 }
 
 fn validate_cell(cell: &CellConfig, is_client: bool, check: Check<'_>) {
-    let &CellConfig { number, count, partitions, .. } = cell;
-    if number == 0 && count == 0 {
-        let reason =
-            "must be set with cell.count: number = 2 and count = 4 mean the second of four cells";
-        check("number", is_client, reason.to_owned());
-    } else if (1..=CELLS_MAX.min(partitions)).contains(&count) {
-        let reason = format!("{number} is not within 1 to {count} (cell.count)");
-        check("number", (1..=count).contains(&number), reason);
-    } else {
-        let reason = format!(
-            "{count} is not a possible number of cells: there can be 1 to {CELLS_MAX}, and each needs one of the \
-             {partitions} partitions (cell.partitions)"
-        );
-        check("count", false, reason);
-    }
+    let &CellConfig { number, founders, partitions, .. } = cell;
+    let reason = "must be set: 1 for the first cell, and the next number for each further cell";
+    check("number", number > 0 || is_client, reason.to_owned());
+    check("number", number <= CELLS_MAX, format!("{number} is not within 1 to {CELLS_MAX}"));
+    let reason = format!(
+        "{founders} is not a possible number of founders: there can be 1 to {CELLS_MAX}, and each needs one of the \
+         {partitions} partitions (cell.partitions)"
+    );
+    // Without partitions, the mistake is in their number.
+    let founders_max = partitions.clamp(1, CELLS_MAX);
+    check("founders", (1..=founders_max).contains(&founders), reason);
+    let reason = "must be at least 1m, because a message has to outlast a failover of the cell that reads it";
+    check("retention", cell.retention >= CELL_RETENTION_MIN, reason.to_owned());
+    validate_cell_name(cell, check);
     if cell.connection.url.is_empty() {
         let reason = "must name the broker between the cells, such as nats://10.0.0.9:4222";
         return check("url", is_client, reason.to_owned());
     }
     validate_connection(&cell.connection, cell.replicas, check);
     validate_topics(&cell.topics, partitions, check);
+}
+
+fn validate_cell_name(cell: &CellConfig, check: Check<'_>) {
+    let name = &cell.name;
+    // Both brokers confuse dots with underscores in some names.
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    let is_name = (1..=CELL_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    let reason = format!("{name:?} is not 1 to {CELL_NAME_BYTES_MAX} letters, digits and hyphens");
+    check("name", is_name, reason);
+    for there in cell.topics.values() {
+        let mut parts = there.split(['.', '_']);
+        let is_channel = parts.next() == Some(name.as_str())
+            && matches!(parts.next(), None | Some("packs" | "cell" | "moves"));
+        let reason = format!(
+            "{there:?} is a name that the cells use among themselves; choose another one, or another cell.name"
+        );
+        check("topics", !is_channel, reason);
+    }
 }
 
 fn validate_connection(connection: &ConnectionConfig, n_replicas: u16, check: Check<'_>) {
