@@ -151,6 +151,13 @@ impl Context {
         self.client_of(Path::new(DEFAULT_DIR))
     }
 
+    /// The client of a command that any cell answers for all cells. Without --cell, it asks the first cell of `tidings up`.
+    pub fn client_of_any_cell(&self) -> Result<NodeClient, CliError> {
+        let dir = Path::new(DEFAULT_DIR);
+        let find_dir = || self.cell.map_or_else(|| Ok(dir.to_owned()), |_| self.cluster_dir(dir));
+        Ok(self.client_with(&self.config_with_nodes_of(find_dir)?))
+    }
+
     /// The client for the cluster of `tidings up` in this directory, if no other node is
     /// configured.
     pub fn client_of(&self, dir: &Path) -> Result<NodeClient, CliError> {
@@ -185,13 +192,13 @@ impl Context {
         if is_configured { None } else { Cluster::open(&dir).ok()? }
     }
 
-    /// The directory itself, or the cell in it that --cell names. No cell is the default, because a backup or an
-    /// erasure would then seem to cover all cells.
+    /// The directory itself, or the cell in it that --cell names. Among several cells none is the default, because a
+    /// backup would then seem to cover all of them.
     pub fn cluster_dir(&self, dir: &Path) -> Result<PathBuf, CliError> {
         let cells = Cluster::open_cells(dir)?;
         let shown = dir.display();
         let what = match self.cell.map(|number| (number, cell_dir(dir, number))) {
-            None if cells.is_empty() => return Ok(dir.to_owned()),
+            None if cells.len() <= 1 => return Ok(dir.to_owned()),
             Some((_, own)) if cells.iter().any(|cell| cell.dir() == own) => return Ok(own),
             None => format!("{shown} has cells, and this command is for one of them"),
             Some((number, _)) => format!("there is no cell {number} in {shown}"),
@@ -205,6 +212,14 @@ impl Context {
     /// The configuration of a client. Without a configured node, clients talk to the cluster that `tidings up` started
     /// here.
     fn client_config(&self, dir: &Path) -> Result<Config, CliError> {
+        self.config_with_nodes_of(|| self.cluster_dir(dir))
+    }
+
+    /// `find_dir` is called only if no node is configured.
+    fn config_with_nodes_of(
+        &self,
+        find_dir: impl FnOnce() -> Result<PathBuf, CliError>,
+    ) -> Result<Config, CliError> {
         let loaded = self.load()?;
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
         let mut config = loaded.config;
@@ -215,7 +230,7 @@ impl Context {
                 help: "leave out --cell, or --server and --config",
             });
         }
-        if !is_configured && let Some(nodes) = cluster_nodes(&self.cluster_dir(dir)?)? {
+        if !is_configured && let Some(nodes) = cluster_nodes(&find_dir()?)? {
             let urls: Vec<_> = nodes.iter().flat_map(Config::server_urls).collect();
             config.client.server = urls.join(",");
             if let (true, Some(node)) = (config.client_token().is_empty(), nodes.first()) {

@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 pub struct CellFlags {
     /// The number of the cell, counted from 1.
     pub number: u16,
+    /// The number of cells that the last `tidings up` has asked for.
     pub n_cells: u16,
+    /// The number of cells among which the partitions were divided at first.
+    pub n_founders: u16,
     pub broker: Option<String>,
     pub topics: Option<String>,
 }
@@ -33,9 +36,9 @@ impl CellFlags {
                 value: Some(self.number.to_string()),
             },
             CellSetting {
-                flag: "--cells",
-                key: "cell.count",
-                value: Some(self.n_cells.to_string()),
+                flag: "--founders",
+                key: "cell.founders",
+                value: Some(self.n_founders.to_string()),
             },
             CellSetting { flag: "--broker", key: "cell.url", value: self.broker.clone() },
             CellSetting { flag: "--topics", key: "cell.topics", value: self.topics.clone() },
@@ -43,7 +46,8 @@ impl CellFlags {
     }
 }
 
-/// The directory of one cell within the directory of all cells.
+/// The directory of one cell. Cell 1 has the directory of all cells, so that a plain cluster can become that cell while
+/// it runs.
 pub fn cell_dir(dir: &Path, number: u16) -> PathBuf {
-    dir.join(format!("cell-{number}"))
+    if number == 1 { dir.to_owned() } else { dir.join(format!("cell-{number}")) }
 }

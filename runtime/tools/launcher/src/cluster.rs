@@ -34,7 +34,7 @@ const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";
 const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
-/// The file in the directory of a node that records the settings that the project gave to its last start.
+/// The file in the directory of a node that records the settings that the project and the cell gave to its last start.
 const VARIABLES: &str = "project.env";
 const CREDENTIALS: &str = "credentials";
 /// Settings that differ between the nodes or are meant for instances, so variables must not set them.
@@ -133,20 +133,21 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Opens the cells in this directory, in the order of their numbers.
+    /// Opens the cells in this directory, in the order of their numbers. A plain cluster is no cell.
     pub fn open_cells(dir: &Path) -> Result<Vec<Self>, LaunchError> {
-        (1..=CELLS_MAX)
-            .filter_map(|number| Self::open(&cell_dir(dir, number)).transpose())
-            .collect()
+        let found = (1..=CELLS_MAX).filter_map(|it| Self::open(&cell_dir(dir, it)).transpose());
+        let mut cells = found.collect::<Result<Vec<_>, _>>()?;
+        cells.retain(|cluster| cluster.cell().is_some());
+        Ok(cells)
     }
 
     pub fn cell(&self) -> Option<&CellFlags> {
         self.file.cell.as_ref()
     }
 
-    /// Makes nodes start as this cell from now on.
-    pub fn set_cell(&mut self, cell: CellFlags) -> Result<(), LaunchError> {
-        self.file.cell = Some(cell);
+    /// Makes nodes start as this cell from now on, or as a plain cluster.
+    pub fn set_cell(&mut self, cell: Option<CellFlags>) -> Result<(), LaunchError> {
+        self.file.cell = cell;
         self.write_file()
     }
 
@@ -167,6 +168,11 @@ impl Cluster {
     pub fn nodes(&self) -> Vec<ClusterNode> {
         let ids = self.file.ports.keys().filter_map(|name| name.parse().ok());
         ids.map(|id| ClusterNode { id, dir: self.dir.join(id.to_string()) }).collect()
+    }
+
+    /// The lowest HTTP port of its nodes.
+    pub fn first_port(&self) -> Option<u16> {
+        self.file.ports.values().copied().min()
     }
 
     /// The instances of its project, ordered by name. Some of them may not run.
@@ -220,13 +226,23 @@ impl Cluster {
         self.write_file()
     }
 
-    /// Whether the project has changed its settings for the nodes since the last start of this node.
+    /// Whether the project or the cell has changed its settings for the nodes since the last start of this node.
     pub fn is_outdated(&self, node: &ClusterNode) -> bool {
         fs::read_to_string(node.dir.join(VARIABLES)).unwrap_or_default() != self.variables_text()
     }
 
     fn variables_text(&self) -> String {
-        self.file.variables.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+        self.variables().iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+    }
+
+    /// The settings that the project and the cell give to the nodes.
+    fn variables(&self) -> BTreeMap<String, String> {
+        let mut variables = self.file.variables.clone();
+        for CellSetting { key, value, .. } in self.cell().into_iter().flat_map(CellFlags::settings)
+        {
+            variables.extend(value.map(|value| (variable(key), value)));
+        }
+        variables
     }
 
     /// Adds a node that will join the other nodes, with this id or a larger one.
@@ -327,11 +343,7 @@ impl Cluster {
         command.hidden_variables = OWN_KEYS.map(variable).into();
         let file = absolute(&node.settings_file())?.display().to_string();
         command.variables.push(("TIDINGS_CONFIG".to_owned(), file));
-        command.variables.extend(self.file.variables.clone());
-        for CellSetting { key, value, .. } in self.cell().into_iter().flat_map(CellFlags::settings)
-        {
-            command.variables.extend(value.map(|value| (variable(key), value)));
-        }
+        command.variables.extend(self.variables());
         write_private_file(&node.dir.join(VARIABLES), &self.variables_text())?;
         command.work_dir = Some(self.file.work_dir.clone());
         Ok(StartedNode { launch: node.daemon().start(command)?, node })
@@ -379,12 +391,16 @@ impl Cluster {
     }
 }
 
-/// A command line for the cluster in this directory.
+/// A command line for the cluster or the one cell in this directory.
 pub fn command_for(dir: &Path, command: &str) -> String {
     let cell = Cluster::open(dir).ok().flatten().and_then(|cluster| cluster.file.cell);
-    if let Some((cell, parent)) = cell.zip(dir.parent()) {
-        return command_for(parent, &format!("{command} --cell {}", cell.number));
-    }
+    let Some(CellFlags { number, .. }) = cell else { return command_for_all(dir, command) };
+    let of_all = dir.parent().filter(|_| number > 1).unwrap_or(dir);
+    command_for_all(of_all, &format!("{command} --cell {number}"))
+}
+
+/// A command line for the cluster in this directory, or for all its cells.
+pub fn command_for_all(dir: &Path, command: &str) -> String {
     if dir == Path::new(DEFAULT_DIR) {
         return command.to_owned();
     }
@@ -398,6 +414,21 @@ fn work_dir() -> Result<PathBuf, LaunchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Its running nodes and instances hold the paths of their files, so nothing may move.
+    #[test]
+    fn a_plain_cluster_becomes_the_first_cell_in_its_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::create(dir.path(), &[7270], None).unwrap();
+        let node = cluster.nodes().remove(0);
+        assert!(Cluster::open_cells(dir.path()).unwrap().is_empty());
+        assert!(!cluster.is_outdated(&node));
+
+        let cell = CellFlags { number: 1, n_cells: 1, n_founders: 1, broker: None, topics: None };
+        cluster.set_cell(Some(cell)).unwrap();
+        assert_eq!(Cluster::open_cells(dir.path()).unwrap()[0].dir(), dir.path());
+        assert!(cluster.is_outdated(&node));
+    }
 
     /// After the replacement of a first node, two first nodes are left, which could not create a
     /// cluster.

@@ -2,7 +2,7 @@
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_launcher::cluster::{Cluster, command_for};
+use tidings_launcher::cluster::{Cluster, command_for_all};
 
 use crate::command::cluster_flags::{
     ClusterFlags, how_stopped, in_cell, list_by_cell, waiting_for,
@@ -31,13 +31,16 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let dirs: Vec<_> = clusters.iter().map(|it| it.dir().display().to_string()).collect();
     if args.wipe {
         if clusters.iter().any(|cluster| cluster.cell().is_some()) {
-            output.hint("the broker keeps its topics, and new cells would read them again");
+            output.hint(
+                "the broker keeps the data of these cells; delete it there, or give new cells another cell.name",
+            );
         }
-        clusters.into_iter().try_for_each(Cluster::wipe)?;
+        // The directory of the first cell contains the others.
+        clusters.into_iter().rev().try_for_each(Cluster::wipe)?;
         output.hint(&format!("removed {}", dirs.join(", ")));
     } else {
         output.hint(&format!("the data stays in {}", dirs.join(", ")));
     }
-    output.next_here(&[&command_for(&args.cluster.dir, "tidings up")]);
+    output.next_here(&[&command_for_all(&args.cluster.dir, "tidings up")]);
     Ok(())
 }

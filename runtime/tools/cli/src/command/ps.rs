@@ -2,7 +2,7 @@
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_launcher::cluster::command_for;
+use tidings_launcher::cluster::command_for_all;
 use tidings_launcher::readiness::{ProcessState, reports};
 
 use crate::command::cluster_flags::{ClusterFlags, find, in_cell, show_by_cell};
@@ -39,6 +39,6 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     show_by_cell(&context.output, &lines)?;
     let next = next.unwrap_or_else(|| first.command("tidings chaos kill n1"));
-    context.output.next_here(&[&next, &command_for(&args.cluster.dir, "tidings down")]);
+    context.output.next_here(&[&next, &command_for_all(&args.cluster.dir, "tidings down")]);
     Ok(())
 }

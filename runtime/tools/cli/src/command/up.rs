@@ -6,12 +6,12 @@ use std::slice;
 use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::{HTTP_PORT_DEFAULT, Secret};
+use tidings_config::config::{CellConfig, HTTP_PORT_DEFAULT, Secret};
 use tidings_config::key::variable;
 use tidings_config::load::{Loaded, load};
 use tidings_config::origin::Origin;
 use tidings_launcher::cell::{CellFlags, CellSetting, cell_dir};
-use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for_all};
 use tidings_launcher::deployment::{Deployment, Step};
 use tidings_launcher::hook::Hook;
 use tidings_launcher::lone_node::LoneNode;
@@ -44,7 +44,9 @@ nodes, it gives each service a credential and starts the instances. \
 Run it again after a change: it starts and stops only as much as is needed.
 
 With --cells, it starts several such clusters, which divide the keys of some topics among them through a \
-broker. `up`, `ps` and `down` then cover all cells, and other commands need --cell.";
+broker. `up`, `ps`, `down` and `cell` then cover all cells, and most other commands need --cell. \
+A plain cluster becomes cell 1 and keeps its data: its nodes restart one after the other. \
+A higher number of --cells adds empty cells, to which `tidings cell move` gives partitions.";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT)]
@@ -61,6 +63,9 @@ pub(crate) struct Args {
     /// Start this many clusters as cells, each with -n nodes; each further cell adds 100 to the ports
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CELLS_MAX)))]
     cells: Option<u16>,
+    /// Number of cells that get partitions at the first start; by default all, or 1 if the cluster exists already
+    #[arg(long, value_name = "N", requires = "cells", value_parser = clap::value_parser!(u16).range(1..))]
+    founders: Option<u16>,
     /// Broker between the cells, such as nats://127.0.0.1:4222; by default cell.url
     #[arg(long, value_name = "URL", requires = "cells")]
     broker: Option<String>,
@@ -76,10 +81,9 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let output = &context.output;
-    let first_cell = Cluster::open_cells(&args.cluster.dir)?.into_iter().next();
-    let cells = plan_cells(context, &args, first_cell.as_ref().and_then(Cluster::cell))?;
-    let project =
-        find_project(&args, first_cell.as_ref().map_or(args.cluster.dir.as_path(), Cluster::dir))?;
+    let known = Cluster::open_cells(&args.cluster.dir)?;
+    let cells = plan_cells(context, &args, &known)?;
+    let project = find_project(&args, &args.cluster.dir)?;
     if let Some(project) = &project {
         run_hook(output, project.build.as_ref()).await?;
         for program in project.programs().filter(|program| program.n_instances > 0) {
@@ -90,31 +94,38 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let cluster = Box::pin(start(context, args, project, None)).await?;
         return summarize(context, &cluster).await;
     }
+    let is_growing = args.cells.is_some_and(|n_cells| usize::from(n_cells) > known.len());
+    let mut empty = Vec::new();
     for cell in cells {
-        output.hint(&format!("cell {}/{}:", cell.number, cell.n_cells));
-        let own = args_of_cell(&args, cell.number, first_cell.as_ref())?;
+        output.hint(&format!("cell {} of {}:", cell.number, cell.n_cells));
+        let own = args_of_cell(&args, cell.number, is_growing)?;
+        let is_new = Cluster::open(&own.cluster.dir)?.is_none();
+        if is_new && cell.number > cell.n_founders {
+            empty.push(cell.number);
+        }
+        if cell.number == 1 && !is_new && known.is_empty() {
+            Box::pin(become_first_cell(context, &args.cluster.dir, &cell)).await?;
+        } else if cell.number > 1 && is_new && !context.has_config_file {
+            create_like_first_cell(output, &args.cluster.dir, &own, &cell)?;
+        }
         Box::pin(start(context, own, project.clone(), Some(cell))).await?;
     }
-    summarize_cells(context, &args.cluster).await
+    summarize_cells(context, &args.cluster, &empty).await
 }
 
-/// The cells to start; none for a plain cluster. `known` is a cell of an earlier `up`.
+/// The cells to start; none for a plain cluster. `known` has the cells of earlier starts.
 fn plan_cells(
     context: &Context,
     args: &Args,
-    known: Option<&CellFlags>,
+    known: &[Cluster],
 ) -> Result<Vec<CellFlags>, CliError> {
     let dir = &args.cluster.dir;
-    let n_cells = known.map(|cell| cell.n_cells).or(args.cells).unwrap_or_default();
-    let has_cluster = Cluster::open(dir)?.is_some();
-    if let Some(n_asked) = args.cells.filter(|n_asked| has_cluster || *n_asked != n_cells) {
-        let found = if has_cluster {
-            "a plain cluster".to_owned()
-        } else {
-            count_noun(n_cells.into(), "cell")
-        };
-        let what = format!("{} has {found}, which --cells {n_asked} cannot change", dir.display());
-        let help = "state cannot move between cells; leave out --cells, or choose another --dir";
+    let first = known.first().and_then(Cluster::cell);
+    let n_known = known.iter().filter_map(|it| Some(it.cell()?.n_cells)).max().unwrap_or_default();
+    let n_cells = args.cells.unwrap_or(n_known);
+    if n_cells < n_known {
+        let what = format!("{} has {}", dir.display(), count_noun(n_known.into(), "cell"));
+        let help = "--cells can only add cells; leave it out, or choose another --dir";
         return Err(CliError::Usage { what, help });
     }
     if let Some(number) = context.cell.filter(|number| !(1..=n_cells).contains(number)) {
@@ -124,13 +135,19 @@ fn plan_cells(
             help: "--cells sets the number of cells, and --cell names one",
         });
     }
+    if n_cells == 0 {
+        return Ok(Vec::new());
+    }
+    let n_founders = count_founders(args, first, n_cells)?;
     let mut cells = Vec::new();
-    for number in (1..=n_cells).filter(|number| context.cell.is_none_or(|it| it == *number)) {
-        let broker = args.broker.clone().or_else(|| known?.broker.clone());
-        let topics = args.topics.clone().or_else(|| known?.topics.clone());
-        let cell = CellFlags { number, n_cells, broker, topics };
-        // Wrong settings must leave no cell behind, because it would fix the number of cells.
-        if known.is_none()
+    // The first cell exists before any other, because they get its settings.
+    let is_wanted = |number: &u16| first.is_none() || context.cell.is_none_or(|it| it == *number);
+    for number in (1..=n_cells).filter(is_wanted) {
+        let broker = args.broker.clone().or_else(|| first?.broker.clone());
+        let topics = args.topics.clone().or_else(|| first?.topics.clone());
+        let cell = CellFlags { number, n_cells, n_founders, broker, topics };
+        // Wrong settings must leave no cell behind, because it would fix the number of founders.
+        if first.is_none()
             && load_settings(context, Some(&cell))?.config.cell.connection.url.is_empty()
         {
             let what = "cells need a broker".to_owned();
@@ -141,20 +158,94 @@ fn plan_cells(
     Ok(cells)
 }
 
-/// The arguments for one cell. A cell that an earlier `up` has not reached gets the size and the program of `first`.
-fn args_of_cell(args: &Args, number: u16, first: Option<&Cluster>) -> Result<Args, CliError> {
+/// The number of founders. A cluster that exists has the events of all partitions, so it is the only founder.
+fn count_founders(args: &Args, first: Option<&CellFlags>, n_cells: u16) -> Result<u16, CliError> {
+    let dir = &args.cluster.dir;
+    let exists = Cluster::open(dir)?.is_some() || LoneNode::find(dir)?.is_some();
+    let fixed = first.map(|cell| cell.n_founders).or(exists.then_some(1));
+    let n_founders = args.founders.or(fixed).unwrap_or(n_cells);
+    if let Some(n_fixed) = fixed.filter(|n_fixed| *n_fixed != n_founders) {
+        let what = format!("{} has {}", dir.display(), count_noun(n_fixed.into(), "founder"));
+        let help = "leave out --founders; `tidings cell move` gives partitions to further cells";
+        return Err(CliError::Usage { what, help });
+    }
+    if n_founders > n_cells {
+        let what = format!("--founders {n_founders} is more than --cells {n_cells}");
+        return Err(CliError::Usage { what, help: "leave out --founders, or start more cells" });
+    }
+    Ok(n_founders)
+}
+
+/// The arguments for one cell. A new cell gets the size and the program of the first cell, and ports after its ports.
+fn args_of_cell(args: &Args, number: u16, is_growing: bool) -> Result<Args, CliError> {
     let mut own = args.clone();
     own.cluster.dir = cell_dir(&args.cluster.dir, number);
-    if Cluster::open(&own.cluster.dir)?.is_none() {
-        own.port = own.port.or(Some(HTTP_PORT_DEFAULT));
-        own.nodes = own.nodes.or_else(|| Some(first?.nodes().len() as u16));
-        if let Some(first) = first.filter(|_| args.program.is_empty()) {
+    if Cluster::open(&own.cluster.dir)?.is_some() {
+        // While cells are added, --port is meant for these.
+        own.port = own.port.filter(|_| !is_growing);
+    } else if let Some(first) = Cluster::open(&args.cluster.dir)? {
+        own.port = own.port.or(first.first_port());
+        own.nodes = own.nodes.or(Some(first.nodes().len() as u16));
+        if args.program.is_empty() {
             own.program = first.program().to_vec();
         }
     }
     let distance = (number - 1) * CELL_PORT_STEP;
     own.port = own.port.map(|port| if port == 0 { 0 } else { port.saturating_add(distance) });
     Ok(own)
+}
+
+/// Gives the plain cluster in this directory the settings of cell 1, and restarts its running nodes one after the other.
+async fn become_first_cell(
+    context: &Context,
+    dir: &Path,
+    cell: &CellFlags,
+) -> Result<(), CliError> {
+    let mut cluster = Cluster::open(dir)?.expect("the caller has found it");
+    let table = load_settings(context, Some(cell))?.config.cell;
+    set_cell(&mut cluster, Some(cell), &table)?;
+    let running = cluster.nodes().into_iter().filter(|node| node.process().is_some());
+    for (idx, node) in running.collect::<Vec<_>>().into_iter().enumerate() {
+        context.output.hint(&format!("restarting {} as a node of cell 1, with its data", node.id));
+        let restarted = restart_node(&cluster, node.clone()).await;
+        // A program without the client of the broker exits at once, and the other nodes are still as they were.
+        if restarted.is_err() && idx == 0 && node.process().is_none() {
+            context.output.hint(&format!("{} cannot run as a cell, and starts as before", node.id));
+            set_cell(&mut cluster, None, &CellConfig::default())?;
+            restart_node(&cluster, node).await?;
+        }
+        restarted?;
+    }
+    Ok(())
+}
+
+/// Replaces the flags of the cell, and the table `[cell]` in the settings of each node.
+fn set_cell(
+    cluster: &mut Cluster,
+    cell: Option<&CellFlags>,
+    table: &CellConfig,
+) -> Result<(), CliError> {
+    for node in cluster.nodes().into_iter().filter(|node| node.settings_file().exists()) {
+        let mut settings = node.config()?;
+        settings.cell = table.clone();
+        cluster.prepare(&node, &settings)?;
+    }
+    Ok(cluster.set_cell(cell.cloned())?)
+}
+
+/// Creates a cell whose nodes have the settings of the first cell, which is in `dir`.
+fn create_like_first_cell(
+    output: &Output,
+    dir: &Path,
+    own: &Args,
+    cell: &CellFlags,
+) -> Result<(), CliError> {
+    let Some(first) = Cluster::open(dir)? else { return Ok(()) };
+    let mut settings = first.settings_for_new_node()?;
+    settings.cell.number = cell.number;
+    let mut cluster = open_or_create(output, own, None)?;
+    cluster.set_cell(Some(cell.clone()))?;
+    Ok(cluster.nodes().iter().try_for_each(|node| cluster.prepare(node, &settings))?)
 }
 
 /// The settings from --config, the variables and the flags of a cell.
@@ -183,7 +274,7 @@ async fn start(
 ) -> Result<Cluster, CliError> {
     let output = &context.output;
     let mut cluster = open_or_create(output, &args, project.as_ref().and_then(|it| it.nodes))?;
-    if let Some(cell) = cell {
+    if cell.is_some() {
         cluster.set_cell(cell)?;
     }
     let project = project.map(|project| cluster.part_of(project));
@@ -194,6 +285,9 @@ async fn start(
         run_hook(output, project.setup.as_ref()).await?;
     }
     start_nodes(context, &mut cluster, args).await?;
+    if project.is_none() {
+        restart_outdated_nodes(output, &cluster).await?;
+    }
     if let Some(project) = &project {
         let has_restarted = restart_outdated_nodes(output, &cluster).await?;
         let deployment = Deployment { cluster: &cluster, project, on_step };
@@ -218,7 +312,7 @@ async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<bo
     let mut has_restarted = false;
     for node in cluster.nodes().into_iter().filter(|node| cluster.is_outdated(node)) {
         output.hint(&format!(
-            "restarting {}, because its bridges, outboxes or webhooks have changed",
+            "restarting {}, because its bridges, outboxes, webhooks or shared topics have changed",
             node.id
         ));
         restart_node(cluster, node).await?;
@@ -314,7 +408,12 @@ async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError>
     Ok(())
 }
 
-async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
+/// `empty` has the numbers of the new cells that own no partition.
+async fn summarize_cells(
+    context: &Context,
+    flags: &ClusterFlags,
+    empty: &[u16],
+) -> Result<(), CliError> {
     let output = &context.output;
     let cells = flags.open_all(context)?;
     let mut lines = Vec::new();
@@ -326,13 +425,23 @@ async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), 
     show_by_cell(output, &lines)?;
     let first = cells.first().expect("a cell was started");
     // Client commands have no --dir.
-    let status = if flags.dir == Path::new(DEFAULT_DIR) {
-        first.command("tidings status")
-    } else {
-        format!("tidings status --server {}", first.servers())
+    let ask_first = |command: &str| {
+        if flags.dir == Path::new(DEFAULT_DIR) {
+            first.command(command)
+        } else {
+            format!("{command} --server {}", first.servers())
+        }
     };
-    let [ps, down] = ["tidings ps", "tidings down"].map(|it| command_for(&flags.dir, it));
-    output.next_here(&[&status, &first.command("tidings chaos kill n1"), &ps, &down]);
+    let n_cells = first.cell().map_or(1, |cell| cell.n_cells);
+    let n_partitions = first.settings_for_new_node()?.cell.partitions;
+    for number in empty {
+        let words = format!("tidings cell move --to {number} --count {}", n_partitions / n_cells);
+        output.hint(&format!("cell {number} has no partitions yet: {}", ask_first(&words)));
+    }
+    let [ps, down, grow] = ["tidings ps", "tidings down", "tidings up --cells 2"]
+        .map(|it| command_for_all(&flags.dir, it));
+    let second = if n_cells == 1 { grow } else { first.command("tidings chaos kill n1") };
+    output.next_here(&[&ask_first("tidings cell ls"), &second, &ps, &down]);
     Ok(())
 }
 
