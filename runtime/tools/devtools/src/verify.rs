@@ -192,6 +192,9 @@ fn announce(output: &Output, scenario: &Scenario, plan: &RunPlan) {
         (Layout::Cluster { .. }, 1) => "one node".to_owned(),
         (Layout::Cluster { .. }, n_nodes) => format!("{n_nodes} nodes"),
         (Layout::Broker { .. }, n_processes) => format!("{n_processes} processes at a broker"),
+        (Layout::Cells { n_cells, grows: true, .. }, n_nodes) => {
+            format!("a cluster of {} grows to {n_cells} cells", count_noun(n_nodes.into(), "node"))
+        }
         (Layout::Cells { n_cells, .. }, n_nodes) => format!("{n_nodes} nodes in {n_cells} cells"),
     };
     let load = match plan.workload.rate() {

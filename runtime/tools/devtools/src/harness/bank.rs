@@ -20,4 +20,6 @@ mod cells;
 
 mod restore;
 
+pub mod moves;
+
 pub mod run;

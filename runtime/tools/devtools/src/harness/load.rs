@@ -92,13 +92,19 @@ impl LoadClient {
     ///
     /// Numbers that became due while all nodes were down are sent immediately after a restart.
     pub async fn next(&mut self, n: u64) -> Option<u64> {
+        let first = self.wait_for_next(n).await?;
+        self.connect().await.then_some(first)
+    }
+
+    /// As [`next`](Self::next), for a client that chooses its nodes before it connects.
+    pub(super) async fn wait_for_next(&mut self, n: u64) -> Option<u64> {
         let first = self.shared.next.fetch_add(n, Ordering::Relaxed);
         let due = Duration::from_secs_f64(first as f64 / self.shared.rate as f64);
         if due >= self.shared.wall {
             return None;
         }
         sleep_until(self.shared.began + due).await;
-        self.connect().await.then_some(first)
+        Some(first)
     }
 
     /// Connects to the next node that is ready, to repeat a request there. Returns `false` at the end of the load.
@@ -107,7 +113,8 @@ impl LoadClient {
         self.connect().await
     }
 
-    async fn connect(&mut self) -> bool {
+    /// Connects to a node that is ready. Returns `false` at the end of the load.
+    pub(super) async fn connect(&mut self) -> bool {
         while !self.shared.is_over.load(Ordering::Relaxed) {
             let (port, n_nodes) = {
                 let addresses = self.shared.addresses.borrow();

@@ -84,7 +84,7 @@ pub struct NodeSetup {
     /// The name of the process, such as `n2` or `billing.3`.
     pub name: String,
     pub command: NodeCommand,
-    /// The command that a deploy puts in the place of `command`.
+    /// The command that a deploy, or the growth into cells, puts in the place of `command`.
     pub new_version: Option<NodeCommand>,
     /// HTTP port.
     pub port: u16,
@@ -311,13 +311,14 @@ impl Nemesis {
             self.cell = match fault {
                 Fault::Flood { .. } => 0,
                 // The seed has chosen the time.
-                _ => at.subsec_micros() % self.n_cells,
+                _ => at.subsec_micros() % self.n_started_cells(),
             };
             let text = match self.find(victim).await {
                 Some(node) => {
                     let from_us = now_us();
                     let injected = self.inject(fault, node, acks).await;
-                    if !matches!(fault, Fault::Restart { .. }) || node > self.n_nodes {
+                    if !matches!(fault, Fault::Restart { .. } | Fault::Grow) || node > self.n_nodes
+                    {
                         self.interruptions_us.push(from_us..now_us());
                     }
                     injected?
@@ -371,6 +372,7 @@ impl Nemesis {
                 ("SIGKILL", self.kill_and_restart(&[node], down, "kill", acks).await?)
             }
             Fault::Flood { kills_cell } => return self.flood(node, kills_cell).await,
+            Fault::Grow => return self.grow().await,
             Fault::KillAll => return self.kill_all(acks).await,
             Fault::KillAllInstances { down } => {
                 let all = self.instances();

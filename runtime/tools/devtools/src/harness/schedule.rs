@@ -80,6 +80,8 @@ pub enum Fault {
     /// The leader of cell 1 is suspended while it sends, and other ids pass through cell 2 meanwhile. If its whole
     /// cell is killed too, no node can repeat these sends before the ids have passed.
     Flood { kills_cell: bool },
+    /// The nodes of a plain cluster restart as cell 1, one after the other. Then the other cells start.
+    Grow,
 }
 
 /// How the links of a process are disturbed.

@@ -10,7 +10,7 @@ use tidings_checker::program::{FinalCheck, ProgramSummary};
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 
-use crate::harness::bank::audit::{Audit, audit, audit_cells};
+use crate::harness::bank::audit::{Audit, Moves, WAIT_MS_MAX, audit, audit_cells};
 use crate::harness::bank::books::Books;
 use crate::verify::outages::Outages;
 use crate::verify::report::{VerifyResult, faults, last_lines, left_out, passed_check};
@@ -137,10 +137,10 @@ impl BankReport {
             text += &row("  declined", audit.declined, "too little money, or no hold to capture");
             text += &row("  holds captured", audit.holds_captured, "their timers were cancelled");
             text += &row("  holds expired", audit.holds_expired, "");
-            if let Some((crossed, repeats)) = audit.crossed.zip(audit.repeats_dropped) {
+            if let Some(crossed) = audit.crossed {
                 text += &row("  crossed cells", crossed, "transfers to an account of another cell");
-                text += &row("  repeats", repeats, "or more were dropped by the receiving cells");
             }
+            text.extend(audit.moves.as_ref().map(moves_text));
         }
         text += &passed_check(self.final_check.as_ref());
         let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
@@ -152,6 +152,17 @@ impl BankReport {
             self.repeat_command.as_deref(),
         )
     }
+}
+
+fn moves_text(moves: &Moves) -> String {
+    let remark = format!("{} met a fault, and {} were repeated", moves.disturbed, moves.repeated);
+    let mut text = row("  moves", moves.done, &remark);
+    if let Some(waits) = &moves.longest_waits {
+        text += &row("  longest wait", waits.moving_ms, "ms for a moving account");
+        text += &row("", waits.others_ms, "ms for another account meanwhile");
+        text += &row("", waits.between_ms, "ms between the moves");
+    }
+    text
 }
 
 /// One line of a report: a name, a count and a remark.
@@ -176,6 +187,23 @@ fn too_little(run: &RunInfo, lines: &[Line], audit: Option<&Audit>) -> Option<St
         ("holds have expired", audit.holds_expired, 1),
         ("transfers have crossed cells", audit.crossed.unwrap_or(1), 1),
     ];
-    let (what, n_seen, n_min) = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min)?;
-    Some(format!("{n_seen} {what}, and the minimum is {n_min}"))
+    let missing = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min);
+    let missing =
+        missing.map(|(what, n_seen, n_min)| format!("{n_seen} {what}, and the minimum is {n_min}"));
+    audit.moves.as_ref().and_then(doubt_about_moves).or(missing)
+}
+
+fn doubt_about_moves(moves: &Moves) -> Option<String> {
+    let doubt = match &moves.longest_waits {
+        _ if moves.done < 2 => "fewer than two moves were made; let the run last longer",
+        None if moves.disturbed == 0 => "no fault has met a move; let the run last longer",
+        Some(waits) if waits.between_ms > WAIT_MS_MAX => {
+            "postings have paused even between the moves, so the machine is too busy; lower --rate"
+        }
+        Some(waits) if waits.moving_ms == 0 || waits.others_ms == 0 => {
+            "too few postings have met a move; raise --rate"
+        }
+        _ => return None,
+    };
+    Some(doubt.to_owned())
 }

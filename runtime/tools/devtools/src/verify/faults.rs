@@ -64,7 +64,8 @@ impl FaultKind {
             | Fault::RollBack
             | Fault::StartCanaries
             | Fault::WithdrawCanaries
-            | Fault::Flood { .. } => return None,
+            | Fault::Flood { .. }
+            | Fault::Grow => return None,
         })
     }
 

@@ -8,7 +8,6 @@ use clap::{ArgGroup, Args, Parser};
 use tidings_command::context::parse_n_nodes;
 use tidings_config::quantity::{parse_duration, parse_size, show_duration};
 use tidings_launcher::project::DEFAULT_FILE;
-use tidings_types::cell::CELLS_MAX;
 use tidings_types::limits::GROUP_WORKERS_MAX;
 
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
@@ -19,7 +18,7 @@ use crate::verify::faults::FaultKind::{
 use crate::verify::faults::{FaultKind, PeriodicFault, offer};
 use crate::verify::project::{NewVersion, parse_new_version};
 use crate::verify::scenario::{
-    BankLoad, BrokerTopic, Host, Layout, Load, ProjectHost, Scenario, TestLoad,
+    BankLoad, BrokerTopic, Host, Layout, Load, ProjectHost, RUN_CELLS_MAX, Scenario, TestLoad,
 };
 
 /// The kind of run of a plain `tidings verify`.
@@ -82,6 +81,9 @@ pub(super) enum Run {
     /// Test cells at your broker, with transfers between their accounts
     ///
     /// You may kill and restart the broker meanwhile. The usual faults are kill:15s and kill-all:40s.
+    ///
+    /// With --grow and without faults, the run also checks that a moving account pauses for at most 2 s, and that no
+    /// other account pauses.
     Cells(CellsRun),
     /// Test processes whose topics are stored at your broker
     ///
@@ -205,9 +207,12 @@ pub(super) struct CellsRun {
     broker: BrokerFlags,
     #[command(flatten)]
     run: RunFlags,
-    /// Number of cells
-    #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=i64::from(CELLS_MAX)))]
-    cells: u16,
+    /// Number of cells; by default 2, or 3 with --grow
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=i64::from(RUN_CELLS_MAX)))]
+    cells: Option<u16>,
+    /// Begin with a plain cluster, make it cell 1 under load, add the other cells, and keep moving partitions
+    #[arg(long, conflicts_with = "ids")]
+    grow: bool,
     /// Number of nodes in each cell: 1, 3, 5, 7 or 9
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_n_nodes)]
     nodes: u16,
@@ -404,9 +409,11 @@ impl From<Run> for Scenario {
                     ClusterFlags { nodes: Some(nodes), target, grow_to: None, upgrade_to: None };
                 run.on_cluster(Load::Jobs { rate }, Host::Instances(instances), cluster)
             }
-            Run::Cells(CellsRun { broker, run, cells, nodes, target, load, ids }) => {
+            Run::Cells(CellsRun { broker, run, cells, grow, nodes, target, load, ids }) => {
                 let broker = broker.into_topic();
-                let layout = Layout::Cells { broker, n_cells: cells, n_nodes: nodes, n_ids: ids };
+                let n_cells = cells.unwrap_or(if grow { 3 } else { 2 });
+                let layout =
+                    Layout::Cells { broker, n_cells, n_nodes: nodes, n_ids: ids, grows: grow };
                 Self {
                     target,
                     ..run.into_scenario(Load::Bank(load.into_bank()), Host::Nodes, layout)
@@ -524,6 +531,7 @@ mod tests {
             ("cluster --fault pause:5s --fault outage:9s", "pause:5s outage:9s"),
             ("cluster --no-faults", ""),
             ("cluster --grow-to 3", ""),
+            ("cells nats://broker --grow", ""),
             ("project --deploy a=b", ""),
             ("bank --project p.toml --canary a=b --fault kill:3s", "kill:3s"),
         ] {

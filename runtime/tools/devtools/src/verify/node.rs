@@ -41,7 +41,11 @@ enum Services {
         broker: bool,
     },
     /// The service of the bank, and the route that reads its accounts
-    Bank,
+    Bank {
+        /// Emit a receipt for each call of a handler
+        #[arg(long)]
+        receipts: bool,
+    },
     /// Only that route
     Accounts,
     /// The service whose jobs have steps
@@ -75,7 +79,7 @@ pub fn run(args: Args) -> Result<(), CliError> {
                 let slow_key_time = Duration::from_millis(handler_ms);
                 add_to(node, HandlerScript::new(seed, dead_every, slow_key_time), workers, database)
             }
-            Services::Bank => add_route(add_service(node)),
+            Services::Bank { receipts } => add_route(add_service(node, receipts)),
             Services::Accounts => add_route(node),
             Services::Jobs { ledger, reordered } => {
                 let opened = Ledger::open(&ledger).map_err(|error| file_failed(&ledger, &error))?;

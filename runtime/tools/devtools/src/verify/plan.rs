@@ -178,6 +178,9 @@ fn plan_faults(
             planned.push(ScheduledFault { at, fault, victim: Victim::Leader });
         }
     }
+    if scenario.grows_into_cells() {
+        planned.push(ScheduledFault { at: wall / 10, fault: Fault::Grow, victim: Victim::Node(0) });
+    }
     if scenario.upgrade_to().is_some() {
         planned.extend(schedule::upgrade(wall, n_nodes, scenario.n_test_instances().unwrap_or(0)));
     }
@@ -194,15 +197,27 @@ fn add_cells(
     dir: &Dir,
     log: &Path,
 ) -> Result<(), CliError> {
-    let Layout::Cells { n_cells, .. } = scenario.layout else { return Ok(()) };
+    let (&Layout::Cells { n_cells, grows, .. }, Some(broker)) = (&scenario.layout, broker) else {
+        return Ok(());
+    };
     let clusters = temporary::cells(dir.scratch(), n_cells, system.n_first)?;
     for (cell, nodes) in scenario.cells().iter().zip(&clusters) {
-        system.processes.extend(setup::nodes(nodes, false, broker, Some(cell), program, dir, log)?);
+        for mut node in setup::nodes(nodes, false, None, Some(cell), program, dir, log)? {
+            let command = setup::as_cell(node.command.clone(), cell, broker);
+            if grows && cell.number == 1 {
+                node.new_version = Some(command);
+            } else {
+                node.command = command;
+            }
+            system.processes.push(node);
+        }
     }
     let n_nodes = system.processes.len() as u16;
     system.n_cells = n_cells;
     system.n_nodes = n_nodes;
-    system.n_first = n_nodes;
+    if !grows {
+        system.n_first = n_nodes;
+    }
     Ok(())
 }
 
@@ -218,7 +233,8 @@ fn plan_broker(
     let there = |topic: &str| asked.topic.clone().unwrap_or_else(|| format!("{prefix}-{topic}"));
     let topics = workload.streams.iter().map(|stream| &stream.topic);
     let topics: Vec<_> = topics.map(|topic| format!("{topic}={}", there(topic))).collect();
-    let broker = Broker { url: asked.url.clone(), topics: topics.join(",") };
+    let broker =
+        Broker { url: asked.url.clone(), topics: topics.join(","), prefix: prefix.clone() };
     let dead_letters = setup::dead_letters(&broker, &there(TOPIC), FAILING_GROUP, dir, log)?;
     Ok((broker, dead_letters))
 }
@@ -238,7 +254,13 @@ fn programs(
     };
     let with_services = match &scenario.load {
         Load::Test(load) => test_services(&own, load, workload, scenario.broker().is_some()),
-        Load::Bank(_) => line(["verify-node", "bank"]),
+        Load::Bank(_) => {
+            let mut words = line(["verify-node", "bank"]);
+            if matches!(scenario.layout, Layout::Cells { .. }) {
+                words.push("--receipts".to_owned());
+            }
+            words
+        }
         Load::File(_) => without_services.clone(),
         Load::Jobs { .. } => {
             let mut words = line(["verify-node", "jobs"]);

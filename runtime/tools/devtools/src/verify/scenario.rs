@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tidings_command::error::CliError;
 use tidings_launcher::project::Project;
-use tidings_types::cell::{Cell, Partitioner};
+use tidings_types::cell::{Cell, PARTITIONS_MAX, Partitioner};
 
+use crate::harness::bank::moves::MOVE_PARTITIONS;
 use crate::harness::schedule::Role;
 use crate::verify::faults::{FaultKind, PeriodicFault};
 use crate::verify::project::NewVersion;
@@ -16,7 +17,9 @@ const USUAL_PARTITION: PeriodicFault = FaultKind::Partition.every_secs(20);
 const USUAL_BREAK: PeriodicFault = FaultKind::Break.every_secs(20);
 const USUAL_OUTAGE: PeriodicFault = FaultKind::Outage.every_secs(30);
 const USUAL_KILL_OF_CELL: PeriodicFault = FaultKind::KillAll.every_secs(40);
-const PARTITIONS_PER_CELL: u16 = 6;
+const PARTITIONS_PER_CELL: u16 = 2 * MOVE_PARTITIONS;
+/// The most cells of a run.
+pub(super) const RUN_CELLS_MAX: u16 = PARTITIONS_MAX / PARTITIONS_PER_CELL;
 
 /// A run, as the user has asked for it.
 pub(super) struct Scenario {
@@ -89,8 +92,9 @@ pub(super) enum Layout {
     Cluster { n_nodes: Option<u16>, grow_to: Option<u16>, upgrade_to: Option<PathBuf> },
     /// Processes that share the topics of a broker, and are no cluster.
     Broker { broker: BrokerTopic, n_processes: u16 },
-    /// Clusters of `n_nodes` nodes each. `n_ids` other ids pass through the receiving cell in each flood.
-    Cells { broker: BrokerTopic, n_cells: u16, n_nodes: u16, n_ids: Option<u32> },
+    /// Clusters of `n_nodes` nodes each. `n_ids` other ids pass through the receiving cell in each flood. A run that
+    /// `grows` begins with one plain cluster.
+    Cells { broker: BrokerTopic, n_cells: u16, n_nodes: u16, n_ids: Option<u32>, grows: bool },
 }
 
 /// A broker, and the name of the run's topic there unless the run creates a new one.
@@ -150,12 +154,18 @@ impl Scenario {
         }
     }
 
+    /// Whether a plain cluster grows into cells.
+    pub(super) const fn grows_into_cells(&self) -> bool {
+        matches!(self.layout, Layout::Cells { grows: true, .. })
+    }
+
     /// The cells of the run, if it has any.
     pub(super) fn cells(&self) -> Vec<Cell> {
         let Layout::Cells { ref broker, n_cells, .. } = self.layout else { return Vec::new() };
         let n_partitions = n_cells * PARTITIONS_PER_CELL;
         let partitioner = Partitioner::of_url(&broker.url);
-        (1..=n_cells).map(|number| Cell { number, n_cells, n_partitions, partitioner }).collect()
+        let n_founders = if self.grows_into_cells() { 1 } else { n_cells };
+        (1..=n_cells).map(|number| Cell { number, n_founders, n_partitions, partitioner }).collect()
     }
 
     /// The number of nodes with which the cluster or each cell starts, or of processes at a broker.
@@ -185,8 +195,9 @@ impl Scenario {
     fn usual_faults(&self, n_nodes: u16) -> Vec<PeriodicFault> {
         let has_new_version =
             self.project().is_some_and(|it| !it.deploys.is_empty() || !it.canaries.is_empty());
+        let grows = self.grow_to().is_some() || self.grows_into_cells();
         // A run that shows the effects of one change gets no faults unasked.
-        if has_new_version || self.upgrade_to().is_some() || self.grow_to().is_some() {
+        if has_new_version || self.upgrade_to().is_some() || grows {
             return Vec::new();
         }
         match (&self.layout, &self.load) {

@@ -46,9 +46,23 @@ pub(super) struct Broker {
     pub(super) url: String,
     /// Each topic and its name at the broker, as in the setting.
     pub(super) topics: String,
+    /// Begins the names that the run creates there.
+    pub(super) prefix: String,
 }
 
-/// How each node is started. `is_alone` says that the run has only one process.
+/// The same command with the settings of a cell.
+pub(super) fn as_cell(command: NodeCommand, cell: &Cell, broker: &Broker) -> NodeCommand {
+    command
+        .setting("cell.number", cell.number)
+        .setting("cell.founders", cell.n_founders)
+        .setting("cell.partitions", cell.n_partitions)
+        .setting("cell.url", &broker.url)
+        .setting("cell.topics", &broker.topics)
+        .setting("cell.name", &broker.prefix)
+}
+
+/// How each node is started. `is_alone` says that the run has only one process. `cell` only gives the nodes their
+/// names; [`as_cell`] adds its settings.
 pub(super) fn nodes(
     found: &[TemporaryNode],
     is_alone: bool,
@@ -73,17 +87,8 @@ pub(super) fn nodes(
         }
         let command = NodeCommand::new(program, arguments, log).attached(&tidings);
         let mut command = node.configure(command).setting("log.handlers", journal.display());
-        if let Some(Broker { url, topics }) = broker {
-            let table = if cell.is_some() { "cell" } else { "broker" };
-            command = command
-                .setting(&format!("{table}.url"), url)
-                .setting(&format!("{table}.topics"), topics);
-        }
-        if let Some(cell) = cell {
-            command = command
-                .setting("cell.number", cell.number)
-                .setting("cell.count", cell.n_cells)
-                .setting("cell.partitions", cell.n_partitions);
+        if let Some(Broker { url, topics, .. }) = broker {
+            command = command.setting("broker.url", url).setting("broker.topics", topics);
         }
         let name = id;
         let port = node.port;

@@ -48,6 +48,22 @@ pub(super) struct Expiry {
     pub(super) handled_ms: u64,
 }
 
+/// One call of a handler in a cell. Its topic is not shared, so it stays where the call was committed.
+#[derive(Event, Clone, Copy, Debug, Serialize, Deserialize)]
+#[event(topic = "bank-receipts", type = "bank.receipt.v1", key = account)]
+pub(super) struct Receipt {
+    pub(super) account: u32,
+    /// The number of events that the account had applied before.
+    pub(super) n_before: u64,
+    /// The offset of the handled event in that cell.
+    pub(super) offset: u64,
+    /// `None` for a timer.
+    pub(super) posting: Option<Posting>,
+    pub(super) emitted: Option<Posting>,
+    /// The time of the machine.
+    pub(super) handled_ms: u64,
+}
+
 impl Action {
     pub(super) const fn is_emitted(self) -> bool {
         matches!(self, Self::Credit { .. } | Self::Refund { .. })
@@ -82,6 +98,16 @@ pub(super) enum Effect {
     Debited { credit: Posting },
     Held { for_ms: u64 },
     Captured { credit: Posting },
+}
+
+impl Effect {
+    /// The posting that is emitted.
+    pub(super) const fn credit(self) -> Option<Posting> {
+        match self {
+            Self::Debited { credit } | Self::Captured { credit } => Some(credit),
+            Self::Credited | Self::Declined | Self::Held { .. } => None,
+        }
+    }
 }
 
 impl Default for Account {

@@ -1,11 +1,16 @@
 //! The verdict on the books of a cluster: a pure function that replays the log.
 
+mod cells;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use crate::harness::bank::account::{Account, Action, Effect, Expiry, OPENING_CENTS, Posting};
-use crate::harness::bank::books::{Books, Logged, NOBODY};
+use crate::harness::bank::books::{Books, Logged};
+
+pub(super) use cells::first_stranded;
+pub use cells::{Moves, WAIT_MS_MAX, audit_cells};
 
 /// How far the agreed time of the nodes may be from the clock of their machine.
 const CLOCK_ERROR_MS: u64 = 100;
@@ -22,6 +27,10 @@ enum Rule {
     TimerNotEarly,
     TimerNotLost,
     TimerNotCancelled,
+    OneOwner,
+    SenderOrder,
+    ShortPause,
+    NoOtherPause,
 }
 
 impl Rule {
@@ -36,6 +45,10 @@ impl Rule {
             Self::TimerNotEarly => "no timer is early",
             Self::TimerNotLost => "no timer is lost",
             Self::TimerNotCancelled => "no timer fires after its cancellation",
+            Self::OneOwner => "each partition has one owner",
+            Self::SenderOrder => "each account gets the postings of each cell in their order",
+            Self::ShortPause => "a moving account pauses for at most 2 s",
+            Self::NoOtherPause => "an account that stays does not pause",
         }
     }
 }
@@ -60,69 +73,61 @@ pub struct Audit {
     /// Transfers whose payer and payee are in different cells; absent without cells.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crossed: Option<u64>,
-    /// A lower bound of the repeats that the bridges into the cells have dropped; absent without cells.
+    /// Absent unless the run grows.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub repeats_dropped: Option<u64>,
+    pub moves: Option<Moves>,
     /// The first violation of each rule, and how often the rule is violated.
     #[serde(skip)]
     found: BTreeMap<Rule, (String, u64)>,
 }
 
+/// A posting that its account has applied.
+#[derive(Clone, Copy)]
+struct Applied {
+    /// Its offset in the cluster that has applied it.
+    offset: u64,
+    posting: Posting,
+    /// It was stored there no later than this.
+    seen_ms: u64,
+}
+
 /// Checks the books against all rules.
 pub fn audit(books: &Books) -> Audit {
-    audit_together(&books.name, std::slice::from_ref(books))
-}
-
-/// Checks the books of all cells as one bank.
-pub fn audit_cells(cells: &[Books]) -> Audit {
-    let mut audit = audit_together(&format!("the {} cells", cells.len()), cells);
-    audit.check_total("the bank", audit.total_cents, audit.accounts);
-    let arrived: BTreeSet<_> =
-        cells.iter().flat_map(Books::own_log).map(|(_, it)| it.posting).collect();
-    let mut n_crossed = 0;
-    for books in cells {
-        let postings = books.log.iter().map(|logged| logged.posting);
-        for posting in postings.filter(|it| !books.owns(it.account) && it.account != NOBODY) {
-            if arrived.contains(&posting) {
-                n_crossed += u64::from(posting.action.is_emitted());
-            } else if !posting.action.is_emitted() {
-                let case = format!("{posting:?} of {} has not reached its owner", books.name);
-                audit.violate(Rule::StoredOnce, case);
-            }
-        }
-    }
-    let repeats_dropped = Some(cells.iter().map(|books| books.n_repeats).sum());
-    Audit { crossed: Some(n_crossed), repeats_dropped, ..audit }
-}
-
-fn audit_together(name: &str, all: &[Books]) -> Audit {
-    let mut audit = Audit { cluster: name.to_owned(), ..Audit::default() };
-    let mut surplus = BTreeMap::new();
-    for books in all {
-        audit.nodes += books.accounts.len() as u64;
-        audit.acknowledged += books.acknowledged.len() as u64;
-        audit.events += books.own_log().count() as u64;
-        audit.check_publishes(books);
-        let replayed = audit.replay(books, &mut surplus);
-        for (node, accounts) in &books.accounts {
-            audit.check_accounts(books, node, accounts, &replayed);
-        }
-        for account in books.accounts.values().take(1).flatten() {
-            audit.accounts += 1;
-            audit.total_cents += account.total_cents();
-        }
-        if books.n_dead_letters > 0 {
-            audit.violate(Rule::NoDeadLetter, format!("{} are dead letters", books.n_dead_letters));
-        }
-    }
-    for (posting, n_extra) in surplus.into_iter().filter(|(_, n_extra)| *n_extra != 0) {
-        let verb = if n_extra < 0 { "lacks" } else { "has a surplus" };
-        audit.violate(Rule::EmittedOnce, format!("the log {verb} {posting:?}"));
-    }
-    audit
+    let applied = (0..).zip(&books.log);
+    let applied =
+        applied.map(|(offset, &Logged { posting, seen_ms })| Applied { offset, posting, seen_ms });
+    Audit::of(books.name.clone(), std::slice::from_ref(books), &applied.collect::<Vec<_>>())
 }
 
 impl Audit {
+    /// Checks the rules that hold with and without cells. `applied` has the postings of each account in their order.
+    fn of(cluster: String, all: &[Books], applied: &[Applied]) -> Self {
+        let mut audit = Self { cluster, events: applied.len() as u64, ..Self::default() };
+        audit.check_publishes(all, applied);
+        let mut surplus = BTreeMap::new();
+        let replayed = audit.replay(applied, &mut surplus);
+        for books in all {
+            audit.nodes += books.accounts.len() as u64;
+            audit.acknowledged += books.acknowledged.len() as u64;
+            for (node, accounts) in &books.accounts {
+                audit.check_accounts(books, node, accounts, &replayed);
+            }
+            for account in books.accounts.values().take(1).flatten() {
+                audit.accounts += 1;
+                audit.total_cents += account.total_cents();
+            }
+            if books.n_dead_letters > 0 {
+                let case = format!("{} are dead letters", books.n_dead_letters);
+                audit.violate(Rule::NoDeadLetter, case);
+            }
+        }
+        for (posting, n_extra) in surplus.into_iter().filter(|(_, n_extra)| *n_extra != 0) {
+            let verb = if n_extra < 0 { "lacks" } else { "has a surplus" };
+            audit.violate(Rule::EmittedOnce, format!("the log {verb} {posting:?}"));
+        }
+        audit
+    }
+
     /// One line for each rule that is violated.
     pub fn violations(&self) -> impl Iterator<Item = String> {
         self.found.iter().map(|(rule, (first, n_cases))| {
@@ -134,14 +139,16 @@ impl Audit {
         self.found.entry(rule).or_insert((case, 0)).1 += 1;
     }
 
-    fn check_publishes(&mut self, books: &Books) {
-        for (offset, posting) in &books.acknowledged {
-            if books.log.get(*offset).is_none_or(|logged| logged.posting != *posting) {
-                self.violate(Rule::StoredOnce, format!("offset {offset} lacks {posting:?}"));
+    fn check_publishes(&mut self, all: &[Books], applied: &[Applied]) {
+        for books in all {
+            for (offset, posting) in &books.acknowledged {
+                if books.log.get(*offset).is_none_or(|logged| logged.posting != *posting) {
+                    self.violate(Rule::StoredOnce, format!("offset {offset} lacks {posting:?}"));
+                }
             }
         }
         let mut published = BTreeSet::new();
-        for (offset, Logged { posting, .. }) in books.own_log() {
+        for &Applied { offset, posting, .. } in applied {
             if !posting.action.is_emitted() && !published.insert(posting) {
                 self.violate(Rule::StoredOnce, format!("offset {offset} repeats {posting:?}"));
             }
@@ -152,11 +159,11 @@ impl Audit {
     /// stored for its account, and down where it is emitted.
     fn replay(
         &mut self,
-        books: &Books,
+        applied: &[Applied],
         surplus: &mut BTreeMap<Posting, i64>,
     ) -> BTreeMap<u32, Account> {
         let mut replays = BTreeMap::<u32, Replay>::new();
-        for (_, Logged { posting, seen_ms }) in books.own_log() {
+        for &Applied { posting, seen_ms, .. } in applied {
             let replay = replays.entry(posting.account).or_default();
             if let Action::Refund { expiry, .. } = posting.action {
                 replay.timers.insert(expiry.n_before, (posting.transfer, expiry));
@@ -167,7 +174,7 @@ impl Audit {
             }
         }
         let mut emit = |posting: Posting| *surplus.entry(posting).or_default() -= 1;
-        for (offset, Logged { posting, seen_ms }) in books.own_log() {
+        for &Applied { offset, posting, seen_ms } in applied {
             let replay = replays.entry(posting.account).or_default();
             // Each timer precedes its own refund, so no timer is left after the last posting.
             while let Some((transfer, expiry)) = replay.timers.remove(&replay.account.n_events) {
@@ -240,7 +247,8 @@ impl Audit {
             self.check_total(node, all.iter().map(Account::total_cents).sum(), all.len() as u64);
         }
         let unused = Account::default();
-        for (number, account) in (0..).filter(|number| books.owns(*number)).zip(all) {
+        // A cell without partitions has no numbers, so the accounts have to end the loop.
+        for (account, number) in all.iter().zip((0..).filter(|number| books.owns(*number))) {
             let found = || format!("account {number} on {node} is {account:?}");
             let expected = replayed.get(&number).unwrap_or(&unused);
             if account != expected {
@@ -297,7 +305,7 @@ mod tests {
         fn handle(&mut self, offset: usize) {
             let posting = self.books.log[offset].posting;
             let effect = self.accounts[posting.account as usize].apply(offset as u64, posting);
-            if let Effect::Debited { credit } | Effect::Captured { credit } = effect {
+            if let Some(credit) = effect.credit() {
                 self.post(credit);
             }
         }
@@ -376,31 +384,6 @@ mod tests {
             offsets.into_iter().rev().for_each(|offset| bank.handle(offset));
         };
         assert_eq!(broken(&[], swapped), [Rule::Fold]);
-    }
-
-    /// Each of two cells owns one account. The debit was published to the cell of the payee.
-    #[test]
-    fn events_that_are_lost_or_repeated_between_cells_are_found() {
-        let credit = Posting { account: 1, action: Action::Credit { cents: 100 }, ..DEBIT };
-        let cell = |own: u32, log: &[Posting]| {
-            let log = log.iter().map(|&posting| Logged { posting, seen_ms: 0 }).collect();
-            let mut books = Books { log, foreign: [1 - own, NOBODY].into(), ..Books::default() };
-            let mut account = Account::default();
-            books.own_log().for_each(|(offset, it)| _ = account.apply(offset, it.posting));
-            books.accounts.insert("n1".to_owned(), vec![account]);
-            books
-        };
-        let found = |payer: &[Posting], payee: &[Posting]| {
-            let audit = audit_cells(&[cell(0, payer), cell(1, payee)]);
-            (audit.crossed.unwrap(), audit.found.into_keys().collect::<Vec<_>>())
-        };
-        let both = [DEBIT, credit];
-        let wrong_money = vec![Rule::Total, Rule::EmittedOnce];
-        assert_eq!(found(&both, &both), (1, vec![]));
-        assert_eq!(found(&both, &[DEBIT, credit, credit]).1, wrong_money);
-        assert_eq!(found(&both, &[DEBIT]), (0, wrong_money));
-        assert_eq!(found(&[], &[DEBIT]).1, [Rule::StoredOnce]);
-        assert_eq!(found(&both.repeat(2), &[DEBIT, credit, credit]).1, [Rule::StoredOnce]);
     }
 
     #[test]

@@ -3,14 +3,16 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
+use tidings::Event;
 use tidings::api::PageQuery;
-use tidings::api::routes::{ListBridges, ReadEvents, ShowGroup, ShowTopic};
+use tidings::api::routes::{ReadEvents, ShowGroup, ShowTopic};
 use tidings_client::{Connection, JSON};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::NoAnswer;
-use crate::harness::bank::account::Account;
+use crate::harness::bank::account::{Account, Receipt};
 use crate::harness::bank::books::{Books, Logged, wall_ms};
 use crate::harness::bank::service::{GROUP, TOPIC};
 use crate::harness::bank::transfers::HOLD_MS_MAX;
@@ -23,8 +25,6 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time without progress after which an unsettled event is stuck and a pending timer is lost.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE_ACCOUNTS: usize = 250;
-/// The number of polls between two queries of the bridges of a cell.
-const COUNT_EVERY: u64 = 5;
 
 /// Reads one cluster.
 pub(super) struct Auditor {
@@ -46,7 +46,6 @@ impl Auditor {
         addresses: watch::Receiver<Vec<Address>>,
     ) -> Infallible {
         let mut turns = vec![0_usize; all.len()];
-        let mut n_polls = 0_u64;
         loop {
             let nodes = addresses.borrow().clone();
             let cells = nodes.chunks(nodes.len() / all.len());
@@ -55,22 +54,10 @@ impl Auditor {
                 let Some(&port) = ports.get(*turn % ports.len().max(1)) else { continue };
                 if !matches!(timeout(PAGE_TIMEOUT, auditor.read_log(port)).await, Ok(Ok(()))) {
                     *turn += 1;
-                } else if auditor.books.is_of_cell() && n_polls.is_multiple_of(COUNT_EVERY) {
-                    auditor.count_repeats(port).await;
                 }
             }
-            n_polls += 1;
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Notes how many repeats the bridge into this cell has dropped, if the node answers.
-    pub(super) async fn count_repeats(&mut self, port: u16) {
-        let asked = timeout(PAGE_TIMEOUT, self.at(port).call(ListBridges::request())).await;
-        let Ok(Ok(bridges)) = asked else { return };
-        let inbound = bridges.iter().filter(|bridge| bridge.name.starts_with("cell."));
-        let n_repeats: u64 = inbound.filter_map(|bridge| bridge.repeated).sum();
-        self.books.n_repeats = self.books.n_repeats.max(n_repeats);
     }
 
     /// Waits until nothing happens any more, and completes the books with the accounts of these nodes. Each node
@@ -124,22 +111,16 @@ impl Auditor {
         Ok(topic.start as usize)
     }
 
-    /// Reads the topic up to its end.
+    /// Reads the topic up to its end, and in a cell also the receipts.
     pub(super) async fn read_log(&mut self, port: u16) -> Result<(), NoAnswer> {
-        loop {
-            let from = self.books.log.len();
-            let page = ReadEvents::request(TOPIC, &PageQuery::forwards(from as u64, PAGE_EVENTS));
-            let events = self.at(port).call(page).await?.events;
-            let seen_ms = wall_ms();
-            for (offset, event) in (from as u64..).zip(&events) {
-                let data = event.data.as_ref().filter(|_| event.offset == offset);
-                let data = data.ok_or_else(|| format!("offset {offset} has no posting"))?;
-                self.books.log.push(Logged { posting: serde_json::from_str(data.get())?, seen_ms });
-            }
-            if events.len() < PAGE_EVENTS {
-                return Ok(());
-            }
+        let Self { books, client, .. } = self;
+        client.switch_to(port);
+        let logged = |posting| Logged { posting, seen_ms: wall_ms() };
+        read_topic(client, TOPIC, &mut books.log, logged).await?;
+        if let Some(cell) = &mut books.cell {
+            read_topic(client, Receipt::TOPIC, &mut cell.receipts, |receipt| receipt).await?;
         }
+        Ok(())
     }
 
     async fn read_accounts(&mut self, port: u16) -> Result<Vec<Account>, NoAnswer> {
@@ -156,5 +137,27 @@ impl Auditor {
     fn at(&mut self, port: u16) -> &mut Connection {
         self.client.switch_to(port);
         &mut self.client
+    }
+}
+
+/// Continues `all`, which has one item for each earlier event of the topic.
+async fn read_topic<E: DeserializeOwned, T>(
+    client: &mut Connection,
+    topic: &str,
+    all: &mut Vec<T>,
+    to_item: impl Fn(E) -> T,
+) -> Result<(), NoAnswer> {
+    loop {
+        let from = all.len() as u64;
+        let page = ReadEvents::request(topic, &PageQuery::forwards(from, PAGE_EVENTS));
+        let events = client.call(page).await?.events;
+        for (offset, event) in (from..).zip(&events) {
+            let data = event.data.as_ref().filter(|_| event.offset == offset);
+            let data = data.ok_or_else(|| format!("{topic} has no data at offset {offset}"))?;
+            all.push(to_item(serde_json::from_str(data.get())?));
+        }
+        if events.len() < PAGE_EVENTS {
+            return Ok(());
+        }
     }
 }

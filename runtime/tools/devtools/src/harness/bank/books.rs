@@ -1,12 +1,13 @@
 //! The observations of one cluster during a run: the only input of the audit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::Cell;
 
-use crate::harness::bank::account::{Account, Posting};
+use crate::harness::bank::account::{Account, Posting, Receipt};
 
-/// The account in the events that only fill the window of ids. No cell owns it.
+/// The account in the events that only fill the window of ids. No handler gets them.
 pub(super) const NOBODY: u32 = u32::MAX;
 
 /// The observations of one cluster, after it has settled all events and fired all timers.
@@ -21,26 +22,67 @@ pub struct Books {
     /// Its own accounts in the order of their numbers, as each node has them.
     pub(super) accounts: BTreeMap<String, Vec<Account>>,
     pub(super) n_dead_letters: u64,
-    /// In a cell, the accounts of the other cells and [`NOBODY`]. The service skips their events.
     #[serde(default)]
-    pub(super) foreign: BTreeSet<u32>,
-    /// The highest count of dropped repeats that a cell has shown. A node forgets its count when it is killed.
-    #[serde(default)]
-    pub(super) n_repeats: u64,
+    pub(super) cell: Option<CellBooks>,
+}
+
+/// The observations that only a cell has.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct CellBooks {
+    pub(super) place: Cell,
+    /// The partitions that it owns in the end.
+    pub(super) partitions: Vec<u16>,
+    /// The whole topic of the receipts.
+    pub(super) receipts: Vec<Receipt>,
+    /// When each acknowledged posting was first sent, by its offset.
+    pub(super) sent_ms: BTreeMap<usize, u64>,
+    /// Only the cell with which a growing run has begun has this.
+    pub(super) growth: Option<Growth>,
+}
+
+/// The moves between all cells.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Growth {
+    pub(super) moves: Vec<Move>,
+    pub(super) has_faults: bool,
+}
+
+/// A move, from the first start of its command to the success of that command.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Move {
+    pub(super) partitions: Vec<u16>,
+    pub(super) began_ms: u64,
+    pub(super) ended_ms: u64,
+    pub(super) n_tries: u32,
+    /// Whether a fault has begun in that time.
+    pub(super) is_disturbed: bool,
 }
 
 impl Books {
-    pub fn is_of_cell(&self) -> bool {
-        !self.foreign.is_empty()
+    /// The empty books of a cell.
+    pub(super) fn of_cell(place: Cell) -> Self {
+        let cell = CellBooks {
+            place,
+            partitions: Vec::new(),
+            receipts: Vec::new(),
+            sent_ms: BTreeMap::new(),
+            growth: None,
+        };
+        Self { name: format!("cell {place}"), cell: Some(cell), ..Self::default() }
+    }
+
+    pub const fn is_of_cell(&self) -> bool {
+        self.cell.is_some()
     }
 
     pub(super) fn owns(&self, account: u32) -> bool {
-        !self.foreign.contains(&account)
+        self.cell.as_ref().is_none_or(|cell| cell.partitions.contains(&cell.partition_of(account)))
     }
+}
 
-    /// The postings of its own accounts, each with its offset.
-    pub(super) fn own_log(&self) -> impl Iterator<Item = (u64, Logged)> {
-        (0..).zip(self.log.iter().copied()).filter(move |(_, it)| self.owns(it.posting.account))
+impl CellBooks {
+    pub(super) fn partition_of(&self, account: u32) -> u16 {
+        self.place.partition_of(account.to_string().as_bytes())
     }
 }
 

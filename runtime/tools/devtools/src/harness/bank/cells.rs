@@ -1,16 +1,18 @@
-//! The bank on several cells: who owns an account, the events of a flood, and when all cells have settled.
+//! The bank on several cells: the events of a flood, and when all cells have settled.
 
 use serde_json::json;
 use tidings::Event;
-use tidings::api::routes::ShowStatus;
+use tidings::api::NewTopic;
+use tidings::api::routes::{CreateTopic, ShowStatus};
 use tidings_client::Connection;
 use tidings_types::cell::Cell;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::NoAnswer;
-use crate::harness::bank::account::{Action, Posting};
+use crate::harness::bank::account::{Action, Posting, Receipt};
+use crate::harness::bank::audit::first_stranded;
 use crate::harness::bank::auditor::{Auditor, PATIENCE, POLL_INTERVAL};
-use crate::harness::bank::books::{Books, NOBODY};
+use crate::harness::bank::books::NOBODY;
 use crate::harness::nemesis::Flood;
 
 const BATCH_EVENTS: usize = 250;
@@ -18,14 +20,9 @@ const BURST_EVENTS: usize = 2_000;
 /// An event type for which the service has no handler.
 const OTHER_TYPE: &str = "bank.other.v1";
 
-/// The empty books of a cell.
-pub(super) fn books(cell: &Cell, n_accounts: u32) -> Books {
-    let foreign = (0..n_accounts).filter(|account| !owns(cell, *account)).chain([NOBODY]).collect();
-    Books { name: format!("cell {cell}"), foreign, ..Books::default() }
-}
-
+/// Whether the cell owns the account as long as nothing has moved.
 fn owns(cell: &Cell, account: u32) -> bool {
-    cell.owner_of(account.to_string().as_bytes()) == cell.number
+    cell.founder_of(cell.partition_of(account.to_string().as_bytes())) == cell.number
 }
 
 /// The events of the flood with this number, from 1. The burst consists of captures without a hold, which move no
@@ -59,10 +56,22 @@ pub(super) async fn close(
     cells: &[Vec<(String, u16)>],
 ) -> Result<(), NoAnswer> {
     let ports: Vec<u16> = cells.iter().filter_map(|nodes| Some(nodes.first()?.1)).collect();
+    for (auditor, port) in auditors.iter_mut().zip(&ports) {
+        let mut client = Connection::local(*port);
+        // A cell that has never had an event lacks these topics.
+        for name in [Posting::TOPIC, Receipt::TOPIC] {
+            client.call(CreateTopic::request(&NewTopic { name: name.to_owned() })).await?;
+        }
+        let status = client.call(ShowStatus::request()).await?;
+        if let Some((books, cell)) = auditor.books.cell.as_mut().zip(status.cell) {
+            books.partitions = cell.partitions;
+        }
+    }
     let n_events = |all: &[Auditor]| all.iter().map(|it| it.books.log.len()).sum::<usize>();
     let mut n_least = u64::MAX;
     let mut progress_at = Instant::now();
-    while progress_at.elapsed() < PATIENCE {
+    loop {
+        let is_last_try = progress_at.elapsed() > PATIENCE;
         match n_on_their_way(&ports).await {
             Some(0) => {
                 let n_before = n_events(auditors);
@@ -73,12 +82,13 @@ pub(super) async fn close(
                 let mut is_settled = n_on_their_way(&ports).await == Some(0);
                 for (auditor, port) in auditors.iter_mut().zip(&ports) {
                     is_settled &= auditor.read_log(*port).await.is_ok();
-                    auditor.count_repeats(*port).await;
                 }
+                // No lag shows a pack that the broker has lost, so its sender gets the time to repeat it.
+                let has_stranded = first_stranded(auditors.iter().map(|it| &it.books)).is_some();
                 if n_events(auditors) > n_before {
                     n_least = u64::MAX;
                     progress_at = Instant::now();
-                } else if is_settled {
+                } else if is_last_try || (is_settled && !has_stranded) {
                     return Ok(());
                 }
             }
@@ -86,12 +96,14 @@ pub(super) async fn close(
                 n_least = n_left;
                 progress_at = Instant::now();
             }
+            _ if is_last_try => {
+                let what = "the broker is away, or the events between the cells are stuck";
+                return Err(format!("{what}, for {PATIENCE:?}").into());
+            }
             _ => {}
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err(format!("the broker is away, or the events between the cells are stuck, for {PATIENCE:?}")
-        .into())
 }
 
 /// The events that these cells have not sent or not read. It is unknown while the broker is away.

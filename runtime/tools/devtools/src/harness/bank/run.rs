@@ -12,8 +12,9 @@ use tokio::time::sleep;
 
 use crate::harness::NoAnswer;
 use crate::harness::bank::auditor::Auditor;
-use crate::harness::bank::books::Books;
+use crate::harness::bank::books::{Books, Growth};
 use crate::harness::bank::cells;
+use crate::harness::bank::moves::{mark_disturbed, move_until};
 use crate::harness::bank::restore::{servers, tidings};
 use crate::harness::bank::service::TOPIC;
 use crate::harness::bank::transfers::Transfers;
@@ -25,6 +26,7 @@ use crate::harness::run::{InconclusiveReasons, RunPlan, Screen};
 use crate::harness::run::{
     begin, expected, final_check, last_line, recorded, tell_panics, under_load,
 };
+use crate::harness::schedule::Fault;
 
 pub use crate::harness::bank::restore::Restore;
 
@@ -98,14 +100,20 @@ async fn all(
     let transfers = Transfers::new(Arc::clone(&workload), bank.n_accounts, recorder.clone());
     let mut auditors = auditors(bank);
     let (load, acks) = transfers.start(journal.addresses(), auditors.len());
+    let grows = plan.planned.iter().any(|it| it.fault == Fault::Grow);
+    let has_faults = plan.planned.iter().any(|it| it.fault != Fault::Grow);
+    let end = load.began() + workload.wall;
+    let moves = async {
+        if grows { Some(move_until(end, &bank.cells, &journal, has_faults).await) } else { None }
+    };
     let faults = under_load(load, acks, &workload, &plan.planned, &mut nemesis, screen);
     let backup = async {
         let restore = bank.restore.as_ref()?;
         sleep(workload.wall * 2 / 3).await;
         Some((restore, restore.back_up(&journal, &transfers).await))
     };
-    let (survived, backup) = tokio::select! {
-        both = async { tokio::join!(faults, backup) } => both,
+    let (survived, backup, moves) = tokio::select! {
+        all = async { tokio::join!(faults, backup, moves) } => all,
         never = Auditor::follow(&mut auditors, journal.addresses()) => match never {},
     };
     let fail = |message| recorder.record(HistoryEvent::Panicked { node: 0, message });
@@ -113,14 +121,23 @@ async fn all(
         fail(error.to_string());
         nemesis.restore_services().await?;
     }
+    let mut growth = moves.transpose()?.map(|mut moves| {
+        mark_disturbed(&mut moves, &nemesis.interruptions_us);
+        Growth { moves, has_faults }
+    });
 
     (screen.say)("waiting until all transfers are settled and all holds have expired");
     close(&mut auditors, &mut nemesis).await?;
     let check = final_check(plan.check, &nemesis, screen).await;
     recorder.record(HistoryEvent::Program(ProgramSummary { check, ..journal.summary() }));
     nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
-    for (cell, auditor) in auditors.into_iter().enumerate() {
-        books.push(Books { acknowledged: transfers.acknowledged(cell), ..auditor.books });
+    for (idx, auditor) in auditors.into_iter().enumerate() {
+        let mut own = Books { acknowledged: transfers.acknowledged(idx), ..auditor.books };
+        if let Some(cell) = &mut own.cell {
+            cell.sent_ms = transfers.sent_ms(idx);
+            cell.growth = growth.take();
+        }
+        books.push(own);
     }
     if let Some(((restore, promised), original)) = backup.zip(books.first()) {
         (screen.say)("restoring the backup into a new cluster");
@@ -133,7 +150,7 @@ async fn all(
 
 /// One auditor for the cluster, or one for each cell.
 fn auditors(bank: &BankPlan) -> Vec<Auditor> {
-    let mut all: Vec<_> = bank.cells.iter().map(|it| cells::books(it, bank.n_accounts)).collect();
+    let mut all: Vec<_> = bank.cells.iter().copied().map(Books::of_cell).collect();
     if all.is_empty() {
         all.push(Books { name: "the cluster".to_owned(), ..Books::default() });
     }

@@ -11,7 +11,8 @@ use tidings::prelude::{Publisher, Retry, Service, StateCx, Stateful, Timer, Unit
 use tidings_types::seam::millis;
 use tokio::task::JoinSet;
 
-use crate::harness::bank::account::{Account, Effect, Expiry, Posting};
+use crate::harness::bank::account::{Account, Effect, Expiry, Posting, Receipt};
+use crate::harness::bank::books::wall_ms;
 
 /// The group of the service.
 pub const GROUP: &str = "verify-bank";
@@ -21,8 +22,8 @@ pub const TOPIC: &str = Posting::TOPIC;
 const FAIL_EVERY: u64 = 101;
 
 /// Adds the service to a node or an instance.
-pub fn add_service(node: Node) -> Node {
-    node.service(|| Bank)
+pub fn add_service(node: Node, has_receipts: bool) -> Node {
+    node.service(move || Bank { has_receipts })
 }
 
 /// Adds `POST /accounts`, which takes a list of numbers, and answers from the store of this node.
@@ -45,7 +46,10 @@ async fn accounts(
     found.map(Json).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
 }
 
-struct Bank;
+struct Bank {
+    /// Whether each call emits a [`Receipt`], which the audit of cells needs.
+    has_receipts: bool,
+}
 
 impl Service for Bank {
     const GROUP: &'static str = GROUP;
@@ -68,7 +72,9 @@ impl Bank {
         cx: &mut StateCx,
     ) -> Handled {
         let timer = posting.transfer.to_string();
-        match account.apply(cx.offset().get(), posting) {
+        let n_before = account.n_events;
+        let effect = account.apply(cx.offset().get(), posting);
+        match effect {
             Effect::Credited | Effect::Declined => {}
             Effect::Debited { credit } => cx.emit(credit),
             Effect::Held { for_ms } => cx.set_timer(timer, Duration::from_millis(for_ms)),
@@ -77,6 +83,7 @@ impl Bank {
                 cx.emit(credit);
             }
         }
+        self.emit_receipt(cx, posting.account, n_before, Some(posting), effect.credit());
         fail_sometimes(cx)
     }
 
@@ -87,8 +94,24 @@ impl Bank {
         let expiry = Expiry { n_before: account.n_events, due_ms, handled_ms };
         let number = timer.key().parse::<u32>();
         let transfer = timer.name().parse::<u64>();
-        cx.emit(account.expire(number.fatal()?, transfer.fatal()?, expiry));
+        let refund = account.expire(number.fatal()?, transfer.fatal()?, expiry);
+        cx.emit(refund);
+        self.emit_receipt(cx, refund.account, expiry.n_before, None, Some(refund));
         fail_sometimes(cx)
+    }
+
+    fn emit_receipt(
+        &self,
+        cx: &mut Cx,
+        account: u32,
+        n_before: u64,
+        posting: Option<Posting>,
+        emitted: Option<Posting>,
+    ) {
+        if self.has_receipts {
+            let offset = cx.offset().get();
+            cx.emit(Receipt { account, n_before, offset, posting, emitted, handled_ms: wall_ms() });
+        }
     }
 }
 

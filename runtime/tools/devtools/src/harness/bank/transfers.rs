@@ -1,5 +1,6 @@
 //! The load of the bank: publishes debits, holds and captures, and repeats each until it is acknowledged.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::json;
@@ -29,8 +30,17 @@ pub(super) struct Transfers {
     workload: Arc<Workload>,
     n_accounts: u32,
     recorder: Recorder,
-    /// The acknowledged postings, each with the index of the cell that has acknowledged it, and its offset there.
-    acknowledged: Arc<Mutex<Vec<(usize, usize, Posting)>>>,
+    acknowledged: Arc<Mutex<Vec<Acknowledged>>>,
+}
+
+#[derive(Clone, Copy)]
+struct Acknowledged {
+    posting: Posting,
+    /// The index of the cell that has stored it.
+    cell: usize,
+    offset: usize,
+    /// The time of its first try.
+    sent_ms: u64,
 }
 
 impl Transfers {
@@ -40,7 +50,7 @@ impl Transfers {
 
     /// Starts the load; the receiver reports the acknowledgements.
     ///
-    /// A publisher stays in one cell, whoever owns the account. So its repeats meet the window of that cell, and
+    /// A posting goes to any cell that has started, whoever owns the account. Its repeats go to the same cell, so they
     /// need not reach the owner before a flood of other ids.
     pub(super) fn start(
         &self,
@@ -49,25 +59,44 @@ impl Transfers {
     ) -> (Load, watch::Receiver<Acks>) {
         let (acks, seen) = watch::channel(Acks::default());
         let size = addresses.borrow().len() / n_cells;
-        let run = |number: u32, mut client: LoadClient| {
-            let cell = number as usize / size % n_cells;
-            client.nodes = Some(cell * size..(cell + 1) * size);
-            self.clone().publish(cell, client, acks.clone())
-        };
+        let watched = addresses.clone();
+        let run = |_, client| self.clone().publish(client, watched.clone(), size, acks.clone());
         (Load::start(PUBLISHERS, self.workload.rate(), self.workload.wall, addresses, run), seen)
     }
 
     /// The postings that the cell with this index has acknowledged so far, each with its offset.
     pub(super) fn acknowledged(&self, cell: usize) -> Vec<(usize, Posting)> {
-        let all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
-        all.iter()
-            .filter(|it| it.0 == cell)
-            .map(|&(_, offset, posting)| (offset, posting))
-            .collect()
+        self.of_cell(cell).into_iter().map(|it| (it.offset, it.posting)).collect()
     }
 
-    async fn publish(self, cell: usize, mut client: LoadClient, acks: watch::Sender<Acks>) {
-        while let Some(op) = client.next(1).await {
+    /// When these postings were first sent, by their offsets.
+    pub(super) fn sent_ms(&self, cell: usize) -> BTreeMap<usize, u64> {
+        self.of_cell(cell).into_iter().map(|it| (it.offset, it.sent_ms)).collect()
+    }
+
+    fn of_cell(&self, cell: usize) -> Vec<Acknowledged> {
+        let all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter(|it| it.cell == cell).copied().collect()
+    }
+
+    /// Each cell has `size` adjacent addresses.
+    async fn publish(
+        self,
+        mut client: LoadClient,
+        addresses: watch::Receiver<Vec<Address>>,
+        size: usize,
+        acks: watch::Sender<Acks>,
+    ) {
+        while let Some(op) = client.wait_for_next(1).await {
+            let has_started = |nodes: &&[Address]| nodes.iter().any(|it| it.incarnation > 0);
+            let n_cells = addresses.borrow().chunks(size).take_while(has_started).count();
+            // The postings of one cycle go to the same cell, so each cell gets all kinds of them.
+            let cell = (op / CYCLE) as usize % n_cells.max(1);
+            client.nodes = Some(cell * size..(cell + 1) * size);
+            let sent_ms = wall_ms();
+            if !client.connect().await {
+                return;
+            }
             let posting = self.posting(op);
             let id = id_of(op);
             let key = posting.account.to_string();
@@ -75,7 +104,7 @@ impl Transfers {
             let stored =
                 until_stored(&mut client, op, Posting::TOPIC, &body, &self.recorder, &acks);
             let Some(first) = stored.await else { return };
-            let acknowledged = (cell, first as usize, posting);
+            let acknowledged = Acknowledged { posting, cell, offset: first as usize, sent_ms };
             self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
         }
     }

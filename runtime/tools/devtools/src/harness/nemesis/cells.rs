@@ -36,6 +36,31 @@ impl Nemesis {
         self.members().into_iter().filter(|node| (node - 1) / size == cell).collect()
     }
 
+    /// The cells start in the order of their numbers.
+    pub(super) fn n_started_cells(&self) -> u32 {
+        self.n_started.div_ceil(self.n_nodes / self.n_cells).max(1)
+    }
+
+    pub(super) async fn grow(&mut self) -> Result<String, NodeFailure> {
+        let began = Instant::now();
+        for node in self.members_of(0) {
+            let setup = &mut self.node(node).setup;
+            setup.command = setup.new_version.take().expect("the growth was planned");
+            self.restart(node, Duration::ZERO, "restart as cell 1").await?;
+        }
+        let restarted = began.elapsed();
+        for node in self.n_started + 1..=self.n_nodes {
+            self.node(node).should_run = true;
+        }
+        self.n_started = self.n_nodes;
+        self.start_all().await?;
+        Ok(format!(
+            "the cluster is cell 1 after {restarted:.0?}, and {} cells run after {:.0?}",
+            self.n_cells,
+            began.elapsed()
+        ))
+    }
+
     pub(super) async fn kill_cell(
         &mut self,
         acks: &watch::Receiver<Acks>,
