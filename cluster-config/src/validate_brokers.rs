@@ -38,6 +38,10 @@ pub(crate) fn validate_brokers(config: &Config, is_client: bool) -> Vec<(String,
     } else if cell.is_set() {
         validate_cell(cell, is_client, check);
         wrong.extend(ignored_settings(config, "broker", "cell"));
+        if config.bridges.contains_key("cell") {
+            let reason = "a cell has its own bridge named cell, so give this one another name";
+            wrong.push(("bridge.cell.url".to_owned(), reason.to_owned()));
+        }
     }
     wrong
 }

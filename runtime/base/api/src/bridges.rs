@@ -33,6 +33,9 @@ pub struct BridgeInfo {
     pub offset: Option<u64>,
     /// Events to copy. `None` if the broker does not say.
     pub lag: Option<u64>,
+    /// For the bridges of a cell: the age of the oldest message that waits at the broker, in milliseconds. `None` if no
+    /// message is known to wait.
+    pub lag_age_ms: Option<u64>,
     /// The rate of copied events, over about 10 s.
     pub copied_per_second: f64,
     pub copied: u64,

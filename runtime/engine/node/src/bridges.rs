@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_api::BridgeInfo;
-use tidings_types::cell::READER_PREFIX;
+use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::timeout;
 
@@ -61,11 +61,13 @@ impl Bridges {
         self.0.iter().map(|(group, bridge)| (group.clone(), bridge.info(wall_ms))).collect()
     }
 
-    /// The shared topics of a cell whose readers have not caught up with the broker. Only the leader reads, so on
-    /// another node these are all shared topics.
+    /// The shared topics of a cell whose entrance or whose packs have a backlog at the broker. Only the leader reads, so
+    /// on another node these are all shared topics.
     pub(crate) fn topics_behind_broker(&self) -> Vec<TopicName> {
-        let behind = self.0.iter().filter(|(_, status)| !status.has_caught_up());
-        let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(READER_PREFIX));
+        let are_packs_behind = self.0.get(SENDER_GROUP).is_some_and(|link| !link.has_caught_up());
+        let behind =
+            self.0.iter().filter(|(_, status)| are_packs_behind || !status.has_caught_up());
+        let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(ENTRANCE_PREFIX));
         topics.filter_map(|topic| TopicName::new(topic).ok()).collect()
     }
 }

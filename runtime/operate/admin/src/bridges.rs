@@ -106,6 +106,7 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
         last_error: failed.last_error.clone(),
         last_error_at: failed.last_error_at.clone(),
         lag: both(newer.lag, older.lag, add_lags),
+        lag_age_ms: newer.lag_age_ms.max(older.lag_age_ms),
         copied_per_second: newer.copied_per_second + older.copied_per_second,
         copied: newer.copied + older.copied,
         repeated: both(newer.repeated, older.repeated, u64::saturating_add),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
 use tidings_core::supervision::{Restart, Strategy};
+use tidings_types::cell::SENDER_GROUP;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
@@ -142,9 +143,9 @@ impl ServiceSpec {
     }
 
     /// Whether it subscribes to topics, or is a bridge, which operators can pause like every group.
-    /// Otherwise it only runs tasks.
+    /// Otherwise it only runs tasks. So does the link of a cell, whose group must have no members.
     pub(crate) fn has_group(&self) -> bool {
-        self.is_subscriber() || self.bridge.is_some()
+        self.is_subscriber() || (self.bridge.is_some() && self.group.as_str() != SENDER_GROUP)
     }
 
     /// The group of this process.

@@ -56,6 +56,8 @@ struct Report {
     is_recurring: bool,
     /// See [`BridgeStatus::has_caught_up`].
     has_caught_up: bool,
+    /// See [`BridgeStatus::set_oldest_unread`].
+    oldest_unread_ms: Option<u64>,
 }
 
 /// How many events a bridge had copied at a wall time.
@@ -96,6 +98,7 @@ impl BridgeStatus {
         report.info.lag = None;
         report.has_succeeded = false;
         report.is_recurring = false;
+        report.oldest_unread_ms = None;
         report.has_caught_up = false;
         report.set_state(BridgeState::Idle, wall_ms);
     }
@@ -118,8 +121,8 @@ impl BridgeStatus {
         report.set_state(BridgeState::Failing, wall_ms);
     }
 
-    /// Whether the reader of a cell has stored the messages that gathered at the broker before its turn, or during
-    /// its last failure. Read models wait for that.
+    /// Whether the link or an entrance of a cell has stored the messages that gathered at the broker before its turn, or
+    /// during its last failure. Read models wait for that.
     pub fn has_caught_up(&self) -> bool {
         self.lock().has_caught_up
     }
@@ -203,7 +206,17 @@ impl BridgeStatus {
     /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies
     /// them.
     pub fn set_lag(&self, n_messages: Option<u64>) {
-        self.lock().info.lag = n_messages;
+        let mut report = self.lock();
+        report.info.lag = n_messages;
+        if n_messages == Some(0) {
+            report.oldest_unread_ms = None;
+        }
+    }
+
+    /// Notes the time of the oldest message that is not stored yet. It counts until the lag is zero, also while the
+    /// bridge is failing.
+    pub fn set_oldest_unread(&self, wall_ms: u64) {
+        self.lock().oldest_unread_ms = Some(wall_ms);
     }
 
     /// Waits until an operator has paused the bridge or, if `is_paused` is false, until it is not
@@ -257,6 +270,7 @@ impl BridgeStatus {
         let warnings = report.warnings.values().cloned().collect();
         let mut info =
             BridgeInfo { copied_per_second: per_second, warnings, ..report.info.clone() };
+        info.lag_age_ms = report.oldest_unread_ms.map(|it| wall_ms.saturating_sub(it));
         let loss = report.loss.as_ref().filter(|(_, at)| at.elapsed() < LOSS_SHOWN_FOR);
         info.recent_loss = loss.map(|(sentence, _)| sentence.clone());
         if *self.is_paused.borrow() {
@@ -323,6 +337,18 @@ mod tests {
         assert_eq!(status.info(20_000).state, BridgeState::Running);
         status.failed("refused", 30_000);
         assert_eq!(status.info(90_000).state, BridgeState::Failing, "nothing has succeeded since");
+    }
+
+    /// A full topic makes an entrance fail, and that is when its messages grow old.
+    #[test]
+    fn the_oldest_unread_message_ages_until_the_lag_is_zero() {
+        let status = BridgeStatus::new(BridgeInfo::default());
+        status.set_oldest_unread(1_000);
+        status.set_lag(Some(7));
+        status.failed("the topic is full", 2_000);
+        assert_eq!(status.info(61_000).lag_age_ms, Some(60_000));
+        status.set_lag(Some(0));
+        assert_eq!(status.info(62_000).lag_age_ms, None);
     }
 
     /// An error stays visible after the bridge has recovered.
