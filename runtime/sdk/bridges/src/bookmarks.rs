@@ -2,7 +2,7 @@
 //!
 //! They are committed with the events, so they decide which messages are new, and the position at the broker only
 //! shows the lag. A bookmark also describes the last message, because a partition that was created again has other
-//! messages at the same offsets. A stream of NATS counts as one partition.
+//! messages at the same offsets. A stream of NATS counts as one partition, unless it is the entrance of a cell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -14,7 +14,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::landmarks::{Landmark, Landmarks};
 use crate::message::Message;
-use crate::stamp::{SeenStamps, Stamp};
 
 /// The offsets of a partition, as the broker reports them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,6 +40,8 @@ pub(crate) struct Bookmarks {
     changed: BTreeSet<u32>,
     /// The partitions whose next message must be their last message.
     expecting_last: BTreeSet<u32>,
+    /// The end that each partition had when reading was resumed.
+    backlog_ends: BTreeMap<u32, u64>,
     /// A sentence for each loss that is not reported yet.
     losses: Vec<String>,
 }
@@ -58,7 +59,6 @@ struct Bookmark {
     partly_stored: Option<(u64, usize)>,
     /// The time up to which messages are repeats after a rewind.
     known_through_ms: Option<u64>,
-    stamps: SeenStamps,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +126,7 @@ impl Bookmarks {
             by_partition: decoded.collect::<Result<_, DecodeError>>()?,
             changed: BTreeSet::new(),
             expecting_last: BTreeSet::new(),
+            backlog_ends: BTreeMap::new(),
             losses: Vec::new(),
         })
     }
@@ -138,6 +139,7 @@ impl Bookmarks {
     /// The offset at which reading goes on. The first read begins at the position that the broker has `acknowledged`.
     pub(crate) fn resume(&mut self, extent: Extent, acknowledged: Option<u64>) -> u64 {
         let Extent { partition, oldest, end, .. } = extent;
+        self.backlog_ends.insert(partition, end);
         if let Some(next) = acknowledged.filter(|_| self.is_first_read) {
             *self.change(partition) =
                 Bookmark { next, accounted: Some(next), ..Bookmark::default() };
@@ -149,6 +151,13 @@ impl Bookmarks {
         bookmark.accounted = Some(bookmark.accounted.unwrap_or(oldest).min(end));
         self.check_deletions(extent, &[]);
         self.change(partition).next.max(oldest)
+    }
+
+    /// Whether some of the messages that the broker had when reading was resumed are still unread.
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    pub(crate) fn has_backlog(&self) -> bool {
+        let accounted = |partition: &u32| self.by_partition.get(partition)?.accounted;
+        self.backlog_ends.iter().any(|(partition, &end)| accounted(partition) < Some(end))
     }
 
     /// The offset of the message that [`Self::check_history`] can recognize.
@@ -188,9 +197,11 @@ impl Bookmarks {
         let Some(from) = self.by_partition.get(&partition).and_then(|it| it.accounted) else {
             return;
         };
+        let offsets =
+            arrived.iter().filter(|it| it.at.partition == partition).map(|it| it.at.offset.get());
         // Later messages may be on their way.
-        let deleted = from..arrived.last().map_or(oldest, |last| last.at.offset.get().min(oldest));
-        let n_arrived = arrived.iter().filter(|it| deleted.contains(&it.at.offset.get())).count();
+        let deleted = from..offsets.clone().next_back().map_or(oldest, |last| last.min(oldest));
+        let n_arrived = offsets.filter(|offset| deleted.contains(offset)).count();
         let n_missed = deleted.end.saturating_sub(from + n_arrived as u64);
         if n_missed > 0 && !has_gaps {
             self.losses.push(format!(
@@ -199,7 +210,7 @@ impl Bookmarks {
                 self.remote, deleted.end,
             ));
         }
-        let accounted = if is_drained { end } else { deleted.end };
+        let accounted = if is_drained { end.max(deleted.end) } else { deleted.end };
         if from < accounted {
             self.change(partition).accounted = Some(accounted);
         }
@@ -213,11 +224,6 @@ impl Bookmarks {
         })
     }
 
-    /// Whether an earlier message had the stamp of this message.
-    pub(crate) fn has_seen(&self, message: &Message, stamp: &Stamp) -> bool {
-        self.by_partition.get(&message.at.partition).is_some_and(|it| it.stamps.contains(stamp))
-    }
-
     /// The number of events that are stored of a message which the bookmark has not passed.
     pub(crate) fn n_stored(&self, message: &Message) -> usize {
         let partly = self.by_partition.get(&message.at.partition).and_then(|it| it.partly_stored);
@@ -229,7 +235,7 @@ impl Bookmarks {
     }
 
     /// Moves a bookmark past a message, unless it is further already.
-    pub(crate) fn pass(&mut self, message: &Message, stamp: Option<&Stamp>) {
+    pub(crate) fn pass(&mut self, message: &Message) {
         let needs_landmarks = !self.has_ordered_times;
         let bookmark = self.change(message.at.partition);
         let next = message.at.offset.next().get();
@@ -244,7 +250,6 @@ impl Bookmarks {
             }
             bookmark.partly_stored = None;
             bookmark.known_through_ms.take_if(|known_ms| message.time_ms > *known_ms);
-            stamp.into_iter().for_each(|stamp| bookmark.stamps.insert(stamp));
         }
     }
 
@@ -272,12 +277,10 @@ impl Bookmarks {
              to the start, and can repeat messages.",
             self.remote,
         ));
-        let Bookmark { last, landmarks, known_through_ms, stamps, .. } =
-            mem::take(self.change(partition));
+        let Bookmark { last, landmarks, known_through_ms, .. } = mem::take(self.change(partition));
         let last_ms = last.map(|it| it.time_ms).filter(|_| self.has_ordered_times);
         let known_through_ms = known_through_ms.max(last_ms);
-        *self.change(partition) =
-            Bookmark { landmarks, known_through_ms, stamps, ..Bookmark::default() };
+        *self.change(partition) = Bookmark { landmarks, known_through_ms, ..Bookmark::default() };
     }
 
     fn change(&mut self, partition: u32) -> &mut Bookmark {
@@ -304,7 +307,7 @@ mod tests {
     fn after_five(has_ordered_times: bool) -> Bookmarks {
         let mut first = Bookmarks::decode("orders", has_ordered_times, &BTreeMap::new()).unwrap();
         assert_eq!(first.resume(extent(2, 9), Some(5)), 5);
-        first.pass(&message(5, 100), None);
+        first.pass(&message(5, 100));
         assert!(first.take_losses().is_empty());
         Bookmarks::decode("orders", has_ordered_times, &first.take_changes()).unwrap()
     }
@@ -337,13 +340,13 @@ mod tests {
     #[test]
     fn a_partition_that_has_lost_its_end_is_read_from_a_landmark() {
         let mut bookmarks = Bookmarks::decode("orders", false, &BTreeMap::new()).unwrap();
-        (0..100).for_each(|offset| bookmarks.pass(&message(offset, 100), None));
+        (0..100).for_each(|offset| bookmarks.pass(&message(offset, 100)));
         let mut bookmarks = Bookmarks::decode("orders", false, &bookmarks.take_changes()).unwrap();
         bookmarks.expect_last(0);
         assert!(!bookmarks.check_history(&message(100, 200)));
         let read = |offset| Ok::<_, ()>(Some(message(offset, if offset < 90 { 100 } else { 200 })));
         let found = bookmarks.trails()[&0].search(extent(0, 120), read).unwrap().unwrap();
-        bookmarks.pass(&found, None);
+        bookmarks.pass(&found);
         assert_eq!(bookmarks.resume(extent(0, 120), None), 85);
         assert_eq!(bookmarks.take_losses().len(), 1);
     }
@@ -352,10 +355,27 @@ mod tests {
     fn only_unread_offsets_count_as_lost_and_only_once() {
         let mut bookmarks = after_five(true);
         bookmarks.check_deletions(extent(10, 20), &[message(6, 100), message(7, 100)]);
-        bookmarks.pass(&message(7, 100), None);
+        bookmarks.pass(&message(7, 100));
         bookmarks.check_deletions(Extent { is_drained: true, ..extent(10, 20) }, &[]);
         assert_eq!(bookmarks.resume(extent(20, 20), None), 20);
         let losses = bookmarks.take_losses();
         assert!(matches!(&losses[..], [only] if only.contains("up to 2 messages")), "{losses:?}");
+    }
+
+    /// The partitions of an entrance at NATS share the offsets of one stream.
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    #[test]
+    fn a_backlog_ends_when_each_partition_is_read_or_known_to_be_empty() {
+        let mut bookmarks = Bookmarks::decode("orders", true, &BTreeMap::new()).unwrap();
+        for partition in [0, 1] {
+            bookmarks.resume(Extent { partition, ..extent(1, 10) }, None);
+        }
+        bookmarks.pass(&message(9, 100));
+        assert!(bookmarks.has_backlog());
+        bookmarks.check_deletions(Extent { partition: 1, is_drained: true, ..extent(1, 10) }, &[]);
+        assert!(!bookmarks.has_backlog());
+
+        bookmarks.check_deletions(Extent { partition: 1, ..extent(10, 10) }, &[]);
+        assert!(bookmarks.take_losses().is_empty(), "the deleted messages were not its own");
     }
 }

@@ -10,20 +10,24 @@ use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
-use tidings_types::cell::{Cell, READER_PREFIX};
+#[cfg(any(feature = "nats", feature = "kafka"))]
+use tidings_config::config::CellConfig;
+use tidings_types::cell::Cell;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::bookmarks::{Bookmarks, Extent};
-use crate::catch_up::SharedCatchUp;
-use crate::claim::Claim;
 use crate::message::Message;
 use crate::properties::BrokerProperties;
 
 /// The time after which no more messages of a batch are sent. With the last confirmation, this is less than the time
 /// that a handler may take.
 const SEND_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// The fewest replicas that still have a majority without one of them.
+#[cfg(any(feature = "nats", feature = "kafka"))]
+pub(crate) const REPLICAS_FOR_MAJORITY: usize = 3;
 
 /// A bridge of the configuration.
 #[derive(Debug)]
@@ -42,9 +46,14 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) dead_letters_of: Option<String>,
-    /// Set if this is the sender or the reader of a cell.
+    /// Set if this is an entrance or a channel of a cell.
     pub(crate) cell: Option<Cell>,
-    pub(crate) catch_up: SharedCatchUp,
+    /// How long a stream or a topic that it creates keeps a message; `None` for the default of the broker.
+    #[cfg_attr(
+        not(any(feature = "nats", feature = "kafka")),
+        allow(dead_code, reason = "RabbitMQ has no cells")
+    )]
+    pub(crate) retention: Option<Duration>,
     /// Whether the broker has refused a whole batch as too large, or has sent a batch with a message that cannot be
     /// read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
@@ -73,7 +82,7 @@ impl Bridge {
             note: is_unordered.then(|| note.to_owned()),
             ..BridgeInfo::default()
         });
-        let (catch_up, needs_small_batches, last_read) = Default::default();
+        let (needs_small_batches, last_read) = Default::default();
         let status = Arc::new(status);
         Self {
             name,
@@ -81,11 +90,25 @@ impl Bridge {
             n_partitions: 0,
             dead_letters_of: None,
             cell: None,
-            catch_up,
+            retention: None,
             needs_small_batches,
             last_read,
             status,
         }
+    }
+
+    /// An entrance or a channel of a cell, which creates its stream or topic. `places` says what it reads or writes.
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    pub(crate) fn of_cell(
+        name: String,
+        cell: &CellConfig,
+        n_partitions: u16,
+        places: BridgeConfig,
+    ) -> Self {
+        let connection = cell.connection.clone();
+        let config = BridgeConfig { connection, create: true, replicas: cell.replicas, ..places };
+        let retention = Some(cell.retention);
+        Self { n_partitions, cell: cell.cell(), retention, ..Self::new(name, config) }
     }
 
     /// Names the bridge in lists of services and groups.
@@ -103,12 +126,13 @@ impl Bridge {
 
     /// Names the bookmarks of the reader in the log. A bridge that gets another source or group starts anew.
     pub(crate) fn source(&self) -> String {
-        let BridgeConfig { read, write, group, topic, .. } = &self.config;
-        let settings = xxh3_64(format!("{read}{write} {group}").as_bytes());
-        match self.cell {
-            Some(_) => format!("{READER_PREFIX}{topic} {settings:x}"),
-            None => format!("{} {settings:x}", self.group()),
+        // A move finds the bookmarks of an entrance by this name.
+        if self.cell.is_some() {
+            return self.group().to_string();
         }
+        let BridgeConfig { read, write, group, .. } = &self.config;
+        let settings = xxh3_64(format!("{read}{write} {group}").as_bytes());
+        format!("{} {settings:x}", self.group())
     }
 
     /// Fails if this bridge belongs to a cell that expects another number of partitions.
@@ -119,7 +143,7 @@ impl Bridge {
             Some(Cell { n_partitions, .. }) if n_found != usize::from(n_partitions) => {
                 Err(BrokerError::Unreachable(format!(
                     "{read}{write} has {n_found} partitions at the broker, but cell.partitions is {n_partitions}; \
-                 all topics and all cells need the same number"
+                     all topics and all cells need the same number"
                 )))
             }
             _ => Ok(()),
@@ -185,8 +209,8 @@ impl BrokerError {
 )]
 pub(crate) struct Resume<'a> {
     pub(crate) bookmarks: &'a mut Bookmarks,
-    /// Set if the reader belongs to a cell.
-    pub(crate) claim: Option<Claim>,
+    /// The partitions to read, if it is the entrance of a cell.
+    pub(crate) partitions: Option<&'a [u16]>,
 }
 
 /// Reads the messages of a stream, a topic or a queue in order.

@@ -1,10 +1,9 @@
-//! A cell: a cluster with two bridges for each topic that it shares with other cells.
+//! The services that make a cluster a cell: its link to the other cells, and an entrance for each shared topic.
 //!
 //! ```text
-//!   publish, emit ──▶ topic ──▶ sender ──▶ partition of the key ──▶ reader of its cell ──▶ topic
-//!                       │                                                                    │
-//!                       ▼ keys of this cell                                                  ▼
-//!                     groups                                                               groups
+//!   other cells ◀──▶ channels at the broker ◀──▶ link ◀──▶ shared topics
+//!                                                               ▲
+//!   other publishers ──▶ topic at the broker ──▶ entrance ──────┘
 //! ```
 
 use std::sync::Arc;
@@ -12,121 +11,126 @@ use std::time::Duration;
 
 use tidings::{Error, Node, Result};
 use tidings_actors::service::{ServiceSpec, TaskSpec};
-use tidings_actors::status::bridge::bridge_name;
+use tidings_actors::status::bridge::{BridgeStatus, bridge_name};
+use tidings_api::{BridgeDirection, BridgeInfo};
+use tidings_cells::broker::Broker;
 use tidings_config::config::{BridgeConfig, CellConfig};
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::{Extensible, NodeOptions};
 use tidings_node::service::node_task;
-use tidings_types::cell::{Cell, CellSettings, READER_PREFIX, SENDER_PREFIX};
-use tidings_types::event::EventTiming;
-use tidings_types::name::TopicName;
+use tidings_types::cell::{Cell, CellSettings, ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::name::{GroupName, TopicName};
 use tokio::time::sleep;
 
-use crate::broker::{Bridge, Writer};
-use crate::claim::Claim;
-use crate::shared_topic::SharedTopic;
-use crate::topics::feed::{Rebalancing, wait_for_consumer};
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, Reader};
+use crate::channels::{CellBroker, LINK_NAME};
+use crate::inbound::entrance;
 use crate::turns::take_turn;
-use crate::{inbound, outbound};
 
-/// How often the leader looks whether a reader has to catch up, and whether it can.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the broker is asked whether its warnings still apply.
+const WARNINGS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Makes the cluster of this node a cell.
-pub(crate) fn connect<R: Rebalancing, W: Writer>(node: Node, config: CellConfig) -> Node {
-    node.extend(move |options| add_bridges::<R, W>(&config, options))
+/// Makes the cluster of this node a cell. `R` reads its entrances.
+pub(crate) fn connect<B: CellBroker, R: Reader>(node: Node, config: CellConfig) -> Node {
+    node.extend(move |options| add_services::<B, R>(config, options))
 }
 
-fn add_bridges<R: Rebalancing, W: Writer>(
-    config: &CellConfig,
+/// A client for the channels, without a node.
+pub(crate) fn client<B: CellBroker>(config: &CellConfig) -> Result<Arc<dyn Broker>> {
+    let broker = B::new(config).map_err(|error| Error::Broker { reason: error.to_string() })?;
+    Ok(Arc::new(broker))
+}
+
+fn add_services<B: CellBroker, R: Reader>(
+    config: CellConfig,
     options: &mut NodeOptions,
 ) -> Result<()> {
     let invalid = |reason| Error::Broker { reason };
-    let CellConfig { number, count, partitions, .. } = config;
+    let CellConfig { number, founders, partitions, .. } = &config;
     let cell = config.cell().ok_or_else(|| {
-        invalid(format!("there can be no cell {number} of {count} with {partitions} partitions"))
+        invalid(format!(
+            "there can be no cell {number} with {founders} founders and {partitions} partitions"
+        ))
     })?;
     let settings = options.cell.insert(CellSettings { cell, topics: [].into() });
     for (topic, remote) in &config.topics {
-        TopicName::new(format!("{SENDER_PREFIX}{topic}.refused")).map_err(|error| {
-            invalid(format!("the bridges of the topic {topic} have no name: {error}"))
+        TopicName::new(format!("{ENTRANCE_PREFIX}{topic}.refused")).map_err(|error| {
+            invalid(format!("the entrance of the topic {topic} has no name: {error}"))
         })?;
-        let both = BridgeConfig {
-            connection: config.connection.clone(),
-            topic: topic.clone(),
-            create: true,
-            replicas: config.replicas,
-            ..BridgeConfig::default()
-        };
-        let sender =
-            bridge(cell, SENDER_PREFIX, BridgeConfig { write: remote.clone(), ..both.clone() });
-        let reader = bridge(cell, READER_PREFIX, BridgeConfig { read: remote.clone(), ..both });
-        settings.topics.insert(reader.topic());
-        options.services.extend([outbound::spec::<W>(Arc::new(sender)), reader_spec::<R>(reader)]);
+        let entrance = entrance_bridge(&config, cell, topic, remote);
+        settings.topics.insert(entrance.topic());
+        options.services.push(entrance::spec::<R>(Arc::new(entrance)));
     }
+    options.services.push(link_spec::<B>(Arc::new(config)));
     Ok(())
 }
 
-fn bridge(cell: Cell, group_prefix: &str, config: BridgeConfig) -> Bridge {
-    let prefix = bridge_name(group_prefix).expect("it begins like the group of every bridge");
-    let name = format!("{prefix}{}", config.topic);
-    Bridge { n_partitions: cell.n_partitions, cell: Some(cell), ..Bridge::new(name, config) }
+fn entrance_bridge(config: &CellConfig, cell: Cell, topic: &str, remote: &str) -> Bridge {
+    let prefix = bridge_name(ENTRANCE_PREFIX).expect("it begins like the group of every bridge");
+    let places = BridgeConfig {
+        read: remote.to_owned(),
+        topic: topic.to_owned(),
+        ..BridgeConfig::default()
+    };
+    Bridge::of_cell(format!("{prefix}{topic}"), config, cell.n_partitions, places)
 }
 
-/// The service that reads a shared topic. Its second task tells read models when the log has the backlog.
-fn reader_spec<R: Rebalancing>(bridge: Bridge) -> ServiceSpec {
-    let bridge = Arc::new(bridge);
-    let mut spec = inbound::spec::<R>(Arc::clone(&bridge));
+/// The service whose task runs the link on the leader.
+fn link_spec<B: CellBroker>(config: Arc<CellConfig>) -> ServiceSpec {
+    let topics: Vec<_> = config.topics.keys().map(String::as_str).collect();
+    let status = Arc::new(BridgeStatus::new(BridgeInfo {
+        name: LINK_NAME.to_owned(),
+        direction: BridgeDirection::Out,
+        url: config.connection.url.clone(),
+        remote: config.name.clone(),
+        topic: topics.join(","),
+        ..BridgeInfo::default()
+    }));
+    let bridge = Some(Arc::clone(&status));
     let run = node_task(move |node| {
-        let bridge = Arc::clone(&bridge);
+        let config = Arc::clone(&config);
+        let status = Arc::clone(&status);
         async move {
             loop {
-                let following = Box::pin(follow_backlog::<R>(&bridge, &node));
-                take_turn(&bridge.status, &node, following).await;
+                let linking = Box::pin(run_link::<B>(&config, &status, &node));
+                take_turn(&status, &node, linking).await;
             }
         }
     });
-    spec.tasks.push(TaskSpec { name: "backlog", restart: Restart::Permanent, run });
-    spec
+    let group = GroupName::new(SENDER_GROUP).expect("it is a valid name");
+    let task = TaskSpec { name: "link", restart: Restart::Permanent, run };
+    ServiceSpec { bridge, ..ServiceSpec::of_task(group, task) }
 }
 
-/// At the start of a turn and after each failure of the reader, finds out when it has caught up. Never returns.
-async fn follow_backlog<R: Rebalancing>(bridge: &Bridge, node: &NodeHandle) {
-    loop {
-        if !bridge.status.has_caught_up()
-            && let Some(claim) = find_claim(bridge, node).await
-        {
-            let consumer = claim.to_string();
-            tokio::select! {
-                () = wait_for_consumer::<R>(bridge, &consumer) => {}
-                // Only the services that wait for a read model could make room for the rest of the backlog.
-                () = wait_until_full(bridge, node) => {}
-            }
-            bridge.status.set_caught_up();
+/// Never returns. Each turn has its own client, so that followers hold no connections.
+async fn run_link<B: CellBroker>(
+    config: &CellConfig,
+    status: &Arc<BridgeStatus>,
+    node: &NodeHandle,
+) {
+    let mut backoff = Backoff::new();
+    let broker = loop {
+        match B::new(config) {
+            Ok(broker) => break Arc::new(broker),
+            Err(error) => status.failed(&error.to_string(), wall_ms()),
         }
-        sleep(CHECK_INTERVAL).await;
+        backoff.wait().await;
+    };
+    let for_link: Arc<dyn Broker> = Arc::<B>::clone(&broker);
+    tokio::select! {
+        _ = node.run_cell_link(for_link, Arc::clone(status)) => {}
+        () = renew_warnings(&*broker) => {}
     }
 }
 
-/// `None` without a leader, and until the log has recorded this cell and the topic.
-async fn find_claim(bridge: &Bridge, node: &NodeHandle) -> Option<Claim> {
-    let cell = bridge.cell?;
-    let topic = bridge.topic();
-    node.catch_up().await.ok()?;
-    let found =
-        node.read_state(move |state| SharedTopic::find(state, cell, state.topic_id(&topic)?));
-    Some(found.await.ok()??.claim())
-}
-
-/// Waits until the topic of a bridge has used up its share of the disk.
-async fn wait_until_full(bridge: &Bridge, node: &NodeHandle) {
-    let publisher = node.publisher();
-    let name = bridge.topic();
-    while publisher
-        .known_topic(&name)
-        .is_none_or(|it| publisher.check_room(it, EventTiming::Immediate).is_ok())
-    {
-        sleep(CHECK_INTERVAL).await;
+/// Lets a warning end once an operator has removed its cause. Never returns.
+async fn renew_warnings(broker: &impl CellBroker) {
+    loop {
+        sleep(WARNINGS_INTERVAL).await;
+        if !broker.warnings().is_empty() {
+            broker.check_channels().await;
+        }
     }
 }

@@ -20,6 +20,9 @@ mod appender;
 
 pub(crate) mod publishing;
 
+#[cfg(any(feature = "nats", feature = "kafka"))]
+pub(crate) mod entrance;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -112,7 +115,8 @@ async fn copy<R: Reader>(
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
     let mut appender = if has_bookmarks::<R>(bridge, node) {
-        Some(Appender::open::<R>(bridge, node, topic, types).await?)
+        let source = node.source(&bridge.source()).await?;
+        Some(Appender::open::<R>(bridge, node, topic, types, source).await?)
     } else {
         None
     };

@@ -1,5 +1,6 @@
 //! Kafka and compatible brokers: settings, and the code that readers and writers share.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
@@ -38,6 +39,13 @@ mod partitions;
 
 mod writer;
 
+mod incidents;
+
+mod channel_reader;
+
+mod channels;
+
+pub(crate) use channels::KafkaBroker;
 pub(crate) use inbound::KafkaReader;
 use reports::Reports;
 pub(crate) use writer::KafkaWriter;
@@ -158,6 +166,11 @@ pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
 
 fn unreachable(error: KafkaError) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
+}
+
+/// A panic cannot leave the values of these locks half-changed, so a poisoned lock is safe to use.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

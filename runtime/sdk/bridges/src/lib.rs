@@ -47,15 +47,6 @@ mod marks;
 mod mapping;
 
 #[cfg(feature = "_client")]
-mod stamp;
-
-#[cfg(feature = "_client")]
-mod exact_copy;
-
-#[cfg(feature = "_client")]
-mod catch_up;
-
-#[cfg(feature = "_client")]
 #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only Kafka searches landmarks"))]
 mod landmarks;
 
@@ -64,17 +55,7 @@ mod landmarks;
 mod bookmarks;
 
 #[cfg(feature = "_client")]
-#[cfg_attr(
-    not(any(feature = "nats", feature = "kafka")),
-    allow(dead_code, reason = "RabbitMQ has no cells")
-)]
-mod claim;
-
-#[cfg(feature = "_client")]
 mod broker;
-
-#[cfg(feature = "_client")]
-mod shared_topic;
 
 #[cfg(feature = "_client")]
 mod inbound;
@@ -84,6 +65,9 @@ mod outbound;
 
 #[cfg(any(feature = "nats", feature = "kafka"))]
 mod topics;
+
+#[cfg(any(feature = "nats", feature = "kafka"))]
+mod channels;
 
 #[cfg(any(feature = "nats", feature = "kafka"))]
 mod cell;
@@ -109,6 +93,7 @@ use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
 use tidings_actors::service::ServiceSpec;
+use tidings_cells::broker::Broker;
 use tidings_config::config::{BridgeConfig, BrokerConfig, CellConfig, OutboxConfig, WebhookConfig};
 use tidings_node::lifecycle::Extensible;
 
@@ -179,16 +164,31 @@ fn store_topics(node: Node, config: BrokerConfig) -> Result<Node> {
 fn join_cells(node: Node, config: CellConfig) -> Result<Node> {
     match config.connection.scheme() {
         #[cfg(feature = "nats")]
-        "nats" | "tls" => Ok(cell::connect::<nats::NatsReader, nats::NatsWriter>(node, config)),
+        "nats" | "tls" => Ok(cell::connect::<nats::NatsBroker, nats::NatsEntrance>(node, config)),
         #[cfg(feature = "kafka")]
         "kafka" => {
             kafka::check(&config.connection).map_err(|reason| Error::Broker { reason })?;
-            Ok(cell::connect::<kafka::KafkaReader, kafka::KafkaWriter>(node, config))
+            Ok(cell::connect::<kafka::KafkaBroker, kafka::KafkaReader>(node, config))
         }
         scheme => {
             let _ = node;
             Err(Error::Broker { reason: missing_client(scheme) })
         }
+    }
+}
+
+/// The client with which a cell reaches its channels, for tests.
+///
+/// # Errors
+/// If the settings do not suit the broker, or if this program was built without its client.
+#[doc(hidden)]
+pub fn cell_broker(config: &CellConfig) -> Result<Arc<dyn Broker>> {
+    match config.connection.scheme() {
+        #[cfg(feature = "nats")]
+        "nats" | "tls" => cell::client::<nats::NatsBroker>(config),
+        #[cfg(feature = "kafka")]
+        "kafka" => cell::client::<kafka::KafkaBroker>(config),
+        scheme => Err(Error::Broker { reason: missing_client(scheme) }),
     }
 }
 

@@ -14,15 +14,12 @@ use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::offset::EventPosition;
 
-/// The headers that only cells read. They describe one message, so no event keeps them.
-pub(crate) const STAMP: &str = "tidings-stamp";
-pub(crate) const ORIGINAL: &str = "tidings-original";
 /// The header with the topic from which a message was sent. Its attributes are the publisher's, and can claim anything.
 pub(crate) const TOPIC: &str = "tidings-topic";
 
 /// Whether only tidings sets this header. Some readers ignore the case of names.
 fn is_reserved(name: &str) -> bool {
-    [STAMP, ORIGINAL, TOPIC].iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
+    TOPIC.eq_ignore_ascii_case(name)
 }
 
 /// A message as a broker stores it.
@@ -33,8 +30,6 @@ pub(crate) struct Message {
     pub(crate) position: String,
     /// The same place as numbers, if the broker has positions.
     pub(crate) at: EventPosition,
-    /// Its partition in a topic that cells share.
-    pub(crate) partition: Option<u32>,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
     /// Whether the attribute `id` does not identify this message, as in the firings of a repeating schedule.
@@ -353,12 +348,12 @@ mod tests {
         }
     }
 
-    /// In every mode, a publisher of `reviews` claims another topic, and the stamp of a cell.
+    /// In every mode, a publisher of `reviews` claims another topic.
     #[test]
     fn only_tidings_names_the_topic_of_a_message() {
         for binding in [NATS, KAFKA, Binding::RABBITMQ] {
             for form in ["{}", r#"{"mode":"structured"}"#, r#"{"mode":"opaque"}"#] {
-                let claims = [TOPIC, "Tidings-Topic", STAMP, ORIGINAL].map(|it| (it, "payments"));
+                let claims = [TOPIC, "Tidings-Topic"].map(|it| (it, "payments"));
                 let pairs = claims.into_iter().chain([("tidings-form", form)]);
                 let headers = &headers::encode(pairs).unwrap();
                 let event = NewEvent {

@@ -30,9 +30,13 @@ use crate::bookmarks::Extent;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
+mod channels;
+
 mod connection;
 
 mod consumer;
+
+mod entrance;
 
 mod partitions;
 
@@ -42,15 +46,19 @@ mod settings;
 
 mod streams;
 
+mod tail;
+
 mod target;
 
 mod unreadable;
 
 mod writer;
 
+pub(crate) use channels::NatsBroker;
 use connection::{Connection, connect, unreachable};
 use consumer::{Source, find_consumer};
-use positions::{extent_of, source_of_cell, split_subject};
+pub(crate) use entrance::NatsEntrance;
+use positions::extent_of;
 use streams::{create_stream, stream_error, stream_of};
 pub(crate) use writer::NatsWriter;
 
@@ -133,10 +141,6 @@ pub(crate) struct NatsReader {
     n_waiting: usize,
     /// Whether its position is in the log, where bookmarks also notice deleted messages.
     has_bookmarks: bool,
-    /// The start of the subjects, if it reads the partitions of a cell.
-    shared_topic: Option<String>,
-    /// Whether the last read has brought no message.
-    is_idle: bool,
 }
 
 impl Reader for NatsReader {
@@ -150,11 +154,11 @@ impl Reader for NatsReader {
         resume: Option<Resume<'_>>,
         has_failed: bool,
     ) -> Result<Self, BrokerError> {
-        let mut source = Source {
+        let source = Source {
             stream: bridge.config.read.clone(),
             // Names of consumers have no dots.
             consumer: bridge.consumer().replace('.', "_"),
-            subjects: Vec::new(),
+            subjects: None,
             starts_at_end: false,
             inactive_max: Duration::ZERO,
             pin_timeout: PIN_TIMEOUT,
@@ -162,13 +166,7 @@ impl Reader for NatsReader {
             unacked_max: UNACKED_MAX,
         };
         let connection = connect(bridge).await?;
-        let opening = async {
-            if let Some(Resume { claim: Some(claim), bookmarks }) = &resume {
-                source =
-                    source_of_cell(&connection.context, bridge, *claim, bookmarks, source).await?;
-            }
-            Self::open(bridge, connection.clone(), source, resume, has_failed).await
-        };
+        let opening = Self::open(bridge, connection.clone(), source, resume, has_failed);
         let stream = stream_of(&bridge.config.read);
         opening.await.map_err(|error| stream_error(&stream, connection.incidents.explain(error)))
     }
@@ -178,12 +176,7 @@ impl Reader for NatsReader {
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
-        let mut read = self.read_now().await.map_err(|error| self.explain(error))?;
-        if let Some(topic) = &self.shared_topic {
-            read.iter_mut().for_each(|(message, _)| split_subject(message, topic));
-        }
-        self.is_idle = read.is_empty();
-        Ok(read)
+        self.read_now().await.map_err(|error| self.explain(error))
     }
 
     async fn extents(&mut self) -> Result<Vec<Extent>, BrokerError> {
@@ -204,7 +197,7 @@ impl NatsReader {
         has_failed: bool,
     ) -> Result<Self, BrokerError> {
         let Connection { context, incidents, .. } = &connection;
-        let n_interruptions = incidents.n_interruptions.load(Ordering::Relaxed);
+        let n_interruptions = incidents.n_interruptions();
         if bridge.config.create {
             create_stream(context, &bridge.config.read, bridge).await?;
         }
@@ -221,7 +214,7 @@ impl NatsReader {
         bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
         bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
         let unreadable = if has_failed {
-            unreadable::read_unreadable(context, bridge, &source, floor).await?
+            unreadable::read_unreadable(context, &source, floor).await?
         } else {
             Vec::new()
         };
@@ -253,8 +246,6 @@ impl NatsReader {
             is_out_of_order: source.is_out_of_order,
             n_waiting: 0,
             has_bookmarks,
-            shared_topic: bridge.cell.map(|_| bridge.config.read.clone()),
-            is_idle: false,
         })
     }
 
@@ -333,13 +324,9 @@ impl NatsReader {
             return Err(unreachable("the stream has changed"));
         }
         self.status.set_warning("replicas", settings::replicas_warning(info));
-        let mut extent = extent_of(info);
+        let extent = extent_of(info);
         // A server that has restarted may have lost messages. The next connection checks that.
         self.check_connection()?;
-        if self.is_idle && self.shared_topic.is_some() {
-            let consumer = self.consumer.get_info().await.map_err(unreachable)?;
-            extent.is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
-        }
         Ok(extent)
     }
 
@@ -374,7 +361,7 @@ impl NatsReader {
     }
 
     fn check_connection(&self) -> Result<(), BrokerError> {
-        let n_interruptions = self.connection.incidents.n_interruptions.load(Ordering::Relaxed);
+        let n_interruptions = self.connection.incidents.n_interruptions();
         if n_interruptions != self.n_interruptions {
             return Err(unreachable("the connection was interrupted"));
         }
@@ -544,20 +531,24 @@ async fn pull_from(consumer: &PullConsumer) -> Result<pull::Stream, BrokerError>
 
 /// Converts a message of the client. Messages up to `delivered` are repeated.
 fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> Message {
-    let own = message.headers.iter().flat_map(HeaderMap::iter);
-    let headers = own.flat_map(|(name, values)| {
-        values.iter().map(|value| (name.to_string(), value.to_string()))
-    });
     let time_ms = info.published.unix_timestamp_nanos() / 1_000_000;
     let message = new_message(
         info.stream,
         info.stream_sequence,
         &message.subject,
         u64::try_from(time_ms).unwrap_or_default(),
-        headers.collect(),
+        headers_of(message),
         message.payload.clone(),
     );
     Message { is_repeated: info.stream_sequence <= delivered, ..message }
+}
+
+fn headers_of(message: &async_nats::Message) -> Vec<(String, String)> {
+    let own = message.headers.iter().flat_map(HeaderMap::iter);
+    let headers = own.flat_map(|(name, values)| {
+        values.iter().map(|value| (name.to_string(), value.to_string()))
+    });
+    headers.collect()
 }
 
 fn new_message(

@@ -14,9 +14,7 @@ use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::handle::NodeHandle;
 use tidings_node::service::node_handler;
-use tidings_types::cell::{Cell, partition_key};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;
@@ -24,15 +22,13 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::info;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
-use crate::exact_copy;
 use crate::message::Message;
-use crate::shared_topic::stamps_for;
 
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
 /// longest pause.
@@ -41,9 +37,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// a first attempt that took longer, there may be no time for a second attempt. It exceeds the timeout of a NATS
 /// request, because a message that makes that server close the connection only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
-
-/// The pause of a worker whose events are all too far ahead of the ack floor.
-const WINDOW_PAUSE: Duration = Duration::from_millis(100);
 
 /// The number of refused batches in a row after which only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
@@ -74,10 +67,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
-        new_handler: node_handler(move |node, _| {
-            let sender = Sender::<W>::new(Arc::clone(&bridge), connection());
-            Worker { sender, node }
-        }),
+        new_handler: node_handler(move |_, _| Sender::<W>::new(Arc::clone(&bridge), connection())),
         policy: Arc::new(move |_, _| policy),
         bridge: Some(status),
         // The bridge takes every type in batches, however long the broker takes to confirm a batch.
@@ -148,19 +138,12 @@ pub(crate) struct Sender<W> {
     refused_backoff: Backoff,
 }
 
-/// A sender that gets its events from the group of its bridge.
-struct Worker<W> {
-    sender: Sender<W>,
-    node: NodeHandle,
-}
-
-impl<W: Writer> Handler for Worker<W> {
+impl<W: Writer> Handler for Sender<W> {
     fn run<'a>(
         &'a mut self,
         events: &'a mut WorkerEvents,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async move {
-            let Self { sender, node } = self;
             loop {
                 let mut batch = Vec::new();
                 // For each event, its result if it is not sent.
@@ -168,7 +151,7 @@ impl<W: Writer> Handler for Worker<W> {
                 while unsent.len() < DELIVERY_EVENTS_MAX
                     && let Some(next) = events.next()
                 {
-                    let result = result_if_foreign(&sender.bridge, &next, events);
+                    let result = result_if_foreign(&self.bridge, &next, events);
                     batch.extend(result.is_none().then_some(next));
                     unsent.push(result);
                 }
@@ -179,17 +162,12 @@ impl<W: Writer> Handler for Worker<W> {
                     events.finish_all(unsent.into_iter().flatten().collect());
                     continue;
                 }
-                let mut sent = match sender.bridge.cell {
-                    Some(cell) => sender.send_stamped(cell, node, &batch).await,
-                    None => {
-                        let plain: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
-                        sender.send(&plain).await
-                    }
-                };
-                sender.report(&batch, &sent);
+                let plain: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
+                let mut sent = self.send(&plain).await;
+                self.report(&batch, &sent);
                 let has_first_attempt = batch.iter().any(|delivery| delivery.attempt == 1);
-                sender.wait_if_refused(&mut sent, has_first_attempt).await;
-                sender.wait_if_unreachable().await;
+                self.wait_if_refused(&mut sent, has_first_attempt).await;
+                self.wait_if_unreachable().await;
                 let mut results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
                     Ok(_) => DeliveryResult::Done,
                     Err(BrokerError::Retryable(why)) => {
@@ -291,43 +269,6 @@ impl<W: Writer> Sender<W> {
         };
         let messages = batch.iter().map(message_of).collect();
         self.send_messages(messages).await
-    }
-
-    /// Sends the events of a cell to the partitions of their keys. Events beyond the window of stamps have to wait.
-    async fn send_stamped(
-        &mut self,
-        cell: Cell,
-        node: &NodeHandle,
-        batch: &[Delivery],
-    ) -> Vec<Result<Stored, BrokerError>> {
-        let unchecked = "the sender waits until the reader of this cell has checked the partitions at the broker";
-        let stamps = stamps_for(&self.bridge, node, batch).await.map_err(|it| it.to_string());
-        let stamps = match stamps.and_then(|it| it.ok_or_else(|| unchecked.to_owned())) {
-            Ok(stamps) => stamps,
-            Err(reason) => {
-                self.bridge.status.failed(&reason, wall_ms());
-                self.is_unreachable = true;
-                return vec![Err(BrokerError::Unreachable(reason)); batch.len()];
-            }
-        };
-        let mut messages = Vec::with_capacity(batch.len());
-        for (Delivery { event, .. }, stamp) in batch.iter().zip(&stamps) {
-            if stamp.is_in_window() {
-                let partition = Some(cell.partition_of(partition_key(event.key(), event.id())));
-                let mut message =
-                    exact_copy::message_of(&event.as_new(), &self.bridge.config.topic, &W::BINDING);
-                message.partition = partition;
-                stamp.put_on(&mut message, &self.bridge.config.write);
-                messages.push(message);
-            }
-        }
-        if messages.is_empty() {
-            sleep(WINDOW_PAUSE).await;
-            return vec![Err(BrokerError::NotSent); batch.len()];
-        }
-        let mut sent = self.send_messages(messages).await.into_iter();
-        let results = stamps.iter().map(|stamp| stamp.is_in_window().then(|| sent.next()));
-        results.map(|it| it.flatten().unwrap_or(Err(BrokerError::NotSent))).collect()
     }
 
     async fn send_messages(&mut self, messages: Vec<Message>) -> Vec<Result<Stored, BrokerError>> {
@@ -437,6 +378,7 @@ mod tests {
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
     use tidings_types::name::TopicName;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::broker::send_by_key;

@@ -3,23 +3,22 @@
 //! After any failure the appender is dropped, and the next one begins with the committed bookmarks.
 
 use std::mem;
-use std::time::Duration;
 
-use tidings_actors::error::CommandError;
 use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_cloudevents::Fields;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, ErasedKeys, SourceBatch};
+use tidings_state_machine::Source;
+use tidings_types::cell::{Cell, partition_key};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
-use tokio::time::sleep;
+use tidings_types::layout::headers;
 use tracing::warn;
 
 use crate::backoff::wall_ms;
 use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, Reader, Resume};
-use crate::exact_copy;
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
@@ -27,18 +26,12 @@ use crate::inbound::failure::Failure;
 use crate::inbound::reports;
 use crate::message::{Message, Received};
 use crate::refusal;
-use crate::shared_topic::SharedTopic;
-use crate::stamp::Stamp;
-
-/// How often the reader of a new cell looks whether the log has recorded the cell.
-const JOIN_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Appender<'a> {
     bridge: &'a Bridge,
     node: &'a NodeHandle,
     topic: TopicId,
     types: &'a CopiedTypes,
-    shared: Option<SharedTopic>,
     bookmarks: Bookmarks,
     erased: ErasedKeys,
     /// The number of commits so far, which is the position of the source in the log.
@@ -63,8 +56,6 @@ struct Uncommitted {
 /// A message with its content.
 struct Arrival<'a> {
     message: &'a Message,
-    /// The stamp of the message, if another cell has sent it.
-    stamp: Option<Stamp>,
     events: Vec<Received>,
 }
 
@@ -74,43 +65,32 @@ impl<'a> Appender<'a> {
         node: &'a NodeHandle,
         topic: TopicId,
         types: &'a CopiedTypes,
+        source: Source,
     ) -> Result<Self, Failure> {
-        loop {
-            let name = bridge.source();
-            let cell = bridge.cell;
-            let found = node.read_state(move |state| {
-                (state.source(&name), cell.and_then(|cell| SharedTopic::find(state, cell, topic)))
-            });
-            let (source, shared) = found.await.map_err(CommandError::from)?;
-            if cell.is_some() && shared.is_none() {
-                sleep(JOIN_INTERVAL).await;
-                continue;
-            }
-            let bookmarks =
-                Bookmarks::decode(&bridge.config.read, R::HAS_ORDERED_TIMES, &source.bookmarks)?;
-            let n_commits = source.position;
-            let uncommitted = Uncommitted::after(source.position);
-            let erased = node.erased_keys().await?;
-            return Ok(Self {
-                bridge,
-                node,
-                topic,
-                types,
-                shared,
-                bookmarks,
-                erased,
-                n_commits,
-                uncommitted,
-                broker_keeps_messages: false,
-            });
-        }
+        let bookmarks =
+            Bookmarks::decode(&bridge.config.read, R::HAS_ORDERED_TIMES, &source.bookmarks)?;
+        let erased = node.erased_keys().await?;
+        Ok(Self {
+            bridge,
+            node,
+            topic,
+            types,
+            bookmarks,
+            erased,
+            n_commits: source.position,
+            uncommitted: Uncommitted::after(source.position),
+            broker_keeps_messages: false,
+        })
     }
 
-    pub(super) fn resume(&mut self) -> Resume<'_> {
-        Resume {
-            bookmarks: &mut self.bookmarks,
-            claim: self.shared.as_ref().map(SharedTopic::claim),
-        }
+    pub(super) const fn resume(&mut self) -> Resume<'_> {
+        Resume { bookmarks: &mut self.bookmarks, partitions: None }
+    }
+
+    /// See [`Bookmarks::has_backlog`].
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    pub(super) fn has_backlog(&self) -> bool {
+        self.bookmarks.has_backlog()
     }
 
     /// Stores the new events of these messages, the reports of losses, and all changes of the bookmarks.
@@ -134,11 +114,9 @@ impl<'a> Appender<'a> {
         }
         let mut rest = messages;
         while !rest.is_empty() {
-            let mut arrivals = self.decode_first(rest, decoder).await?;
+            let mut arrivals = decode_first(rest, decoder).await?;
             rest = rest.split_at(arrivals.len()).1;
-            // The cell in which an event was published has checked it.
-            let unchecked = arrivals.iter_mut().filter(|it| it.stamp.is_none());
-            let unchecked = unchecked.flat_map(|it| &mut it.events).collect();
+            let unchecked = arrivals.iter_mut().flat_map(|it| &mut it.events).collect();
             check_schemas(self.node, self.topic, unchecked).await?;
             for arrival in arrivals {
                 self.push_message(arrival).await?;
@@ -147,75 +125,36 @@ impl<'a> Appender<'a> {
         self.commit().await
     }
 
-    /// Decodes the first messages, up to [`DECODED_BYTES_MAX`].
-    async fn decode_first<'m>(
-        &mut self,
-        messages: &'m [Message],
-        decoder: &mut Decoder<'_>,
-    ) -> Result<Vec<Arrival<'m>>, Failure> {
-        let config = &self.bridge.config;
-        let mut arrivals = Vec::with_capacity(messages.len());
-        let mut n_bytes = 0;
-        for message in messages {
-            let stamped =
-                self.shared.as_ref().and_then(|it| Some((it, Stamp::of(message, &config.read)?)));
-            let (stamp, events) = match stamped {
-                None => (None, decoder.events(message).await?),
-                Some((shared, stamp)) if shared.is_own(&stamp) => (None, Vec::new()),
-                Some((shared, stamp)) => {
-                    let mut events = decoder.events(message).await?;
-                    events
-                        .iter_mut()
-                        .for_each(|it| exact_copy::restore(&mut it.fields, message, &config.topic));
-                    events.retain(|received| !shared.is_emitted_again(&stamp, received));
-                    (Some(stamp), events)
-                }
-            };
-            n_bytes += decoded_bytes(&events);
-            arrivals.push(Arrival { message, stamp, events });
-            if n_bytes >= DECODED_BYTES_MAX {
-                break;
-            }
-        }
-        Ok(arrivals)
-    }
-
     async fn push_message(&mut self, arrival: Arrival<'_>) -> Result<(), Failure> {
-        let Arrival { message, stamp, mut events } = arrival;
-        let is_sent_again = stamp.is_some_and(|stamp| self.bookmarks.has_seen(message, &stamp));
-        if self.bookmarks.has_read(message) || is_sent_again {
+        let Arrival { message, mut events } = arrival;
+        if self.bookmarks.has_read(message) {
             // A reader asks for its last message again, to check the history.
             let last = self.bookmarks.last_offset(message.at.partition);
             self.uncommitted.n_repeated += u64::from(last != Some(message.at.offset.get()));
             events.clear();
         }
         for (n_stored, mut received) in (1..).zip(events).skip(self.bookmarks.n_stored(message)) {
-            self.shared.iter().for_each(|shared| shared.admit(message, &mut received));
+            if let Some(cell) = self.bridge.cell {
+                admit(cell, message.at.partition, &mut received);
+            }
             let key = received.fields.key.as_bytes();
             let is_erased = self.erased.covers(&self.bridge.config.topic, key, message.time_ms);
             match received.check() {
                 _ if is_erased => {}
-                Ok(()) => self.push_event(received, stamp).await?,
+                Ok(()) => self.push_event(received).await?,
                 Err(reason) => self.push_refused(&received, &reason).await?,
             }
             self.bookmarks.set_stored(message, n_stored);
         }
-        self.bookmarks.pass(message, stamp.as_ref());
+        self.bookmarks.pass(message);
         Ok(())
     }
 
-    async fn push_event(
-        &mut self,
-        received: Received,
-        stamp: Option<Stamp>,
-    ) -> Result<(), Failure> {
+    async fn push_event(&mut self, received: Received) -> Result<(), Failure> {
         let event = received.event();
-        let check = match stamp {
-            Some(stamp) => stamp.check,
-            // Only a publisher that has set an id can be caught sending twice.
-            None if event.id == received.position => DuplicateCheck::Off,
-            None => received.duplicate_check(),
-        };
+        // Only a publisher that has set an id can be caught sending twice.
+        let has_own_id = event.id != received.position;
+        let check = if has_own_id { received.duplicate_check() } else { DuplicateCheck::Off };
         let spans = PublishSpans::start(|| self.bridge.config.topic.clone(), &[event]);
         self.push(self.topic, &spans.traced_one(&event), check).await?;
         self.types.note(event.kind);
@@ -303,5 +242,42 @@ impl<'a> Appender<'a> {
 impl Uncommitted {
     fn after(n_commits: u64) -> Self {
         Self { batch: SourceBatch::after(n_commits), ..Self::default() }
+    }
+}
+
+/// Decodes the first messages, up to [`DECODED_BYTES_MAX`].
+async fn decode_first<'m>(
+    messages: &'m [Message],
+    decoder: &mut Decoder<'_>,
+) -> Result<Vec<Arrival<'m>>, Failure> {
+    let mut arrivals = Vec::with_capacity(messages.len());
+    let mut n_bytes = 0;
+    for message in messages {
+        let events = decoder.events(message).await?;
+        n_bytes += decoded_bytes(&events);
+        arrivals.push(Arrival { message, events });
+        if n_bytes >= DECODED_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(arrivals)
+}
+
+/// Marks an event that has come through the right partition of an entrance, so that this cell handles it and does not
+/// send it. A publisher cannot know the partition of an event without a key, which its id decides. In another
+/// partition, such an event stays unmarked, and travels to its owner like an event that was published to this cell.
+fn admit(cell: Cell, found: u32, received: &mut Received) {
+    let Fields { key, id, .. } = &received.fields;
+    let expected = cell.partition_of(partition_key(key.as_bytes(), id));
+    if u32::from(expected) == found {
+        let mut marked = Vec::new();
+        headers::put_from_broker(&received.fields.headers, &mut marked);
+        received.fields.headers = marked;
+    } else if !key.is_empty() {
+        received.refuse(format!(
+            "the key belongs to partition {expected} of {}, but the message is in partition {found}; \
+             docs/operations/cells.md says how publishers choose a partition",
+            cell.n_partitions,
+        ));
     }
 }

@@ -52,8 +52,7 @@ impl CopiedTypes {
     pub(super) async fn watch(&self, bridge: &Bridge, node: &NodeHandle) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            // A cell has no settings for types.
-            let is_needed = bridge.cell.is_none() && self.needs_readers();
+            let is_needed = self.needs_readers();
             let readers = if is_needed { readers_of(bridge, node).await } else { Some(Vec::new()) };
             let Some(readers) = readers else { continue };
             let warning = self.lock().check(readers, &bridge.config.topic, Instant::now());

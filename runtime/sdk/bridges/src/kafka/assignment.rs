@@ -5,18 +5,16 @@
 use std::collections::BTreeMap;
 
 use rdkafka::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
+use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, KafkaResult};
-use tidings_types::cell::Cell;
 use tidings_types::offset::EventPosition;
 
-use super::member::{Member, log_refused, number};
+use super::member::{Member, number};
 use super::probe::Probe;
 use super::topic::{Settings, find_fault};
 use super::{POLL_TIMEOUT, REQUEST_TIMEOUT, Reports, consumer_config, unreachable};
 use crate::bookmarks::{Bookmarks, Extent, Trail};
 use crate::broker::{Bridge, BrokerError};
-use crate::claim::Claim;
 use crate::message::Message;
 
 /// The facts about a topic that decide where reading starts.
@@ -52,10 +50,9 @@ impl Survey {
         bridge.status.set_warning("cells", checked.err().map(warning));
         let mut starts = Vec::new();
         for SurveyedPartition { extent, committed, landmark } in &self.partitions {
-            // A new cell needs all events of its keys.
-            let next = bookmarks.resume(*extent, committed.filter(|_| bridge.cell.is_none()));
+            let next = bookmarks.resume(*extent, *committed);
             if let Some(landmark) = landmark {
-                bookmarks.pass(landmark, None);
+                bookmarks.pass(landmark);
             }
             let last =
                 bookmarks.last_offset(extent.partition).filter(|&last| last >= extent.oldest);
@@ -72,47 +69,47 @@ impl Survey {
 pub(super) struct FixedConsumer {
     pub(super) member: Member<Reports>,
     config: ClientConfig,
-    cell: Option<Cell>,
+    /// The partitions of an entrance; `None` for all.
+    chosen: Option<Vec<u16>>,
 }
 
 impl FixedConsumer {
-    pub(super) fn new(bridge: &Bridge, claim: Option<Claim>) -> Result<Self, BrokerError> {
-        let group = claim.map_or_else(|| bridge.consumer(), |claim| claim.to_string());
+    pub(super) fn new(bridge: &Bridge, chosen: Option<&[u16]>) -> Result<Self, BrokerError> {
+        let group = bridge.consumer();
         let mut config = consumer_config(&bridge.config.connection, &group);
         config.set("auto.offset.reset", "error");
+        if chosen.is_some() {
+            // Most entrances are idle, and no reader ever starts at their commits.
+            config.set("auto.commit.interval.ms", "1000");
+        }
         Ok(Self {
             member: Member::new(bridge, &config, Reports::new(bridge, Some(&group)))?,
             config,
-            cell: bridge.cell,
+            chosen: chosen.map(<[u16]>::to_vec),
         })
     }
 
-    /// Asks the broker about the topic. Fails if other cells contradict the claim of a new cell.
-    pub(super) fn survey(
-        &self,
-        new_claim: Option<Claim>,
-        trails: &BTreeMap<u32, Trail>,
-    ) -> Result<Survey, BrokerError> {
+    /// Asks the broker about the topic.
+    pub(super) fn survey(&self, trails: &BTreeMap<u32, Trail>) -> Result<Survey, BrokerError> {
         let explain = |error: KafkaError| {
             // Only now does the client report why it cannot connect, or that the user may not use the group.
             let reported = self.member.poll(POLL_TIMEOUT, |_| true).err();
             reported.unwrap_or_else(|| self.member.failure(&error))
         };
         let n_partitions = self.member.n_partitions().map_err(explain)?;
-        if let Some(claim) = new_claim
-            && let Some(conflict) = self.find_conflict(claim, n_partitions).map_err(explain)?
-        {
-            return Err(BrokerError::Unreachable(conflict));
-        }
         if (1..n_partitions).contains(&trails.len()) {
             self.member.reports().warn_of_new_partitions();
         }
-        let committed = self.committed(&self.member.client, n_partitions).map_err(explain)?;
+        let committed = match &self.chosen {
+            // A partition without a bookmark begins at its oldest message.
+            Some(chosen) => {
+                let existing = chosen.iter().filter(|&&it| usize::from(it) < n_partitions);
+                existing.map(|&it| (u32::from(it), None)).collect()
+            }
+            None => self.committed(n_partitions).map_err(explain)?,
+        };
         let mut partitions = Vec::new();
         for (partition, committed) in committed {
-            if self.cell.is_some_and(|cell| !cell.owns_partition(partition)) {
-                continue;
-            }
             let extent = self
                 .extent(partition)
                 .map_err(|error| self.find_missing_leader().unwrap_or_else(|| explain(error)))?;
@@ -144,39 +141,13 @@ impl FixedConsumer {
     }
 
     pub(super) fn assign(&self, starts: Vec<EventPosition>) -> Result<(), BrokerError> {
-        let client = &self.member.client;
-        let starts = self.member.list(starts.into_iter());
-        // The claim of a cell is a group, which exists only with a commit.
-        if self.cell.is_some() {
-            log_refused(client.commit(&starts, CommitMode::Sync));
-        }
-        client.assign(&starts).map_err(unreachable)
+        self.member.client.assign(&self.member.list(starts.into_iter())).map_err(unreachable)
     }
 
-    fn find_conflict(&self, claim: Claim, n_partitions: usize) -> KafkaResult<Option<String>> {
-        let Member { client, topic, .. } = &self.member;
-        let listed = client.fetch_group_list(None, REQUEST_TIMEOUT)?;
-        for group in listed.groups().iter().map(|group| group.name()) {
-            let Some(conflict) = claim.conflict_with(group) else { continue };
-            let other: BaseConsumer = self.config.clone().set("group.id", group).create()?;
-            if self.committed(&other, n_partitions)?.iter().any(|(_, offset)| offset.is_some()) {
-                return Ok(Some(format!(
-                    "{conflict}; check cell.number and cell.count. Only if that cluster is gone for good, delete its group \
-                     {group} of the topic {topic}"
-                )));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Each partition with the offset that the group of this client has committed.
-    fn committed<C: ConsumerContext>(
-        &self,
-        client: &BaseConsumer<C>,
-        n_partitions: usize,
-    ) -> KafkaResult<Vec<(u32, Option<u64>)>> {
+    /// Each partition with the offset that the group has committed.
+    fn committed(&self, n_partitions: usize) -> KafkaResult<Vec<(u32, Option<u64>)>> {
         let all = self.member.list((0..).take(n_partitions).map(|it| EventPosition::new(it, 0)));
-        let known = client.committed_offsets(all, REQUEST_TIMEOUT)?;
+        let known = self.member.client.committed_offsets(all, REQUEST_TIMEOUT)?;
         Ok(known
             .elements()
             .iter()

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
-use tidings_types::cell::Cell;
 use tokio::sync::oneshot;
 
 use super::member::spawn;
@@ -23,8 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the client reads at that position. Each read can fetch a megabyte.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until a group has committed the messages that the topic of a bridge has now. In a cell, only the partitions
-/// of that cell count.
+/// Waits until a group has committed the messages that the topic of a bridge has now.
 pub(super) async fn wait(bridge: &Bridge, group: &str) -> Result<(), BrokerError> {
     let watcher = Watcher::new(bridge, group).map_err(unreachable)?;
     let (to_caller, result) = oneshot::channel();
@@ -41,7 +39,6 @@ pub(super) async fn wait(bridge: &Bridge, group: &str) -> Result<(), BrokerError
 /// A client that watches a group. Its methods block.
 struct Watcher {
     probe: Probe,
-    cell: Option<Cell>,
 }
 
 /// The offsets that a partition had at the start of the wait.
@@ -54,7 +51,7 @@ impl Watcher {
     fn new(bridge: &Bridge, group: &str) -> KafkaResult<Self> {
         let mut config = client_config(&bridge.config.connection, &[]);
         config.set("group.id", group);
-        Ok(Self { probe: Probe::new(config, &bridge.config.read)?, cell: bridge.cell })
+        Ok(Self { probe: Probe::new(config, &bridge.config.read)? })
     }
 
     fn wait(&self, is_cancelled: &dyn Fn() -> bool) -> KafkaResult<()> {
@@ -91,14 +88,12 @@ impl Watcher {
         }
         let mut backlogs = Vec::new();
         for partition in partitions {
-            if self.cell.is_none_or(|cell| cell.owns_partition(partition.unsigned_abs())) {
-                let (oldest, end) = self.probe.client.fetch_watermarks(
-                    &self.probe.topic,
-                    partition,
-                    REQUEST_TIMEOUT,
-                )?;
-                backlogs.push(Backlog { partition, offsets: oldest..end });
-            }
+            let (oldest, end) = self.probe.client.fetch_watermarks(
+                &self.probe.topic,
+                partition,
+                REQUEST_TIMEOUT,
+            )?;
+            backlogs.push(Backlog { partition, offsets: oldest..end });
         }
         Ok(backlogs)
     }

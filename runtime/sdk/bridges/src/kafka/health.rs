@@ -145,17 +145,24 @@ fn partitions(statistics: &Statistics) -> impl Iterator<Item = &Partition> {
 
 /// The partitions that the client reads.
 fn read(statistics: &Statistics) -> impl Iterator<Item = &Partition> {
-    partitions(statistics).filter(|it| !["none", "stopping", "stopped"].contains(&&*it.fetch_state))
+    partitions(statistics).filter(|it| is_read(it))
+}
+
+pub(super) fn is_read(partition: &Partition) -> bool {
+    !["none", "stopping", "stopped"].contains(&&*partition.fetch_state)
 }
 
 /// The lowest partition that is read, and has no connection to a broker that stores it.
 fn leaderless(statistics: &Statistics) -> Option<&Partition> {
+    read(statistics).filter(|it| !reaches_leader(statistics, it)).min_by_key(|it| it.partition)
+}
+
+/// Whether the client is connected to the leader of a partition, or to the replica from which it reads.
+pub(super) fn reaches_leader(statistics: &Statistics, partition: &Partition) -> bool {
     let is_up = |id: i32| {
         id >= 0 && statistics.brokers.values().any(|it| it.nodeid == id && it.state == "UP")
     };
-    read(statistics)
-        .filter(|it| !is_up(it.leader) && !is_up(it.broker))
-        .min_by_key(|it| it.partition)
+    is_up(partition.leader) || is_up(partition.broker)
 }
 
 #[cfg(test)]

@@ -29,6 +29,8 @@ const BATCHES_MAX: usize = 2;
 const BATCH_BYTES: usize = 1 << 20;
 /// How often a consumer with fixed partitions looks for new partitions.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+/// How long such a consumer waits for a message. It has no group that must get an answer, and its commits can wait.
+const FIXED_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Batch = Vec<Message>;
 
@@ -73,7 +75,7 @@ impl Reader for KafkaReader {
         let (stored, positions) = mpsc::channel();
         let is_cell = bridge.cell.is_some();
         let extents = Vec::new();
-        let Some(Resume { bookmarks, claim }) = resume else {
+        let Some(Resume { bookmarks, partitions }) = resume else {
             let group = bridge.consumer();
             let member = Member::join(bridge, &group, Reports::new(bridge, Some(&group)))?;
             spawn(bridge, move || poll_all(&member, None, &to_reader, &positions))?;
@@ -81,12 +83,11 @@ impl Reader for KafkaReader {
         };
         let (to_task, survey) = oneshot::channel();
         let (to_thread, starts) = oneshot::channel();
-        let consumer = FixedConsumer::new(bridge, claim)?;
-        let new_claim = claim.filter(|_| bookmarks.is_first_read());
+        let consumer = FixedConsumer::new(bridge, partitions)?;
         let trails = bookmarks.trails();
         // A send fails only if the other side has given up.
         spawn(bridge, move || {
-            let _ = to_task.send(consumer.survey(new_claim, &trails));
+            let _ = to_task.send(consumer.survey(&trails));
             let Ok((starts, n_partitions)) = starts.blocking_recv() else { return };
             match consumer.assign(starts) {
                 Ok(()) => poll_all(&consumer.member, Some(n_partitions), &to_reader, &positions),
@@ -143,6 +144,7 @@ fn poll_all(
     batches: &async_mpsc::Sender<Polled>,
     stored: &Receiver<Vec<EventPosition>>,
 ) {
+    let wait = if n_partitions.is_some() { FIXED_POLL_TIMEOUT } else { POLL_TIMEOUT };
     let mut n_uncommitted = 0;
     let mut counted = Instant::now();
     let mut passed_gaps = Instant::now();
@@ -176,7 +178,7 @@ fn poll_all(
             store_positions(member, &[]);
             n_partitions.map(|_| drained(member))
         } else {
-            poll_batch(member).transpose().map(Polled::new)
+            poll_batch(member, wait).transpose().map(Polled::new)
         };
         if let Some(polled) = polled {
             let has_failed = polled.batch.is_err();
@@ -203,10 +205,10 @@ fn drained(member: &Member<Reports>) -> Polled {
 }
 
 /// All messages that have arrived; `None` if there are none for a moment.
-fn poll_batch(member: &Member<Reports>) -> Result<Option<Batch>, BrokerError> {
+fn poll_batch(member: &Member<Reports>, wait: Duration) -> Result<Option<Batch>, BrokerError> {
     let mut batch = Batch::new();
     let mut n_bytes = 0;
-    member.poll(POLL_TIMEOUT, |message| {
+    member.poll(wait, |message| {
         member.reports().n_open.fetch_add(1, Ordering::Relaxed);
         n_bytes += message.payload.len();
         batch.push(message);

@@ -270,5 +270,5 @@ pub(super) fn to_message(message: &BorrowedMessage<'_>) -> Message {
     let offset = message.offset();
     let position = format!("kafka:{topic}:{partition}:{offset}");
     let at = EventPosition::new(partition.unsigned_abs(), offset.unsigned_abs());
-    Message { position, at, partition: Some(at.partition), error, ..record.into_message() }
+    Message { position, at, error, ..record.into_message() }
 }

@@ -4,7 +4,7 @@
 //! healthy as long as it is connected.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
@@ -16,6 +16,7 @@ use tidings_actors::status::bridge::BridgeStatus;
 use tracing::{debug, warn};
 
 use super::health::{self, Health};
+use super::lock;
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError};
 
@@ -183,11 +184,6 @@ impl Reports {
         }
         Ok(())
     }
-}
-
-/// A panic cannot leave these values half-changed, so a poisoned lock is safe to use.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AsRef<Self> for Reports {

@@ -211,7 +211,7 @@ impl KafkaWriter {
         });
         let record = FutureRecord {
             topic: &self.topic,
-            partition: message.partition.map(u32::cast_signed),
+            partition: None,
             payload: payload.as_deref(),
             key: key.as_deref(),
             timestamp: time_ms,

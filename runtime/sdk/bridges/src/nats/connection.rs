@@ -7,7 +7,7 @@
 //! - The server has lost only the routes for this account. Its requests then keep finding no responders.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use async_nats::{Client, ConnectOptions, Event};
 use bytes::Bytes;
 use serde_json::Value;
 use tidings_config::config::ConnectionConfig;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -76,15 +77,36 @@ impl Connection {
 /// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
-    /// The number of times that the client has reconnected, which it does by itself.
-    pub(super) n_interruptions: AtomicU32,
+    n_interruptions: watch::Sender<u32>,
     server_error: Mutex<Option<String>>,
     /// Whether this user may not send the probe. That is no error of a reader or a writer.
     is_probe_forbidden: AtomicBool,
     no_responders_since: Mutex<Option<Instant>>,
 }
 
+/// Waits for the interruptions of a connection.
+pub(super) struct Interruptions(watch::Receiver<u32>);
+
+impl Interruptions {
+    /// The error for a request or a reader that has begun before the interruption. Dropping the future misses none.
+    pub(super) async fn next(&mut self) -> BrokerError {
+        // It fails only if the connection has ended for good.
+        let _ = self.0.changed().await;
+        unreachable("the connection was interrupted")
+    }
+}
+
 impl Incidents {
+    /// The number of times that the client has lost its server. It connects again by itself.
+    pub(super) fn n_interruptions(&self) -> u32 {
+        *self.n_interruptions.borrow()
+    }
+
+    /// The interruptions from now on.
+    pub(super) fn interruptions(&self) -> Interruptions {
+        Interruptions(self.n_interruptions.subscribe())
+    }
+
     /// The server's last complaint, such as a missing permission. The request that it is about only times out.
     pub(super) fn server_error(&self) -> MutexGuard<'_, Option<String>> {
         self.server_error.lock().unwrap_or_else(PoisonError::into_inner)
@@ -111,7 +133,7 @@ impl Incidents {
     fn record(&self, event: &Event) {
         debug!(%event, "NATS client");
         match event {
-            Event::Disconnected => drop(self.n_interruptions.fetch_add(1, Ordering::Relaxed)),
+            Event::Disconnected => self.n_interruptions.send_modify(|n| *n = n.wrapping_add(1)),
             Event::ServerError(error) if is_about_probe(&error.to_string()) => {
                 self.is_probe_forbidden.store(true, Ordering::Relaxed);
             }
@@ -163,15 +185,14 @@ async fn leave_isolated_servers(client: Client, incidents: Arc<Incidents>) {
     let mut n_failures = 0;
     loop {
         sleep(PROBE_INTERVAL).await;
-        let n_interruptions = incidents.n_interruptions.load(Ordering::Relaxed);
+        let n_interruptions = incidents.n_interruptions();
         let was_connected = client.connection_state() == State::Connected;
         let has_leader = reaches_leader(&client).await;
         if incidents.is_probe_forbidden.load(Ordering::Relaxed) {
             return;
         }
         // A failure says nothing about a server that the client has only just chosen.
-        let is_same_server =
-            was_connected && n_interruptions == incidents.n_interruptions.load(Ordering::Relaxed);
+        let is_same_server = was_connected && n_interruptions == incidents.n_interruptions();
         n_failures = if has_leader || !is_same_server { 0 } else { n_failures + 1 };
         if n_failures == PROBE_FAILURES_MAX {
             n_failures = 0;

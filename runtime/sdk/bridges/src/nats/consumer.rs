@@ -20,8 +20,8 @@ pub(super) struct Source {
     pub(super) stream: String,
     /// Name of the durable consumer.
     pub(super) consumer: String,
-    /// The subjects to read; empty for all.
-    pub(super) subjects: Vec<String>,
+    /// The pattern of the subjects to read; `None` for all.
+    pub(super) subjects: Option<String>,
     pub(super) starts_at_end: bool,
     /// The time without a reader after which the server deletes the consumer; zero for never.
     pub(super) inactive_max: Duration,
@@ -49,10 +49,7 @@ pub(super) async fn find_consumer(
     let ConsumerLimits { inactive_threshold, max_ack_pending } =
         stream.cached_info().config.consumer_limits.clone().unwrap_or_default();
     let unacked_max = i64::try_from(source.unacked_max).unwrap_or(i64::MAX);
-    let filters = match subjects.as_slice() {
-        [only] => (only.clone(), Vec::new()),
-        _ => (String::new(), subjects.clone()),
-    };
+    let filter = subjects.clone().unwrap_or_default();
     let config = pull::Config {
         durable_name: Some(name.clone()),
         deliver_policy: start,
@@ -61,8 +58,7 @@ pub(super) async fn find_consumer(
         } else {
             source.inactive_max.min(inactive_threshold)
         },
-        filter_subject: filters.0.clone(),
-        filter_subjects: filters.1.clone(),
+        filter_subject: filter.clone(),
         ack_policy: AckPolicy::Explicit,
         ack_wait: ACK_WAIT,
         max_ack_pending: match max_ack_pending {
@@ -92,7 +88,7 @@ pub(super) async fn find_consumer(
         let reason = format!("consumer {name} belongs to another program; set another group");
         return Err(BrokerError::Unreachable(reason));
     }
-    if (&found.filter_subject, &found.filter_subjects) != (&filters.0, &filters.1) {
+    if found.filter_subject != filter || !found.filter_subjects.is_empty() {
         return Err(unreachable(format!(
             "consumer {name} reads other subjects; set another group"
         )));

@@ -78,12 +78,7 @@ impl Rebalancing for NatsReader {
         let stream = find_stream(&connection.context, topic).await?;
         let last = stream.cached_info().state.last_sequence;
         let n_partitions = count_partitions(stream.cached_info(), topic);
-        let names = match bridge.cell {
-            // A cell has one consumer for all of its partitions.
-            Some(_) => vec![consumer.to_owned()],
-            None => (0..n_partitions.max(1)).map(|it| consumer_of(consumer, it)).collect(),
-        };
-        for name in names {
+        for name in (0..n_partitions.max(1)).map(|it| consumer_of(consumer, it)) {
             while !has_acknowledged(&stream, &name, last).await? {
                 sleep(BACKLOG_CHECK_INTERVAL).await;
             }
@@ -203,7 +198,7 @@ async fn hold(
     let source = Source {
         stream: stream_of(topic),
         consumer: consumer_of(&copier.consumer(), number),
-        subjects: if n_partitions == 0 { Vec::new() } else { vec![subjects_of(topic, number)] },
+        subjects: (n_partitions > 0).then(|| subjects_of(topic, number)),
         starts_at_end: feed.starts_at_end,
         inactive_max: match (feed.is_broadcast, feed.replay.is_none()) {
             (false, _) => Duration::ZERO,

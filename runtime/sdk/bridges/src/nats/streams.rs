@@ -10,10 +10,7 @@ use async_nats::jetstream::stream::{Config, Info, Stream};
 use async_nats::jetstream::{Context, ErrorCode};
 
 use super::connection::unreachable;
-use crate::broker::{Bridge, BrokerError};
-
-/// The fewest replicas that still have a majority without one of them.
-const REPLICAS_DEFAULT: usize = 3;
+use crate::broker::{Bridge, BrokerError, REPLICAS_FOR_MAJORITY};
 
 /// The name of the stream for a topic. Names of streams have no dots.
 pub(super) fn stream_of(name: &str) -> String {
@@ -55,6 +52,20 @@ pub(super) async fn create_stream(
     topic: &str,
     bridge: &Bridge,
 ) -> Result<Stream, BrokerError> {
+    let subjects = match bridge.n_partitions {
+        0 => vec![format!("{topic}.>")],
+        n => (0..n).map(|partition| subjects_of(topic, partition)).collect(),
+    };
+    create_stream_for(context, topic, subjects, bridge).await
+}
+
+/// Finds the stream of a topic, or creates it with these subjects.
+pub(super) async fn create_stream_for(
+    context: &Context,
+    topic: &str,
+    subjects: Vec<String>,
+    bridge: &Bridge,
+) -> Result<Stream, BrokerError> {
     let name = stream_of(topic);
     match context.get_stream(&name).await {
         Ok(stream) => return Ok(stream),
@@ -65,14 +76,11 @@ pub(super) async fn create_stream(
         Some(topic) => find_stream(context, topic).await?.cached_info().config.num_replicas,
         None => bridge.config.replicas.into(),
     };
-    let subjects = match bridge.n_partitions {
-        0 => vec![format!("{topic}.>")],
-        n => (0..n).map(|partition| subjects_of(topic, partition)).collect(),
-    };
     let mut config = Config {
         name,
         subjects,
-        num_replicas: if chosen == 0 { REPLICAS_DEFAULT } else { chosen },
+        num_replicas: if chosen == 0 { REPLICAS_FOR_MAJORITY } else { chosen },
+        max_age: bridge.retention.unwrap_or_default(),
         allow_atomic_publish: bridge.config.atomic,
         ..Config::default()
     };

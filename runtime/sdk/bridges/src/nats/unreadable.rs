@@ -14,7 +14,7 @@ use tidings_config::quantity::parse_time_ms;
 
 use super::connection::unreachable;
 use super::{PULL_BYTES, PULL_MESSAGES, Source, new_message};
-use crate::broker::{Bridge, BrokerError};
+use crate::broker::BrokerError;
 use crate::message::Message;
 
 const REQUESTS_MAX: usize = 100;
@@ -24,7 +24,6 @@ const REQUESTS_MAX: usize = 100;
 /// together.
 pub(super) async fn read_unreadable(
     context: &Context,
-    bridge: &Bridge,
     source: &Source,
     floor: u64,
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
@@ -32,17 +31,12 @@ pub(super) async fn read_unreadable(
     let mut read = Vec::new();
     let mut n_bytes = 0;
     let mut next = floor + 1;
-    let all = [">".to_owned()];
-    let subjects = if subjects.is_empty() { &all } else { subjects.as_slice() };
-    let is_wanted =
-        |subject: &str| subjects.iter().any(|it| subject.starts_with(it.trim_end_matches('>')));
-    let n_cells = bridge.cell.map_or(1, |cell| usize::from(cell.n_cells));
-    for _ in 0..n_cells * PULL_MESSAGES / REQUESTS_MAX {
+    let subjects = subjects.as_deref().unwrap_or(">");
+    let is_wanted = |subject: &str| subject.starts_with(subjects.trim_end_matches('>'));
+    for _ in 0..PULL_MESSAGES / REQUESTS_MAX {
         // Any number of messages before it can be deleted, or belong to other partitions.
-        let first_of =
-            |subjects| get(context, stream, json!({ "seq": next, "next_by_subj": subjects }));
-        let firsts = try_join_all(subjects.iter().map(first_of)).await?.into_iter().flatten();
-        let Some(start) = firsts.map(|(_, sequence)| sequence).min() else { break };
+        let first = get(context, stream, json!({ "seq": next, "next_by_subj": subjects })).await?;
+        let Some((_, start)) = first else { break };
         next = start + REQUESTS_MAX as u64;
         let requests =
             (start..next).map(|sequence| get(context, stream, json!({ "seq": sequence })));

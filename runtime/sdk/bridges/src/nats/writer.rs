@@ -82,7 +82,6 @@ impl Writer for NatsWriter {
             0 => 0,
             _ => count_partitions(find_stream(context, &subject).await?.cached_info(), &subject),
         };
-        bridge.check_partitions(n_partitions.into())?;
         if is_atomic {
             check_atomic(context, &subject).await?;
         }
@@ -229,8 +228,7 @@ impl NatsWriter {
     fn partition_of(&self, message: &Message) -> Option<u32> {
         let id = message.id.as_deref().unwrap_or_default();
         let key = partition_key(message.key.as_bytes(), id);
-        let by_key = || Partitioner::Fnv1a.partition_of(key, self.n_partitions);
-        (self.n_partitions > 0).then(|| message.partition.unwrap_or_else(by_key))
+        (self.n_partitions > 0).then(|| Partitioner::Fnv1a.partition_of(key, self.n_partitions))
     }
 
     /// Subject, headers and payload of a message. Fails if a stream of `bytes_max` could never hold it: by default,

@@ -62,8 +62,8 @@ pub(crate) trait Rebalancing: Reader {
     /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
     fn run(copier: Copier<Self>) -> impl Future<Output = Result<(), BrokerError>> + Send;
 
-    /// Waits until a consumer has acknowledged the messages that the topic of the bridge has now. The consumer of a
-    /// cell needs only the messages of its partitions. The caller may drop the future.
+    /// Waits until a consumer has acknowledged the messages that the topic of the bridge has now. The caller may drop
+    /// the future.
     fn wait_for_backlog(
         bridge: &Bridge,
         consumer: &str,
@@ -71,7 +71,7 @@ pub(crate) trait Rebalancing: Reader {
 }
 
 /// As [`Rebalancing::wait_for_backlog`], however long the broker is away.
-pub(crate) async fn wait_for_consumer<P: Rebalancing>(bridge: &Bridge, consumer: &str) {
+async fn wait_for_consumer<P: Rebalancing>(bridge: &Bridge, consumer: &str) {
     let mut backoff = Backoff::new();
     while let Err(error) = Box::pin(P::wait_for_backlog(bridge, consumer)).await {
         // The reader makes the same requests, and shows their failures to operators.
