@@ -220,8 +220,17 @@ fn crates_use_only_those_below() {
     // The fuzz targets and the benchmarks may use every crate.
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores =
-            ["types", "checker", "log", "store", "state-machine", "replica", "core", "node-core", "cells"];
+        let cores = [
+            "types",
+            "checker",
+            "log",
+            "store",
+            "state-machine",
+            "replica",
+            "core",
+            "node-core",
+            "cells",
+        ];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

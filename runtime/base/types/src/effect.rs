@@ -70,6 +70,8 @@ pub enum Effect {
     Accepted(Accepted),
     /// The link of a cell has work other than events: a note to send, or a partition with another role.
     CellChanged,
+    /// Another cell has answered the request at this position.
+    AnswerArrived { request: TopicOffset },
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },
     /// A group was created, or its topics or event types changed.
@@ -246,6 +248,8 @@ pub struct GroupSnapshot {
     pub handed_over: Vec<HandedOverEvent>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
+    /// Whether it gets no events yet, because its cell was restored and does not know which partitions it still owns.
+    pub awaits_cell: bool,
     /// The topic to which its timers fire. Only a stateful group has one.
     pub timer_topic: Option<TopicId>,
     /// The topics of which the group gets only some events, because the cluster is a cell.

@@ -43,7 +43,8 @@ pub struct Extent {
 /// creates its channel if that is missing. The methods of different channels run concurrently.
 pub trait Broker: Send + Sync + 'static {
     /// Appends a message of at most [`MESSAGE_BYTES_MAX`], and returns its offset when the broker has confirmed it.
-    fn append(&self, channel: Channel, message: Bytes) -> BoxFuture<'_, Result<u64, BrokerFailure>>;
+    fn append(&self, channel: Channel, message: Bytes)
+    -> BoxFuture<'_, Result<u64, BrokerFailure>>;
 
     /// Begins to read at an offset, at the oldest message if that is later, or at the end if that is earlier. A
     /// channel can have several readers at a time.

@@ -621,6 +621,8 @@ impl Dispatcher {
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
             | Effect::TicketClosed { .. }
+            | Effect::AnswerArrived { .. }
+            | Effect::CellChanged
             | Effect::StepsEnded { .. }
             | Effect::TicketMissed { .. }
             | Effect::Purge { .. } => {}

@@ -10,6 +10,7 @@ mod asks;
 mod audit;
 
 mod cancel;
+mod cells;
 
 mod command;
 
@@ -71,7 +72,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
-use crate::recent_ids::{Run, runs};
+use crate::recent_ids::{IdOrigin, Run, runs};
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
@@ -232,6 +233,7 @@ fn append_records(
     let topic = records.topic;
     let first = state.topics.end(records.topic);
     let duplicates = admit_ids(state, records, emitter, first);
+    cells::note_indirect(state, records);
     let index = state.applied;
     let stored = records.stored();
     let mut all = OffsetRange { topic, first, n_events: 0 };
@@ -280,14 +282,18 @@ fn admit_ids(
         publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
     };
     // An event from another cell names its emitter only in its source, which is compared anyway.
-    let emitter = emitter.filter(|_| state.lineage(records.topic).is_none());
+    let ownership = state.topics.ownership_of(records.topic).map(Arc::as_ref);
+    let emitter = emitter.filter(|_| ownership.is_none());
+    let origin = IdOrigin { emitter, ownership: ownership.filter(|_| !records.is_scheduled()) };
     let mut n_added_bytes = 0;
     let has_room = |event: &Event| {
-        let address = event.reply_address().filter(|_| !records.is_scheduled());
+        // Another cell has acknowledged an event from the broker, so only its answer can be refused.
+        let address =
+            event.reply_address().filter(|_| !records.is_scheduled() && !event.is_from_broker());
         let asked = address.and_then(|it| Some((it.caller, *state.group_ids.get(it.group)?)));
         asked.is_none_or(|(caller, group)| state.requests.admits(caller, group, &mut n_added_bytes))
     };
-    state.recent_ids.admit(records, emitter, first, state.ts_ms, &state.requests, share, has_room)
+    state.recent_ids.admit(records, origin, first, state.ts_ms, &state.requests, share, has_room)
 }
 
 /// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The

@@ -1,49 +1,84 @@
-//! The cluster as a [cell](tidings_types::cell): its place among the cells, and the topics that it shares.
+//! The cluster as a [cell](tidings_types::cell): its partitions, and the topics that it shares.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey};
-use tidings_types::credential::Forbidden;
-use tidings_types::effect::{Effect, Refused};
+use tidings_types::cell::ownership::{Ownership, Role};
+use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_GROUP};
+use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::lineage::Lineage;
+use crate::link::LinkState;
 use crate::state::StateMachine;
 
 impl StateMachine {
     /// The place of the cluster among the cells. `None` unless the cluster is a cell.
-    pub const fn cell(&self) -> Option<Cell> {
-        self.topics.cell
+    pub fn cell(&self) -> Option<Cell> {
+        self.ownership().map(|it| it.cell)
     }
 
-    /// The lineage of a topic. `None` unless the topic is shared with other cells.
-    pub fn lineage(&self, topic: TopicId) -> Option<&Lineage> {
-        self.topics.get(topic)?.lineage.as_deref()
+    /// The partitions that this cell owns. `None` unless the cluster is a cell.
+    pub const fn ownership(&self) -> Option<&Arc<Ownership>> {
+        self.topics.ownership.as_ref()
+    }
+
+    /// What this cell has sent and received.
+    pub const fn link(&self) -> &LinkState {
+        &self.link
+    }
+
+    /// Whether this is a cell that the others have admitted, and that is sure of its partitions.
+    pub const fn is_cell_running(&self) -> bool {
+        self.link.is_admitted && !self.topics.is_ownership_in_doubt
+    }
+
+    /// Whether the cells divide the keys of a topic.
+    pub fn is_shared(&self, topic: TopicId) -> bool {
+        self.topics.ownership_of(topic).is_some()
+    }
+
+    /// The topics whose keys the cells divide.
+    pub fn shared_topics(&self) -> impl Iterator<Item = (TopicId, &TopicName)> {
+        self.topics.iter().filter(|(_, topic)| topic.is_shared).map(|(id, topic)| (id, &topic.name))
+    }
+
+    /// The offset that the next event of a topic will get; 0 if the topic does not exist.
+    pub fn topic_end(&self, topic: TopicId) -> Offset {
+        self.topics.end(topic)
+    }
+
+    /// For each shared topic, the offset below which the log has recorded all events as sent.
+    pub fn sent_floors(&self) -> BTreeMap<TopicId, Offset> {
+        self.group_ids.get(SENDER_GROUP).map(|&group| self.floors_of(group)).unwrap_or_default()
+    }
+
+    /// The ack floors of a group.
+    pub fn floors_of(&self, group: GroupId) -> BTreeMap<TopicId, Offset> {
+        let subscriptions = self.groups.get(&group).into_iter().flat_map(|it| &it.subscriptions);
+        subscriptions.map(|(&topic, it)| (topic, it.cursor().floor())).collect()
     }
 
     /// The cell with all its shared topics.
     pub fn cell_settings(&self) -> Option<CellSettings> {
-        let shared = self.topics.iter().filter(|(_, topic)| topic.lineage.is_some());
-        Some(CellSettings {
-            cell: self.cell()?,
-            topics: shared.map(|(_, it)| it.name.clone()).collect(),
-        })
+        let topics = self.shared_topics().map(|(_, name)| name.clone()).collect();
+        Some(CellSettings { cell: self.cell()?, topics })
     }
 
     /// Checks that this cell has the state of a key.
     ///
     /// # Errors
-    /// If the group reads a shared topic, and another cell has the state of this key.
+    /// If the group reads a shared topic, and this cell does not own the key at present.
     pub fn check_key(&self, group: GroupId, key: &[u8]) -> Result<(), ForeignKey> {
-        let cell = self.cell().filter(|_| self.reads_shared_topic(group));
-        cell.map_or(Ok(()), |cell| cell.check_key(key))
+        let ownership = self.ownership().filter(|_| self.reads_shared_topic(group));
+        ownership.map_or(Ok(()), |it| it.check_key(key))
     }
 
+    /// Whether a group handles the events of a shared topic. The sender does not count.
     pub fn reads_shared_topic(&self, group: GroupId) -> bool {
-        let mut topics = self.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
-        topics.any(|&topic| self.lineage(topic).is_some())
+        let group = self.groups.get(&group).filter(|it| it.name.as_str() != SENDER_GROUP);
+        group.is_some_and(|it| it.subscriptions.keys().any(|&topic| self.is_shared(topic)))
     }
 
     /// Checks the cell settings of a node against this state.
@@ -55,48 +90,34 @@ impl StateMachine {
         if let Some(stored) = self.cell().filter(|&stored| Some(stored) != given) {
             return Err(CellConflict::OtherCell { stored, given });
         }
+        let Some(CellSettings { cell, topics }) = settings else { return Ok(()) };
+        let has_all_keys = match self.ownership() {
+            Some(it) => it.tenures().all(|(_, it)| it.role == Role::Owned && it.epoch == 0),
+            None => cell.number == 1 && cell.n_founders == 1,
+        };
         let has_own_events = |name: &&TopicName| {
             let topic = self.topics.id(name).and_then(|id| self.topics.get(id));
-            topic.is_some_and(|it| it.lineage.is_none() && it.end > Offset::ZERO)
+            topic.is_some_and(|it| !it.is_shared && it.end > Offset::ZERO)
         };
-        let used = settings.and_then(|it| it.topics.iter().find(has_own_events));
-        used.map_or(Ok(()), |topic| Err(CellConflict::HasEvents { topic: topic.clone() }))
+        match topics.iter().find(has_own_events) {
+            Some(topic) if !has_all_keys => Err(CellConflict::HasEvents { topic: topic.clone() }),
+            _ => Ok(()),
+        }
     }
 
-    /// Records the cell, and shares the topics of these settings. A topic stays shared until it is removed.
-    pub(crate) fn join_cells(
-        &mut self,
-        settings: CellSettings,
-        seed: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), Refused> {
-        self.check_cell(Some(&settings)).map_err(|it| Refused::Cell(Box::new(it)))?;
-        let CellSettings { cell, topics } = settings;
-        topics.iter().try_for_each(Forbidden::check_public)?;
-        let n_missing = topics.iter().filter(|name| self.topics.id(name).is_none()).count();
-        if !cell.is_valid() {
-            return Err(Refused::Malformed);
-        } else if !self.topics.has_room_for(n_missing) {
-            return Err(Refused::TooManyTopics);
+    /// The table of partitions, for a change that [`Self::announce_ownership`] must follow.
+    ///
+    /// # Panics
+    /// Unless the cluster is a cell.
+    pub(crate) fn ownership_mut(&mut self) -> &mut Ownership {
+        Arc::make_mut(self.topics.ownership.as_mut().expect("the cluster is a cell"))
+    }
+
+    /// Gives the groups their new filters, and wakes the link.
+    pub(crate) fn announce_ownership(&self, effects: &mut Vec<Effect>) {
+        for (&id, group) in self.groups.iter().filter(|(id, _)| self.reads_shared_topic(**id)) {
+            effects.push(Effect::GroupChanged(group.snapshot(id, &self.topics)));
         }
-        let is_new_cell = self.topics.cell.replace(cell).is_none();
-        let mut newly_shared = BTreeSet::new();
-        for name in topics {
-            let id = self.topics.id(&name).unwrap_or_else(|| {
-                let topic = self.topics.create(name.clone());
-                effects.push(Effect::TopicCreated { topic, name });
-                topic
-            });
-            if let Some(topic) = self.topics.get_mut(id).filter(|it| it.lineage.is_none()) {
-                topic.lineage = Some(Lineage::new(topic.name.as_str(), seed).into());
-                newly_shared.insert(id);
-            }
-        }
-        for (&id, group) in &self.groups {
-            if is_new_cell || group.subscriptions.keys().any(|it| newly_shared.contains(it)) {
-                effects.push(Effect::GroupChanged(group.snapshot(id, &self.topics)));
-            }
-        }
-        Ok(())
+        effects.push(Effect::CellChanged);
     }
 }

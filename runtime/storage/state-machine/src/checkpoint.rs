@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::cancellations::ALL_CANCELLATIONS_BYTES_MAX;
 use crate::erased_keys::ERASED_KEYS_BYTES_MAX;
 use crate::id_table::KNOWN_ID_BYTES;
-use crate::lineage::EARLIER_BRANCHES_MAX;
+use crate::link::LINK_BYTES_MAX;
 use crate::losses::LOSSES_MAX;
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
 use crate::readers::Readers;
@@ -62,6 +62,7 @@ const _: () = assert!(
         + ALL_STEPS_BYTES_MAX
         + ALL_ERASURES_BYTES_MAX
         + ERASED_KEYS_BYTES_MAX
+        + LINK_BYTES_MAX
         + ALL_CANCELLATIONS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + (DUPLICATE_WINDOW_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
@@ -80,7 +81,6 @@ const _: () = assert!(
             * (4 * FIELDS_BYTES
                 + 2 * NAME_BYTES_MAX
                 + (PURGE_POINTS_MAX + 1) * END_BYTES
-                + (EARLIER_BRANCHES_MAX + 1) * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
         + CREDENTIALS_MAX
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
@@ -134,7 +134,8 @@ impl StateMachine {
         let unsound = |what| DecodeError::Unsound { what };
         let bytes = check_version(bytes)?;
         let mut state: Self = codec::decode_checkpoint(bytes)?;
-        if !state.topics.restore(state.ts_ms) || state.cell().is_some_and(|cell| !cell.is_valid()) {
+        if !state.topics.restore(state.ts_ms) || state.ownership().is_some_and(|it| !it.is_sound())
+        {
             return Err(unsound("topics"));
         }
         if !state.producers.restore() {

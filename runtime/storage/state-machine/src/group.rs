@@ -534,6 +534,8 @@ impl Group {
                 .collect(),
             handed_over: self.handed_over.values().copied().collect(),
             is_paused: self.is_paused,
+            awaits_cell: topics.is_ownership_in_doubt
+                && self.subscriptions.keys().any(|&topic| topics.ownership_of(topic).is_some()),
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
             cancelled_timers: self.cancellations.timers.clone(),

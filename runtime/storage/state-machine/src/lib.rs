@@ -39,8 +39,6 @@ mod dead_letters;
 
 mod spans;
 
-mod lineage;
-
 mod topics;
 
 mod purge_points;
@@ -48,6 +46,10 @@ mod purge_points;
 mod producers;
 
 mod sources;
+
+mod notes;
+
+mod link;
 
 mod erasures;
 
@@ -205,12 +207,14 @@ pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;
 pub use instances::{Credentials, Instance};
 pub use large_states::LargeState;
-pub use lineage::Lineage;
+pub use link::{Eras, LinkState, Recovery};
 pub use losses::{Loss, LossCause, LossRecord};
+pub use notes::OutgoingNote;
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
 
 pub use request_table::CallerLoad;
+pub use requests::remote::request_name;
 pub use retention::{Expired, HeldBack};
 pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;

@@ -582,7 +582,7 @@ impl Model {
             Command::Cancel(_) | Command::DeclareCancellable { .. } => {
                 unreachable!("`cancellations_test` covers cancellations")
             }
-            Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
+            Command::Cell(_) => unreachable!("`cells_test` covers cells"),
             Command::CreateAuditTopic | Command::AppendAudit { .. } => {
                 unreachable!("the tests of the gateway cover the audit topic")
             }
@@ -1284,6 +1284,7 @@ impl Model {
             is_paused: group.is_paused,
             timer_topic: None,
             cell_filters: BTreeMap::new(),
+            awaits_cell: false,
         }
     }
 

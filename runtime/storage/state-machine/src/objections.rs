@@ -28,8 +28,6 @@ pub enum Objection {
     NoSuchGroup { group: String },
     #[error("the asked service {group} does not read the topic {topic}")]
     NotSubscribed { group: String, topic: String },
-    #[error("asks do not cross cells yet, and {topic} is shared; a topic of this cell alone works")]
-    SharedTopic { topic: String },
     #[error(
         "the ticket of the service {asked} does not name the service {group}, which has answered it"
     )]
@@ -108,7 +106,7 @@ impl StateMachine {
     /// Whether an event is the open request of an ask to this group.
     pub(crate) fn is_asked(&self, group: GroupId, event: TopicOffset) -> bool {
         let request = self.requests.get(event).filter(|it| it.group == group);
-        request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. }))
+        request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. } | Asker::OtherCells))
     }
 
     /// Checks that each request of these asks will reach a handler.
@@ -125,9 +123,7 @@ impl StateMachine {
                 let found = self.topics.get(topic);
                 found.map_or_else(|| topic.to_string(), |it| it.name.shown().to_owned())
             };
-            if self.lineage(topic).is_some() {
-                return Err(Objection::SharedTopic { topic: topic_text() });
-            }
+
             let Some(group) = self.group_ids.get(name).and_then(|id| self.groups.get(id)) else {
                 return Err(Objection::NoSuchGroup { group: name.to_owned() });
             };

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::ownership::Ownership;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::{GroupId, TopicId};
@@ -49,7 +50,21 @@ pub(crate) struct RecentIds {
     removed_topics: Vec<TopicId>,
 }
 
+/// What decides, besides its own fields, which earlier events an event can repeat.
+#[derive(Clone, Copy)]
+pub(crate) struct IdOrigin<'a> {
+    pub(crate) emitter: Option<GroupId>,
+    /// Present if the topic is shared.
+    pub(crate) ownership: Option<&'a Ownership>,
+}
+
 impl Fingerprint {
+    /// The fingerprint of the same event in a cell that only passes it on to the broker. The event may come back, and
+    /// is then no duplicate of itself.
+    pub(crate) const fn forwarded(self) -> Self {
+        Self { hash: !self.hash, ..self }
+    }
+
     pub(crate) fn of(records: &Records, emitter: Option<GroupId>, event: &Event) -> Option<Self> {
         let content = [event.kind().as_bytes(), event.key(), event.payload()];
         let time = event.time_ms.to_le_bytes();
@@ -76,7 +91,7 @@ impl RecentIds {
     pub(crate) fn admit(
         &mut self,
         records: &Records,
-        emitter: Option<GroupId>,
+        IdOrigin { emitter, ownership }: IdOrigin<'_>,
         first: Offset,
         now_ms: u64,
         requests: &RequestTable,
@@ -91,10 +106,10 @@ impl RecentIds {
             let Some(fingerprint) = Fingerprint::of(records, emitter, &event) else {
                 continue;
             };
-            let original = self.original(&fingerprint, now_ms);
-            if let Some(original) =
-                original.or_else(|| kept_request(requests, &event, &fingerprint))
-            {
+            let ownership = ownership.filter(|_| !event.is_from_broker());
+            let find = |it| self.find(&it, &event, now_ms, requests);
+            let original = ownership.and_then(|_| find(fingerprint.forwarded()));
+            if let Some(original) = original.or_else(|| find(fingerprint)) {
                 duplicates.push(Duplicate { idx, original });
                 continue;
             }
@@ -104,6 +119,8 @@ impl RecentIds {
             }
             let place = first.plus(u64::from(idx) - duplicates.len() as u64);
             let original = if records.is_scheduled() { event.time_ms } else { place.get() };
+            let is_forwarded = ownership.is_some_and(|it| !it.tenure_of(&event).is_direct());
+            let fingerprint = if is_forwarded { fingerprint.forwarded() } else { fingerprint };
             let id = KnownId { fingerprint, original, stored_ms: now_ms };
             self.last_number = self.last_number.next();
             self.recent.insert(self.last_number, id, &share);
@@ -139,8 +156,8 @@ impl RecentIds {
         let mut next = offsets.first;
         for (idx, event) in (0_u32..).zip(records.events().flatten()) {
             if let Some(fingerprint) = Fingerprint::of(records, None, &event) {
-                let original = self.original(&fingerprint, now_ms);
-                let original = original.or_else(|| kept_request(requests, &event, &fingerprint));
+                let find = |it| self.find(&it, &event, now_ms, requests);
+                let original = find(fingerprint.forwarded()).or_else(|| find(fingerprint));
                 // If the request was forgotten and not refused, an offset is left over in the end.
                 let original = original.or(event.reply_address().map(|_| Duplicate::REFUSED))?;
                 if original != next.get() || !offsets.contains(next) {
@@ -209,6 +226,17 @@ impl RecentIds {
     pub(crate) fn restore(&mut self, last_sequence: u64) -> bool {
         self.recent.restore(DUPLICATE_WINDOW_IDS_MAX, self.last_number)
             && self.waiting.restore(WAITING_MAX, Offset::new(last_sequence))
+    }
+
+    /// The original of an event with this fingerprint, among the recent ids and the requests.
+    fn find(
+        &self,
+        fingerprint: &Fingerprint,
+        event: &Event,
+        now_ms: u64,
+        requests: &RequestTable,
+    ) -> Option<u64> {
+        self.original(fingerprint, now_ms).or_else(|| kept_request(requests, event, fingerprint))
     }
 
     fn original(&self, fingerprint: &Fingerprint, now_ms: u64) -> Option<u64> {

@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
+use tidings_types::cell::Channel;
+use tidings_types::cell::command::RequestName;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
@@ -50,6 +52,15 @@ pub(crate) struct Request {
     /// The entry with its event.
     pub(crate) appended_at: LogIndex,
     pub(crate) stage: Stage,
+    /// The other cells that wait for its answer.
+    pub(crate) return_to: Vec<ReturnAddress>,
+}
+
+/// Where another cell has a [forwarded](Stage::Forwarded) request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReturnAddress {
+    pub(crate) channel: Channel,
+    pub(crate) request: RequestName,
 }
 
 /// The party that gets the answer to a request.
@@ -64,12 +75,22 @@ pub(crate) enum Asker {
         ask: AskId,
         idx: u32,
     },
+    /// Only [other cells](Request::return_to), whose tables limit the number of such requests.
+    OtherCells,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
     /// The group has not settled the event.
     Unsettled,
+    /// The event goes through the broker, and the owner of its key will send the answer.
+    Forwarded {
+        name: RequestName,
+        /// The wall time at which this cell stops waiting, in case that the owner is gone for good.
+        expires_ms: u64,
+        /// The wall time at which its ticket expires, if its handler has taken one.
+        ticket_deadline_ms: Option<u64>,
+    },
     /// The handler has taken a ticket.
     Deferred {
         /// The wall time at which it expires.
@@ -98,6 +119,9 @@ pub(crate) struct RequestTable {
     unsettled: BTreeMap<(GroupId, TopicId), ChunkedMap<()>>,
     #[serde(skip)]
     pub(crate) deadlines: Agenda<TopicOffset>,
+    /// The forwarded requests by the number of their name.
+    #[serde(skip)]
+    forwarded: ChunkedMap<Vec<TopicOffset>>,
     /// The deferred requests, by the group that was asked.
     #[serde(skip)]
     pub(crate) n_tickets: Tally<GroupId>,
@@ -170,6 +194,11 @@ impl RequestTable {
     /// The offset of the request with this fingerprint, which names the topic.
     pub(crate) fn offset_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
         self.offsets.get(fingerprint)
+    }
+
+    /// The positions of the forwarded requests with this name. A request that moves away and back has several.
+    pub(crate) fn forwarded(&self, name: RequestName) -> Vec<TopicOffset> {
+        self.forwarded.get(Offset::new(name.0)).cloned().unwrap_or_default()
     }
 
     /// Whether a caller has room for one more request to a group. `n_added_bytes` counts the requests that were
@@ -270,7 +299,7 @@ impl RequestTable {
             for (offset, (number, request)) in requests.iter() {
                 let is_sound = match &request.asker {
                     Asker::Caller { fingerprint, .. } => self.offset_of(fingerprint).is_none(),
-                    Asker::Ask { .. } => request.answer().is_none(),
+                    Asker::Ask { .. } | Asker::OtherCells => request.answer().is_none(),
                 };
                 if !is_sound || *number > self.last_number || self.answered.get(*number).is_some() {
                     return false;
@@ -307,6 +336,13 @@ impl RequestTable {
                     .or_default()
                     .insert(position.offset, ());
             }
+            Stage::Forwarded { name, expires_ms, .. } => {
+                self.deadlines.insert(expires_ms, position);
+                let mut positions = self.forwarded.remove(Offset::new(name.0)).unwrap_or_default();
+                positions.push(position);
+                positions.sort_unstable();
+                self.forwarded.insert(Offset::new(name.0), positions);
+            }
             Stage::Deferred { deadline_ms, .. } => {
                 self.deadlines.insert(deadline_ms, position);
                 self.n_tickets.replace(group, 0, 1);
@@ -339,6 +375,14 @@ impl RequestTable {
                 offsets.remove(position.offset);
                 if offsets.len() == 0 {
                     self.unsettled.remove(&subscription);
+                }
+            }
+            Stage::Forwarded { name, expires_ms, .. } => {
+                self.deadlines.remove(expires_ms, position);
+                let mut positions = self.forwarded.remove(Offset::new(name.0)).unwrap_or_default();
+                positions.retain(|it| *it != position);
+                if !positions.is_empty() {
+                    self.forwarded.insert(Offset::new(name.0), positions);
                 }
             }
             Stage::Deferred { deadline_ms, .. } => {

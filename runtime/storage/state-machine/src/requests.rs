@@ -9,8 +9,12 @@
 //! any other answer, so it is never confused with a reply that is forgotten. The answer for an ask goes to
 //! [that ask](crate::asks) instead.
 //!
+//! In a cell, a request can also be [forwarded](remote) to the owner of its key.
+//!
 //! A request is found by its position, and that of a caller by its id until it is forgotten. So neither a slow handler
 //! nor a flood of other ids turns a repeat into a second event.
+
+pub(crate) mod remote;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,6 +45,8 @@ const EXPIRED_PER_ENTRY: usize = 1_024;
 pub(crate) enum TicketState {
     /// It would answer the request.
     Open,
+    /// It would go to the cell with this number, which has given out the ticket.
+    InCell(u16),
     /// The request has another answer.
     Answered,
     Expired,
@@ -78,7 +84,7 @@ impl StateMachine {
             Asker::Caller { name, fingerprint } => {
                 it.group == group && name.as_deref() == caller && fingerprint.id_hash == id.get()
             }
-            Asker::Ask { .. } => false,
+            Asker::Ask { .. } | Asker::OtherCells => false,
         };
         let request = self.requests.get(position).filter(is_own);
         request.map_or(Some(Answer::Unavailable), |request| request.answer().cloned())
@@ -88,6 +94,7 @@ impl StateMachine {
     pub fn ticket_deadline_ms(&self, position: TopicOffset) -> Option<u64> {
         match self.requests.get(position)?.stage {
             Stage::Deferred { deadline_ms, .. } => Some(deadline_ms),
+            Stage::Forwarded { ticket_deadline_ms, .. } => ticket_deadline_ms,
             Stage::Unsettled | Stage::Answered { .. } => None,
         }
     }
@@ -130,9 +137,12 @@ impl StateMachine {
             let Some(address) = event.reply_address().filter(|it| it.ask.is_none()) else {
                 continue;
             };
-            let Some(&group) = self.group_ids.get(address.group) else { continue };
+            let group = self.group_ids.get(address.group).filter(|_| !event.is_from_broker());
+            let Some(&group) = group else { continue };
             // Only a faulty instance sends a request that was not checked for being a duplicate.
             let fingerprint = Fingerprint::of(records, None, &event);
+            let is_forwarded = self.is_forwarded(records.topic, &event);
+            let fingerprint = fingerprint.map(|it| if is_forwarded { it.forwarded() } else { it });
             let fingerprint = fingerprint.filter(|it| self.requests.offset_of(it).is_none());
             let Some(fingerprint) = fingerprint else { continue };
             let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
@@ -151,15 +161,36 @@ impl StateMachine {
         event: &Event,
         effects: &mut Vec<Effect>,
     ) {
+        let mut request = self.new_request(group, asker, event);
+        if self.is_forwarded(position.topic, event) {
+            request.stage = self.forwarded_stage(self.request_name(position.topic, event));
+            return self.requests.insert(position, request);
+        }
+        self.insert_unsettled(position, request, effects);
+    }
+
+    /// The unsettled request of an event in the current entry.
+    pub(crate) fn new_request(&self, group: GroupId, asker: Asker, event: &Event) -> Request {
         let asked_ms = event.reply_address().map_or(0, |address| address.asked_ms);
-        let request = Request {
+        Request {
             group,
             asker,
             identity: request_identity(event.id(), asked_ms),
             key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
             appended_at: self.applied,
             stage: Stage::Unsettled,
-        };
+            return_to: Vec::new(),
+        }
+    }
+
+    /// Adds a request that a handler of this cluster has to answer.
+    pub(crate) fn insert_unsettled(
+        &mut self,
+        position: TopicOffset,
+        request: Request,
+        effects: &mut Vec<Effect>,
+    ) {
+        let group = request.group;
         self.requests.insert(position, request);
         // The group may have left the topic after the request was sent.
         if let Some(answer) = self.answer_without_handler(group, position) {
@@ -184,6 +215,7 @@ impl StateMachine {
                 let services = groups.iter().map(|name| name_hash(name.as_str())).collect();
                 let stage = Stage::Deferred { deadline_ms, services };
                 let deferred = Request { stage, ..own.clone() };
+                self.return_deadline(&deferred, deadline_ms, effects);
                 self.requests.insert(ticket.position, deferred);
             }
             Reply::ToTicket { ticket, json } => {
@@ -192,6 +224,9 @@ impl StateMachine {
                         return self.close_request(ticket.position, Answer::Replied(json), effects);
                     }
                     TicketState::Answered => return,
+                    TicketState::InCell(cell) => {
+                        return self.forward_ticket_answer(cell, group, ticket, &json, effects);
+                    }
                     TicketState::Expired => MissedTicket::Expired,
                     TicketState::Unknown => MissedTicket::Unknown,
                     TicketState::NotNamed(_) | TicketState::Unsettled(_) => MissedTicket::NotNamed,
@@ -203,6 +238,13 @@ impl StateMachine {
 
     /// What the answer of this group to a ticket would do.
     pub(crate) fn ticket_state(&self, group: GroupId, ticket: &Ticket) -> TicketState {
+        // A cluster that is no cell can only become the first cell.
+        let giver = ticket.cell.max(1);
+        match self.cell() {
+            Some(cell) if cell.number != giver => return TicketState::InCell(giver),
+            None if ticket.cell > 0 => return TicketState::Unknown,
+            _ => {}
+        }
         let request = self.requests.get(ticket.position);
         let Some(request) = request.filter(|it| it.identity == ticket.identity) else {
             let is_expired = ticket.is_expired(self.wall_ms);
@@ -213,6 +255,7 @@ impl StateMachine {
             Stage::Answered { .. } => TicketState::Answered,
             _ if request.group == group => TicketState::Open,
             Stage::Unsettled => TicketState::Unsettled(request.group),
+            Stage::Forwarded { .. } => TicketState::Unknown,
             Stage::Deferred { services, .. } => {
                 let name = self.groups.get(&group).map_or("", |it| it.name.as_str());
                 let names = [name, service_of(name).0];
@@ -251,8 +294,9 @@ impl StateMachine {
 
     /// Removes the request of an event that is erased.
     pub(crate) fn erase_request(&mut self, position: TopicOffset, effects: &mut Vec<Effect>) {
-        if let Some(Request { asker: Asker::Ask { ask, idx }, .. }) = self.requests.remove(position)
-        {
+        let Some(request) = self.requests.remove(position) else { return };
+        self.return_answer(&request, &Answer::Unavailable, effects);
+        if let Asker::Ask { ask, idx } = request.asker {
             self.erase_items(ask, &[idx], effects);
         }
     }
@@ -293,7 +337,12 @@ impl StateMachine {
     }
 
     /// Gives a request its answer, unless it has one.
-    fn close_request(&mut self, position: TopicOffset, answer: Answer, effects: &mut Vec<Effect>) {
+    pub(crate) fn close_request(
+        &mut self,
+        position: TopicOffset,
+        answer: Answer,
+        effects: &mut Vec<Effect>,
+    ) {
         if self.requests.get(position).is_none_or(|it| it.answer().is_some()) {
             return;
         }
@@ -302,12 +351,19 @@ impl StateMachine {
             let answer = answer.clone();
             effects.push(Effect::TicketClosed { group: open.group, request: position, answer });
         }
-        if let Asker::Ask { ask, idx } = open.asker {
-            self.asks.update(ask, |ask| ask.answer(idx, &answer, effects));
-        } else {
-            let stage = Stage::Answered { answer, since_ms: self.ts_ms };
-            self.requests.insert(position, Request { stage, ..open });
+        if matches!(open.stage, Stage::Forwarded { .. }) {
+            effects.push(Effect::AnswerArrived { request: position });
         }
+        match open.asker {
+            Asker::Ask { ask, idx } => self.asks.update(ask, |it| it.answer(idx, &answer, effects)),
+            Asker::Caller { .. } => {
+                let stage = Stage::Answered { answer: answer.clone(), since_ms: self.ts_ms };
+                let answered = Request { stage, return_to: Vec::new(), ..open.clone() };
+                self.requests.insert(position, answered);
+            }
+            Asker::OtherCells => {}
+        }
+        self.return_answer(&open, &answer, effects);
     }
 
     /// Answers the unsettled requests that no handler of a group will get.
@@ -325,7 +381,7 @@ impl StateMachine {
         self.remove_asks_of(group, effects);
         self.asks.complete.remove(&group);
         self.answer_passed_over(group, effects);
-        if self.requests.n_tickets.of(&group) > 0 {
+        if self.requests.n_tickets.of(&group) > 0 || self.cell().is_some() {
             let is_own =
                 |&it: &TopicOffset| self.requests.get(it).is_some_and(|it| it.group == group);
             let own: Vec<_> = self.requests.deadlines.due(u64::MAX).filter(is_own).collect();

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
 
-use tidings_types::cell::SENDER_PREFIX;
+use tidings_types::cell::SENDER_GROUP;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
 use tidings_types::retention::{Retention, TopicRetention};
@@ -185,8 +185,7 @@ impl StateMachine {
         for (&id, group) in &self.groups {
             let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
             // The events of a cell's sender may be meant for the state in another cell.
-            let is_sender =
-                self.topics.cell.is_some() && group.name.as_str().starts_with(SENDER_PREFIX);
+            let is_sender = group.name.as_str() == SENDER_GROUP;
             let is_idle = group.state.is_none()
                 && !is_sender
                 && !group.is_paused

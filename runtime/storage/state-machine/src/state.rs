@@ -22,6 +22,7 @@ use crate::erased_keys::ErasedKeys;
 use crate::erasures::Erasures;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
+use crate::link::LinkState;
 use crate::losses::{LossRecord, Losses};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
@@ -52,6 +53,7 @@ pub struct StateMachine {
     pub(crate) recent_ids: RecentIds,
     /// The position in each source outside the cluster, up to which its events are stored.
     pub(crate) sources: Sources,
+    pub(crate) link: LinkState,
     pub(crate) requests: RequestTable,
     pub(crate) asks: AskTable,
     /// The facts about the cluster from which this cluster comes. `None` unless the cluster was restored or recovered.

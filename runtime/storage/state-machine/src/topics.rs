@@ -5,17 +5,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::cell::{Cell, SENDER_PREFIX};
+use tidings_types::cell::SENDER_GROUP;
+use tidings_types::cell::ownership::{CellFilter, Ownership};
 use tidings_types::credential::TopicPattern;
 use tidings_types::data_kind::DataKind;
-use tidings_types::effect::CellFilter;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName, topics_shown_as};
 use tidings_types::offset::Offset;
 use tidings_types::retention::{EventsSize, TopicRetention};
 
-use crate::lineage::Lineage;
 use crate::spans::Spans;
 
 /// A topic with the events `start..end`.
@@ -32,8 +31,8 @@ pub(crate) struct Topic {
     pub(crate) creator: Option<CredentialName>,
     /// The outbox towards whose share it counts, if that has no credential.
     pub(crate) outbox: Option<GroupName>,
-    /// The lineage of its events. `None` unless the topic is shared with other cells.
-    pub(crate) lineage: Option<Box<Lineage>>,
+    /// Whether the cells divide its keys.
+    pub(crate) is_shared: bool,
 }
 
 /// All topics.
@@ -42,8 +41,10 @@ pub(crate) struct Topics {
     by_id: BTreeMap<TopicId, Topic>,
     /// The last assigned id.
     last: TopicId,
-    /// The cell that decides which keys of the shared topics are handled here.
-    pub(crate) cell: Option<Cell>,
+    /// The partitions of the shared topics that are handled here. `None` unless the cluster is a cell.
+    pub(crate) ownership: Option<Arc<Ownership>>,
+    /// Whether the cell was restored, and may have given partitions away since its backup.
+    pub(crate) is_ownership_in_doubt: bool,
     #[serde(skip)]
     by_name: Arc<BTreeMap<TopicName, TopicId>>,
 }
@@ -121,29 +122,24 @@ impl Topics {
                 n_removed: 0,
                 creator: None,
                 outbox: None,
-                lineage: None,
+                is_shared: false,
             },
         );
         id
     }
 
-    /// The events of a topic that a group gets; `None` if it gets all.
-    pub(crate) fn cell_filter(&self, topic: TopicId, group: &GroupName) -> Option<CellFilter> {
-        let cell = self.cell?;
-        let Topic { name, lineage, .. } = self.get(topic)?;
-        if lineage.is_some() && group.as_str().strip_prefix(SENDER_PREFIX) == Some(name.as_str()) {
-            return Some(CellFilter::PublishedHere);
-        }
-        // Each cell makes the ticks of a service, and one cell handles them.
-
-        (lineage.is_some() || group.is_tick_topic(name)).then_some(CellFilter::OwnedBy(cell))
+    /// The partitions that are handled here. `None` unless the topic is shared.
+    pub(crate) fn ownership_of(&self, topic: TopicId) -> Option<&Arc<Ownership>> {
+        self.ownership.as_ref().filter(|_| self.get(topic).is_some_and(|it| it.is_shared))
     }
 
-    /// Begins a new branch of each shared topic.
-    pub(crate) fn fork_lineages(&mut self, wall_ms: u64) {
-        for Topic { lineage, end, .. } in self.by_id.values_mut() {
-            lineage.iter_mut().for_each(|lineage| lineage.fork(*end, wall_ms));
-        }
+    /// The events of a topic that a group gets; `None` if it gets all.
+    pub(crate) fn cell_filter(&self, topic: TopicId, group: &GroupName) -> Option<CellFilter> {
+        let ownership = self.ownership_of(topic).filter(|_| group.as_str() != SENDER_GROUP)?;
+        Some(CellFilter {
+            ownership: Arc::clone(ownership),
+            is_for_read_model: group.owner().is_some(),
+        })
     }
 
     /// Notes the creator of all topics that are newer than `last`.

@@ -117,6 +117,8 @@ pub enum Note {
 /// How the events that a restored cell has emitted again differ from those that it had sent before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryReport {
+    /// The wall time at which the recovery has ended.
+    pub ended_ms: u64,
     /// The events that were not sent again.
     pub n_left_out: u64,
     /// Those of them whose content has changed. The other cells have the earlier content.

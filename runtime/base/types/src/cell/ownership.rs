@@ -139,22 +139,12 @@ impl Ownership {
     }
 }
 
-/// The events of a topic that a group gets in a cell. The leader acks the others without a handler.
+/// The events of a shared topic that a group gets in a cell. The leader acks the others without a handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CellFilter {
     pub ownership: Arc<Ownership>,
-    pub scope: FilterScope,
-}
-
-/// How a group reads a topic whose keys belong to partitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FilterScope {
-    /// A shared topic.
-    Shared,
-    /// A shared topic for a read model, which also learns the history of the partitions that move here.
-    ReadModel,
-    /// The timers or the ticks of the group, which only the owner of a key makes.
-    Local,
+    /// A read model also learns the history of the partitions that are moving here.
+    pub is_for_read_model: bool,
 }
 
 impl CellFilter {
@@ -163,13 +153,11 @@ impl CellFilter {
         let tenure = self.ownership.tenure_of(event);
         let has_partition = match tenure.role {
             Role::Owned | Role::Frozen => true,
-            Role::Importing => self.scope == FilterScope::ReadModel,
+            Role::Importing => self.is_for_read_model,
             Role::Foreign => false,
         };
         has_partition
             && place >= tenure.since
-            && (self.scope == FilterScope::Local
-                || event.is_from_broker()
-                || tenure.was_direct(place))
+            && (event.is_from_broker() || tenure.was_direct(place))
     }
 }

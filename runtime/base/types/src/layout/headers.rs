@@ -243,7 +243,9 @@ impl Event {
     /// Whether the event has a part that no publisher may choose: an origin, the mark of the broker, or a hash that
     /// does not belong to its key. With such a hash, the event would overtake the earlier events of its key.
     pub fn is_forged(&self) -> bool {
-        self.key_hash != key_hash(self.key(), self.id()) || self.origin().is_some() || self.is_from_broker()
+        self.key_hash != key_hash(self.key(), self.id())
+            || self.origin().is_some()
+            || self.is_from_broker()
     }
 }
 

@@ -19,6 +19,9 @@ use crate::dispatcher::step::StepContext;
 /// The maximum number of ranges in one section.
 const RANGES_MAX: usize = 8_192;
 
+/// The pause between the acks for the events of other cells. Without it, each single event would cost a sync.
+const OTHER_CELL_PAUSE_MS: u64 = 250;
+
 /// Why the leader acks offsets without a handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SkipCause {
@@ -60,6 +63,9 @@ impl Gaps {
     pub(super) fn propose(&mut self, cause: SkipCause, step: &mut StepContext<'_>) {
         if self.wake_ms().is_none_or(|at_ms| step.now_ms < at_ms) {
             return;
+        }
+        if cause == SkipCause::OtherCell {
+            self.propose_after_ms = step.now_ms + OTHER_CELL_PAUSE_MS;
         }
         for (topic, ranges) in mem::take(&mut self.unproposed) {
             for ranges in ranges.chunks(RANGES_MAX).map(<[_]>::to_vec) {

@@ -66,6 +66,8 @@ pub(super) struct GroupDispatcher {
     filters: EventFilters,
     /// Whether an operator has paused the group.
     is_paused: bool,
+    /// See [`GroupSnapshot::awaits_cell`](tidings_types::effect::GroupSnapshot::awaits_cell).
+    awaits_cell: bool,
     /// Whether delivery is on hold for a seek, until the seek is applied or abandoned.
     pub(super) is_on_hold: bool,
     /// Whether its emitted events have used up the publish rate of their credential.
@@ -125,7 +127,7 @@ impl GroupDispatcher {
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
         self.is_dirty = false;
         self.expire_hand_overs(step);
-        let is_served = self.members.can_deliver(step.sessions);
+        let is_served = self.members.can_deliver(step.sessions) && !self.awaits_cell;
         let may_deliver = is_served && !self.is_paused && !self.is_on_hold && !self.is_throttled;
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(step.sessions));

@@ -8,12 +8,14 @@ use std::mem;
 use std::ops::Range;
 
 use tidings_log::Block;
-use tidings_types::effect::{Accepted, CellFilter, OffsetRange, SubscriptionSnapshot};
+use tidings_types::cell::LogPlace;
+use tidings_types::cell::ownership::CellFilter;
+use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::gaps::Gaps;
@@ -50,7 +52,7 @@ pub(super) struct ScannedEvent {
 pub(super) struct LogScan {
     subscriptions: BTreeMap<TopicId, SubscriptionReader>,
     /// Subscriptions with fetched events, by the place of the next event in the log.
-    fetched: BTreeSet<(LogOrder, TopicId)>,
+    fetched: BTreeSet<(LogPlace, TopicId)>,
     /// Subscriptions whose next event must be read first.
     behind: BTreeSet<TopicId>,
     n_reads_in_flight: usize,
@@ -95,9 +97,10 @@ impl LogScan {
     /// The next unsettled event, if it is fetched.
     pub(super) fn next(&mut self, step: &mut StepContext<'_>) -> Option<ScannedEvent> {
         while self.behind.is_empty() {
-            let &(_, topic) = self.fetched.first()?;
+            let &(place, topic) = self.fetched.first()?;
             if let Some(scanned) = self.change(topic, |subscription| subscription.scan(step))? {
-                if self.cell_filters.get(&topic).is_none_or(|it| it.accepts(&scanned.event)) {
+                if self.cell_filters.get(&topic).is_none_or(|it| it.accepts(&scanned.event, place))
+                {
                     return Some(scanned);
                 }
                 let offset = scanned.at.offset;
@@ -196,11 +199,11 @@ impl LogScan {
         change: impl FnOnce(&mut SubscriptionReader) -> R,
     ) -> Option<R> {
         let subscription = self.subscriptions.get_mut(&topic)?;
-        let before = subscription.log_order();
+        let before = subscription.log_place();
         let bytes_before = subscription.fetched_bytes();
         let result = change(subscription);
         self.fetched_bytes = self.fetched_bytes + subscription.fetched_bytes() - bytes_before;
-        let after = subscription.log_order();
+        let after = subscription.log_place();
         if before != after {
             before.into_iter().for_each(|before| _ = self.fetched.remove(&(before, topic)));
             self.fetched.extend(after.map(|after| (after, topic)));
@@ -252,18 +255,9 @@ struct SubscriptionReader {
     histories: BTreeMap<Offset, Box<EventHistory>>,
 }
 
-/// The place of a records section in the log. Places compare in the order of the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct LogOrder {
-    /// The entry that contains the section.
-    index: LogIndex,
-    /// The start of the section in the entry's data.
-    at: u32,
-}
-
 #[derive(Debug)]
 struct FetchedSection {
-    log_order: LogOrder,
+    log_place: LogPlace,
     /// The offsets of `events`.
     offsets: Range<Offset>,
     n_bytes: usize,
@@ -297,14 +291,14 @@ impl SubscriptionReader {
         let OffsetRange { first, n_events, .. } = accepted.offset_range;
         self.end = self.end.max(first.plus(n_events.into()));
         if has_capacity && self.fetched == first && !self.is_reading() {
-            let log_order = LogOrder { index: accepted.index, at: accepted.at };
-            self.add_fetched(first, log_order, &accepted.records);
+            let log_place = LogPlace { index: accepted.index, at: accepted.at };
+            self.add_fetched(first, log_place, &accepted.records);
         }
     }
 
     /// The place in the log of the next fetched event.
-    fn log_order(&self) -> Option<LogOrder> {
-        self.sections.front().map(|section| section.log_order)
+    fn log_place(&self) -> Option<LogPlace> {
+        self.sections.front().map(|section| section.log_place)
     }
 
     /// Whether the next event exists and is not fetched.
@@ -389,8 +383,8 @@ impl SubscriptionReader {
             if self.fetched < end && block.is_gap() {
                 self.skip_gap(end.min(self.end), gaps);
             } else if self.fetched < end {
-                let log_order = LogOrder { index: block.index, at: block.at };
-                self.add_fetched(start, log_order, &block.records);
+                let log_place = LogPlace { index: block.index, at: block.at };
+                self.add_fetched(start, log_place, &block.records);
             }
         }
         Ok(())
@@ -420,14 +414,14 @@ impl SubscriptionReader {
         }
     }
 
-    fn add_fetched(&mut self, first: Offset, log_order: LogOrder, records: &Records) {
+    fn add_fetched(&mut self, first: Offset, log_place: LogPlace, records: &Records) {
         let n_bytes = records.events_bytes();
         let is_shared = n_bytes >= SHARED_SECTION_BYTES_MIN;
         let events = if is_shared { records.events() } else { records.detached().events() };
         self.fetched = first.plus(records.n_events.into());
         self.sections_bytes += n_bytes;
         let offsets = first..self.fetched;
-        self.sections.push_back(FetchedSection { log_order, offsets, n_bytes, events });
+        self.sections.push_back(FetchedSection { log_place, offsets, n_bytes, events });
     }
 
     /// Scans the next event of the first fetched section. `None` if that event is settled.

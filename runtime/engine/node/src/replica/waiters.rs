@@ -87,7 +87,7 @@ impl Waiters {
                     let events = TopicOffset::range(topic, range.start..end);
                     self.wake((events.start, 0)..(events.end, 0), state);
                 }
-                Effect::TicketClosed { request, .. } => {
+                Effect::TicketClosed { request, .. } | Effect::AnswerArrived { request } => {
                     self.wake((request, 0)..=(request, u64::MAX), state);
                 }
                 Effect::SeekApplied(_)

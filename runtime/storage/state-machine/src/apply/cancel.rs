@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_types::answer::Answer;
-use tidings_types::effect::{CellFilter, CommandReply, Effect, Refused};
+use tidings_types::cell::ownership::CellFilter;
+use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::ask::is_answers_type;
+use tidings_types::cell::{LogPlace, SENDER_GROUP};
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
@@ -22,8 +23,8 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, ask_commands, audit, cancel, cron, dead_letters, emit_reaction, erase,
-    keyed_state, losses, patterns, purge, scheduled, sources,
+    apply_dead_letter, ask_commands, audit, cancel, cells, cron, dead_letters, emit_reaction,
+    erase, keyed_state, losses, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::places::Creator;
@@ -57,7 +58,7 @@ pub(super) fn apply(
     if let Some(credential) = &credential {
         check_shares(state, credential, &command, effects)?;
     }
-    let reply = execute(state, command, effects);
+    let reply = execute(state, command, at, effects);
     if let Some(credential) = &credential {
         state.topics.set_creator_after(last_topic, credential);
     }
@@ -82,9 +83,16 @@ pub(super) fn parse(state: &StateMachine, at: u32, body: &Bytes) -> Result<Comma
 fn execute(
     state: &mut StateMachine,
     command: Command,
+    at: u32,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     match command {
+        // Without its positions, the events of a cell would no longer reach the other cells.
+        Command::RemoveGroup { group } | Command::Unsubscribe { group, .. }
+            if state.group_ids.get(SENDER_GROUP) == Some(&group) =>
+        {
+            Err(Refused::GroupInUse { group })
+        }
         Command::CreateTopic { name, creator: Some(TopicCreator::Outbox(outbox)) } => {
             create_topic_for_outbox(state, outbox, name, effects)
         }
@@ -200,8 +208,9 @@ fn execute(
             let new = Source { position: through, bookmarks };
             sources::append(state, source, after, new, sections, effects)
         }
-        Command::JoinCells { settings, seed } => {
-            state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
+        Command::Cell(command) => {
+            let place = LogPlace { index: state.applied, at };
+            cells::apply(state, command, place, subscribe_from_now, effects)
         }
         Command::ChangeCredential { name, change } => {
             let owned = |state: &StateMachine| {
@@ -386,6 +395,15 @@ fn create_group(
     found.filters = Arc::new(filters);
     subscribe(state, group, has_changed, topics, start, effects)?;
     Ok(group)
+}
+
+fn subscribe_from_now(
+    state: &mut StateMachine,
+    name: GroupName,
+    topics: Vec<TopicName>,
+    effects: &mut Vec<Effect>,
+) -> Result<GroupId, Refused> {
+    create_group(state, name, None, topics, GroupStart::Now, &DeclaredTypes::default(), effects)
 }
 
 /// Creates the missing topics of a group, subscribes to them, and announces all changes of the group.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tidings_types::answer::Answer;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::GroupId;
@@ -64,7 +65,7 @@ pub(super) fn erase(
     }
     state.erasures.check_room(&erasure.scope)?;
     drop_redriven(state, &erasure.scope, effects);
-    drop_requests(state, &erasure.scope, erasure.through);
+    drop_requests(state, &erasure.scope, erasure.through, effects);
     cancel::erase(state, &erasure.scope);
     state.erase_asks(&erasure.scope, erasure.through, effects);
     let erasure = Arc::new(erasure);
@@ -95,11 +96,15 @@ pub(super) fn drop_requests(
     state: &mut StateMachine,
     scope: &ErasureScope,
     through: LogIndex,
+    effects: &mut Vec<Effect>,
 ) -> usize {
     let requests = state.requests.in_scope(scope).filter(|(_, it)| it.appended_at <= through);
     let positions: Vec<_> = requests.map(|(position, _)| position).collect();
     for &position in &positions {
-        state.requests.remove(position);
+        if let Some(request) = state.requests.remove(position) {
+            state.return_answer(&request, &Answer::Unavailable, effects);
+        }
     }
+    state.link.notes.erase(scope);
     positions.len()
 }

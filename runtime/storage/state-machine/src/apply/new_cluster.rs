@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidings_types::effect::Effect;
 use tidings_types::offset::GroupEpoch;
 
+use super::cells::begin_recovery;
 use super::purge::remove_group;
 use crate::ancestry::{Ancestry, KnownUntil, first_epoch};
 use crate::erased_keys::ErasedKeys;
@@ -37,7 +38,7 @@ impl StateMachine {
         self.instances = Arc::default();
         self.producers = Producers::default();
         self.purge_points = PurgePoints::default();
-        self.topics.fork_lineages(wall_ms);
+        begin_recovery(&mut self, wall_ms);
         self.erasures.by_node.clear();
         for group in self.groups.values_mut().map(Arc::make_mut) {
             group.members.clear();

@@ -93,9 +93,9 @@ impl StateMachine {
                     missed.erasures.iter().for_each(|it| cancel::erase(self, &it.scope));
                     erasures.map(|it| erase::drop_redriven(self, &it.scope, effects)).sum()
                 }
-                DataKind::Requests => {
-                    erasures.map(|it| erase::drop_requests(self, &it.scope, it.through)).sum()
-                }
+                DataKind::Requests => erasures
+                    .map(|it| erase::drop_requests(self, &it.scope, it.through, effects))
+                    .sum(),
                 // The caller passes the rows of complete asks to `erase_row`.
                 DataKind::Asks => {
                     erasures.map(|it| self.erase_asks(&it.scope, it.through, effects)).sum()

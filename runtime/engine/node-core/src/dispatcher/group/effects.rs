@@ -39,6 +39,7 @@ impl GroupDispatcher {
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
+        self.awaits_cell = snapshot.awaits_cell;
         self.scheduler.begin_hand_overs(&snapshot.handed_over);
         self.filters.clone_from(&snapshot.filters);
         for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
