@@ -19,6 +19,8 @@ pub mod frame;
 
 pub mod headers;
 
+pub mod leb128;
+
 pub mod records;
 
 pub mod reply;

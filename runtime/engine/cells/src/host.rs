@@ -59,7 +59,8 @@ pub trait Host: Send + Sync + 'static {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Read<Page>, HostError>>;
 
-    /// Is notified after each applied entry that has added events to a shared topic, or has the effect `CellChanged`.
+    /// Is notified after each applied entry that has added events to a shared topic, or has the effect `CellChanged` or
+    /// `Erased`.
     fn changes(&self) -> watch::Receiver<()>;
 
     /// Answers the [call](crate::link::Link::call) of a cell. `None` if the call is for a partition that this cell no

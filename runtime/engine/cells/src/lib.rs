@@ -1,5 +1,42 @@
 //! How cells exchange events and move partitions. The `README.md` of this crate has the design.
+//!
+//! The leader of a cell makes a [`Link`](link::Link), and [runs](run) it for as long as it leads.
 
-// In reading order.
+// In reading order; each module uses only the modules above it.
 pub mod broker;
+
 pub mod host;
+
+pub mod pack;
+
+pub mod wire;
+
+mod view;
+
+mod scan;
+
+mod lost;
+
+mod sender;
+
+mod receiver;
+
+pub mod status;
+
+pub mod link;
+
+mod admission;
+
+mod sending;
+
+mod receiving;
+
+mod notes;
+
+mod calls;
+
+mod recovery;
+
+mod tasks;
+
+pub use tasks::run;

@@ -22,6 +22,8 @@ pub mod schemas;
 
 mod bridges;
 
+pub mod cell;
+
 pub mod replica;
 
 pub mod storage;

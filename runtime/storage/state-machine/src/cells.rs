@@ -8,7 +8,7 @@ use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_G
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::link::LinkState;
 use crate::state::StateMachine;
@@ -47,6 +47,11 @@ impl StateMachine {
     /// The offset that the next event of a topic will get; 0 if the topic does not exist.
     pub fn topic_end(&self, topic: TopicId) -> Offset {
         self.topics.end(topic)
+    }
+
+    /// The entry with the newest erasure, or with late data of an erasure.
+    pub const fn last_erasure_entry(&self) -> LogIndex {
+        self.erasures.last_entry
     }
 
     /// For each shared topic, the offset below which the log has recorded all events as sent.

@@ -18,6 +18,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::layout::acks::AckRange;
+use tidings_types::layout::leb128;
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
@@ -134,8 +135,8 @@ impl From<Cursor> for EncodedCursor {
         let mut lengths = Vec::with_capacity(2 * cursor.ranges.len());
         let mut below = cursor.floor;
         for (start, &end) in cursor.ranges.iter() {
-            put_length(start.since(below), &mut lengths);
-            put_length(end.since(start), &mut lengths);
+            leb128::put(start.since(below), &mut lengths);
+            leb128::put(end.since(start), &mut lengths);
             below = end;
         }
         Self { floor: cursor.floor, lengths }
@@ -152,7 +153,7 @@ impl TryFrom<EncodedCursor> for Cursor {
         let mut end = floor;
         while !rest.is_empty() {
             let mut after = |offset: Offset| {
-                offset.checked_plus(take_length(&mut rest).filter(|length| *length > 0)?)
+                offset.checked_plus(leb128::take(&mut rest).filter(|length| *length > 0)?)
             };
             let start = after(end).ok_or(INVALID)?;
             end = after(start).ok_or(INVALID)?;
@@ -161,28 +162,6 @@ impl TryFrom<EncodedCursor> for Cursor {
         }
         Ok(cursor)
     }
-}
-
-/// Appends a number in LEB128: seven bits in each byte, whose high bit says that more follow.
-fn put_length(mut length: u64, bytes: &mut Vec<u8>) {
-    while length >= 0x80 {
-        bytes.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    bytes.push(length as u8);
-}
-
-/// Takes a number of [`put_length`]. `None`: it is truncated or exceeds 64 bits.
-fn take_length(bytes: &mut &[u8]) -> Option<u64> {
-    let mut length = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        length |= u64::from(byte & 0x7f).checked_mul(1 << shift)?;
-        if byte < 0x80 {
-            return Some(length);
-        }
-    }
-    None
 }
 
 /// Appends a range, which may be longer than one [`AckRange`] can express.

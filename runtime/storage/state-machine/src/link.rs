@@ -72,6 +72,12 @@ impl Eras {
         self.serial(LogPlace::end_of(index), Offset::ZERO)
     }
 
+    /// A serial before all events that were published since the cluster has become a cell.
+    pub fn start(&self) -> Serial {
+        let index = self.0.first().map_or(LogIndex::ZERO, |era| era.first);
+        self.serial(LogPlace { index, at: 0 }, Offset::ZERO)
+    }
+
     /// Whether this cell has given out the serial in the log that it has now. Otherwise a restore has lost the event.
     pub fn has(&self, serial: Serial) -> bool {
         self.serial(serial.place, serial.offset) == serial
@@ -90,6 +96,11 @@ impl LinkState {
     /// How far the cell has read a channel.
     pub fn cursor(&self, channel: Channel) -> ChannelCursor {
         self.cursors.get(&channel).map(|it| ChannelCursor::clone(it)).unwrap_or_default()
+    }
+
+    /// The number of the newest note, which may be confirmed already.
+    pub const fn last_note(&self) -> u64 {
+        self.notes.last_number
     }
 
     /// The unconfirmed notes with higher numbers, the oldest first.

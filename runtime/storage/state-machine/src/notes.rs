@@ -7,7 +7,7 @@ use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
 use tidings_types::cell::command::Note;
 use tidings_types::codec;
-use tidings_types::layout::erasure_scope::ErasureScope;
+use tidings_types::erasure::ErasureScope;
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -35,7 +35,7 @@ pub struct OutgoingNote {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Notes {
     by_number: ChunkedMap<Arc<OutgoingNote>>,
-    last_number: u64,
+    pub(crate) last_number: u64,
     n_bytes: usize,
 }
 

@@ -599,7 +599,7 @@ impl Command {
     }
 
     /// The attachments, in their order in the section. Each command is listed, so that a new one cannot be forgotten.
-    fn attachments_mut(&mut self) -> &mut [Attachment] {
+    pub fn attachments_mut(&mut self) -> &mut [Attachment] {
         match self {
             Self::FireTimers { records, .. }
             | Self::DeliverAnswers { records, .. }

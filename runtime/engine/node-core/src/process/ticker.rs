@@ -183,7 +183,7 @@ pub(crate) fn plan(
         ScheduleRequest::Run { name } => {
             let schedule = state.cron_schedule(&name)?;
             let Definition { group, event, .. } = &schedule.definition;
-            if let Some(cell) = state.cell().filter(|_| group.is_some()) {
+            if let Some(cell) = state.ownership().filter(|_| group.is_some()) {
                 cell.check_key(event.key.as_bytes()).map_err(Refused::ForeignKey)?;
             }
             return Ok(Some(extra_tick(&name, schedule, wall_ms)?));

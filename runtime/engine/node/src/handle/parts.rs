@@ -12,6 +12,7 @@ use tidings_types::retention::Retention;
 use tokio::sync::Semaphore;
 
 use crate::bridges::Bridges;
+use crate::cell::CellParts;
 use crate::credentials::group_topics::GroupTopics;
 use crate::credentials::refused_services::RefusedServices;
 use crate::credentials::shares::Shares;
@@ -39,6 +40,7 @@ pub(crate) struct ServerParts {
     pub(crate) peers: Arc<Peers>,
     pub(crate) instances: Arc<Instances>,
     pub(crate) bridges: Arc<Bridges>,
+    pub(crate) cell: CellParts,
     pub(crate) credentials: CredentialTable,
     pub(crate) group_topics: Arc<GroupTopics>,
     pub(crate) shares: Shares,

@@ -27,6 +27,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::bridges::Bridges;
+use crate::cell::CellParts;
 use crate::credentials::refused_services::RefusedServices;
 use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
@@ -159,6 +160,7 @@ fn server_parts(
         peers: Arc::new(Peers::new(Address::of(actor), carrier, builder.clock())),
         instances: Arc::new(Instances::new(Address::of(actor), instances_address, relay)),
         bridges: Arc::new(bridges),
+        cell: CellParts::default(),
         credentials: CredentialTable::default(),
         group_topics: Arc::default(),
         shares: Shares::default(),

@@ -28,6 +28,7 @@ impl NodeRole {
                 let state = self.core.replica().state();
                 self.node.parts.credentials.update(state);
                 self.waiters.apply_effects(effects, state);
+                self.node.parts.cell.apply_effects(effects, state);
                 self.handle_effects(effects);
             }
 

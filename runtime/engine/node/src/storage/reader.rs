@@ -286,7 +286,7 @@ impl EventReader {
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
-    async fn blocks(
+    pub(crate) async fn blocks(
         &self,
         topic: TopicId,
         from: Offset,

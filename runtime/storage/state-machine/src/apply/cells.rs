@@ -76,7 +76,7 @@ fn join(
     if state.cell().is_none() {
         state.topics.ownership = Some(Arc::new(Ownership::new(cell)));
         state.link.id = seed;
-        state.link.eras.begin(LogIndex::ZERO, state.wall_ms);
+        state.link.eras.begin(state.applied, state.wall_ms);
         state.link.notes.begin_era(state.wall_ms);
     }
     state.announce_ownership(effects);

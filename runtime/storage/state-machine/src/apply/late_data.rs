@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use tidings_types::cell::command::{CellCommand, Received};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::layout::acks::Acks;
@@ -122,7 +123,8 @@ fn has_duplicates(reply: &CommandReply) -> bool {
 fn published_by(command: Command) -> Vec<Bytes> {
     match command {
         Command::Schedule { records } => vec![records.body],
-        Command::AppendFromSource { sections, .. } => {
+        Command::AppendFromSource { sections, .. }
+        | Command::Cell(CellCommand::Receive(Received { sections, .. })) => {
             sections.into_iter().map(|it| it.body).collect()
         }
         _ => Vec::new(),

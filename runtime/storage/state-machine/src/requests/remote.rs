@@ -240,7 +240,9 @@ impl StateMachine {
     }
 
     fn send_note(&mut self, to: Channel, note: Note, key_hash: u64, effects: &mut Vec<Effect>) {
-        if self.cell().is_some_and(|cell| to == Channel::Cell(cell.number)) {
+        // During a recovery, an answer can come before its request is made again, and must wait at the broker.
+        let is_own = self.cell().is_some_and(|cell| to == Channel::Cell(cell.number));
+        if is_own && self.link.recovery.is_none() {
             return self.apply_note(note, effects);
         }
         self.link.notes.push(to, note, key_hash, self.ts_ms);

@@ -1,0 +1,252 @@
+//! The link of a cell: what its tasks share, and what the node can ask of it.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use thiserror::Error;
+use tidings_state_machine::StateMachine;
+use tidings_types::cell::command::CellCommand;
+use tidings_types::cell::{Cell, Channel};
+use tidings_types::effect::CommandReply;
+use tidings_types::id::TopicId;
+use tidings_types::layout::command::Command;
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::broker::{Broker, BrokerFailure};
+use crate::host::{Host, HostError, read};
+use crate::status::{LinkStatus, Part};
+use crate::view::{Layout, Progress};
+use crate::wire::{Assembler, Call, CallKind, Envelope, Message, WHOLE_BYTES_MAX, frames};
+
+/// The pause before a task repeats what has failed.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The longest wait for a message that a channel is known to have.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most calls that wait for their replies.
+const CALLS_MAX: usize = 4_096;
+
+/// Why a part of the link has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum LinkError {
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Broker(#[from] BrokerFailure),
+    #[error("a message between cells exceeds the limit of {WHOLE_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("{CALLS_MAX} questions to other cells are waiting for their answers")]
+    TooManyCalls,
+    #[error("{0} has not answered in time; its cell or the broker may be down")]
+    NoReply(Channel),
+    /// The settings of this cell contradict those of another cluster.
+    #[error("{0}")]
+    Conflict(String),
+}
+
+/// Connects a cell to the others, for one term of one leader. It does nothing unless it [runs](crate::run).
+pub struct Link {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) broker: Arc<dyn Broker>,
+    pub(crate) cell: Cell,
+    pub(crate) layout: watch::Sender<Arc<Layout>>,
+    pub(crate) progress: watch::Sender<Progress>,
+    /// For each shared topic, the offset below which the broker has confirmed all events.
+    pub(crate) floors: watch::Sender<BTreeMap<TopicId, Offset>>,
+    status: watch::Sender<LinkStatus>,
+    calls: Mutex<Calls>,
+}
+
+struct Calls {
+    last_id: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<Bytes>>,
+}
+
+impl Link {
+    /// Waits until the log has recorded that the cluster is a cell. `seed` is a random number.
+    pub async fn open(host: Arc<dyn Host>, broker: Arc<dyn Broker>, seed: u64) -> Self {
+        let progress = loop {
+            if host.catch_up().await.is_ok()
+                && let Ok(Some(progress)) = read(&*host, Progress::of).await
+            {
+                break progress;
+            }
+            sleep(RETRY_PAUSE).await;
+        };
+        Self {
+            host,
+            broker,
+            cell: progress.layout.ownership.cell,
+            layout: watch::Sender::new(Arc::clone(&progress.layout)),
+            progress: watch::Sender::new(progress),
+            floors: watch::Sender::default(),
+            status: watch::Sender::default(),
+            calls: Mutex::new(Calls { last_id: seed >> 1, waiting: BTreeMap::new() }),
+        }
+    }
+
+    pub fn broker(&self) -> &dyn Broker {
+        &*self.broker
+    }
+
+    pub fn status(&self) -> watch::Receiver<LinkStatus> {
+        self.status.subscribe()
+    }
+
+    /// Waits until the broker has confirmed all events that this cell has applied. It has no deadline of its own.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub async fn flush(&self) -> Result<(), HostError> {
+        let ends = self.read(Progress::of).await?.map(|it| it.ends).unwrap_or_default();
+        let is_flushed = |floors: &BTreeMap<TopicId, Offset>| {
+            ends.iter().all(|(topic, end)| floors.get(topic).is_some_and(|floor| floor >= end))
+        };
+        self.floors.subscribe().wait_for(is_flushed).await.expect("the link has the sender");
+        Ok(())
+    }
+
+    /// Lets the [`Host`] of a cell, or of the owner of a partition, answer a question. A question to a partition comes
+    /// after the events that this cell has applied, and waits for the end of a move.
+    ///
+    /// # Errors
+    /// If no reply has come within this time. The question may have been answered nevertheless.
+    pub async fn call(
+        &self,
+        channel: Channel,
+        kind: CallKind,
+        body: Bytes,
+        within: Duration,
+    ) -> Result<Bytes, LinkError> {
+        let (id, reply) = self.begin_call()?;
+        let deadline_ms = self.host.wall_ms() + millis(within);
+        let call = Message::Call(Call { id, caller: self.cell.number, deadline_ms, kind, body });
+        let calling = async {
+            if matches!(channel, Channel::Partition(_)) {
+                self.flush().await?;
+            }
+            self.send(channel, &call).await?;
+            reply.await.map_err(|_| LinkError::NoReply(channel))
+        };
+        timeout(within, calling).await.unwrap_or(Err(LinkError::NoReply(channel)))
+    }
+
+    fn begin_call(&self) -> Result<(u64, oneshot::Receiver<Bytes>), LinkError> {
+        let mut calls = self.calls();
+        if calls.waiting.len() >= CALLS_MAX {
+            calls.waiting.retain(|_, caller| !caller.is_closed());
+        }
+        if calls.waiting.len() >= CALLS_MAX {
+            return Err(LinkError::TooManyCalls);
+        }
+        let (sender, receiver) = oneshot::channel();
+        calls.last_id += 1;
+        let id = calls.last_id;
+        calls.waiting.insert(id, sender);
+        Ok((id, receiver))
+    }
+
+    pub(crate) fn end_call(&self, id: u64, reply: Bytes) {
+        if let Some(caller) = self.calls().waiting.remove(&id) {
+            _ = caller.send(reply);
+        }
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Calls> {
+        self.calls.lock().expect("nothing panics under this lock")
+    }
+
+    /// Appends a message, and returns the offset of its first frame when the broker has confirmed it.
+    pub(crate) async fn send(&self, channel: Channel, message: &Message) -> Result<u64, LinkError> {
+        let mut first = None;
+        for frame in frames(self.cell, message).ok_or(LinkError::TooLarge)? {
+            let offset = self.broker.append(channel, frame).await?;
+            first.get_or_insert(offset);
+        }
+        Ok(first.expect("a message has a frame"))
+    }
+
+    /// Shows the messages at some offsets of a channel to `visit`, until that returns a value.
+    pub(crate) async fn search<T>(
+        &self,
+        channel: Channel,
+        offsets: Range<u64>,
+        mut visit: impl FnMut(Envelope) -> Option<T>,
+    ) -> Result<Option<T>, LinkError> {
+        if offsets.is_empty() {
+            return Ok(None);
+        }
+        let mut reader = self.broker.open(channel, offsets.start).await?;
+        let mut assembler = Assembler::new(self.cell);
+        loop {
+            let silent = || BrokerFailure(format!("the channel of {channel} delivers no messages"));
+            let stored = timeout(READ_TIMEOUT, reader.next()).await.map_err(|_| silent())??;
+            let found = assembler.push(stored.bytes).ok().flatten().and_then(&mut visit);
+            if found.is_some() || stored.offset + 1 >= offsets.end {
+                return Ok(found);
+            }
+        }
+    }
+
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&StateMachine) -> T + Send + 'static,
+    ) -> Result<T, HostError> {
+        read(&*self.host, query).await
+    }
+
+    pub(crate) async fn run(&self, command: CellCommand) -> Result<CommandReply, HostError> {
+        self.host.run(Command::Cell(command)).await
+    }
+
+    /// Repeats an attempt until it succeeds. Its failures show in the status meanwhile.
+    pub(crate) async fn persist<T, E: Display, F: Future<Output = Result<T, E>>>(
+        &self,
+        part: Part,
+        mut attempt: impl FnMut() -> F,
+    ) -> T {
+        let mut pause = RETRY_PAUSE;
+        loop {
+            match attempt().await.map_err(|error| error.to_string()) {
+                Ok(value) => {
+                    self.set_failure(part, None);
+                    return value;
+                }
+                Err(reason) => self.set_failure(part, Some(reason)),
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(10 * RETRY_PAUSE);
+        }
+    }
+
+    pub(crate) fn set_failure(&self, part: Part, reason: Option<String>) {
+        self.status.send_if_modified(|status| match reason {
+            Some(reason) => status.failures.insert(part, reason.clone()) != Some(reason),
+            None => status.failures.remove(&part).is_some(),
+        });
+    }
+
+    pub(crate) fn report(&self, change: impl FnOnce(&mut LinkStatus)) {
+        self.status.send_modify(change);
+    }
+
+    /// Tells operators of events that may be lost or doubled.
+    pub(crate) fn report_loss(&self, sentence: String) {
+        self.report(|status| status.loss = Some(sentence));
+    }
+
+    /// Waits until the cell is admitted, and sure of its partitions.
+    pub(crate) async fn until_running(&self) {
+        self.layout
+            .subscribe()
+            .wait_for(|it| it.is_running)
+            .await
+            .expect("the link has the sender");
+    }
+}

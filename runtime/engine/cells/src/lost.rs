@@ -1,0 +1,59 @@
+//! The events that a restored cell has sent after its backup, and must not send again. No I/O.
+
+use std::collections::HashMap;
+
+use tidings_types::layout::headers::{CAUSE, SOURCE};
+use tidings_types::layout::records::Event;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The most events that are remembered, which take about 300 MiB.
+pub(crate) const LOST_EVENTS_MAX: usize = 14_000_000;
+
+/// How an event relates to the lost events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Likeness {
+    New,
+    Same,
+    /// A handler has emitted the same id with other content.
+    Changed,
+}
+
+/// The hash of the content of each lost event, by its [name](name_of).
+#[derive(Debug, Default)]
+pub(crate) struct LostEvents(HashMap<u64, u64>);
+
+impl LostEvents {
+    /// Returns `false` if there is no room for the event.
+    pub(crate) fn insert(&mut self, topic: &str, event: &Event) -> bool {
+        let has_room = self.0.len() < LOST_EVENTS_MAX;
+        if has_room {
+            self.0.insert(name_of(topic, event), content_of(event));
+        }
+        has_room
+    }
+
+    pub(crate) fn compare(&self, topic: &str, event: &Event) -> Likeness {
+        match self.0.get(&name_of(topic, event)) {
+            Some(&content) if content == content_of(event) => Likeness::Same,
+            // A publisher may use an id again, but the id of an emitted event names its cause.
+            Some(_) if is_emitted(event) => Likeness::Changed,
+            _ => Likeness::New,
+        }
+    }
+}
+
+pub(crate) fn is_emitted(event: &Event) -> bool {
+    event.header(CAUSE).is_some()
+}
+
+pub(crate) fn name_of(topic: &str, event: &Event) -> u64 {
+    hash(&[topic, event.id(), event.header(SOURCE).unwrap_or_default()].map(str::as_bytes))
+}
+
+fn content_of(event: &Event) -> u64 {
+    hash(&[event.kind().as_bytes(), event.key(), event.payload()])
+}
+
+fn hash(fields: &[&[u8]]) -> u64 {
+    fields.iter().fold(0, |seed, field| xxh3_64_with_seed(field, seed))
+}

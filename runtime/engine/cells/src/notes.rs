@@ -1,0 +1,129 @@
+//! Sends the notes of the replicated state, and sends them again until their receivers have confirmed them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tidings_state_machine::{OutgoingNote, StateMachine};
+use tidings_types::cell::Channel;
+use tidings_types::codec;
+use tokio::time::{Instant, timeout_at};
+
+use crate::link::{Link, LinkError};
+use crate::status::Part;
+use crate::wire::Message;
+
+/// The size from which on a message takes no further note.
+const MESSAGE_BYTES: usize = 256 << 10;
+/// How often the unconfirmed notes are looked at.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without a confirmation after which notes are sent again. It doubles each time, because the broker keeps
+/// every copy for a cell that is down.
+const REPEAT_AFTER: Duration = Duration::from_secs(2);
+const REPEAT_AFTER_MAX: Duration = Duration::from_secs(300);
+
+type Numbered = (u64, Arc<OutgoingNote>);
+
+/// The oldest unconfirmed note to one channel.
+struct Oldest {
+    number: u64,
+    repeat_at: Instant,
+    repeat_after: Duration,
+}
+
+/// Sends the notes. It never returns.
+pub(crate) async fn run(link: &Link) {
+    let mut progress = link.progress.subscribe();
+    let mut last_sent = 0;
+    let mut oldest = BTreeMap::new();
+    let mut check_at = None;
+    let mut n_incidents = link.broker.n_incidents();
+    loop {
+        let has_news = progress.wait_for(|it| it.last_note > last_sent);
+        match check_at {
+            Some(at) => _ = timeout_at(at, has_news).await,
+            None => _ = has_news.await,
+        }
+        let now = Instant::now();
+        let is_check = check_at.is_some_and(|at| at <= now);
+        let after = if is_check { 0 } else { last_sent };
+        let (last_note, mut by_channel) = link.persist(Part::Notes, || read(link, after)).await;
+        if is_check {
+            if link.broker.n_incidents() != n_incidents {
+                n_incidents = link.broker.n_incidents();
+                oldest.clear();
+            }
+            oldest.retain(|channel, _| by_channel.contains_key(channel));
+            check_at = None;
+        }
+        if !by_channel.is_empty() {
+            check_at.get_or_insert(now + CHECK_INTERVAL);
+        }
+        for (&channel, notes) in by_channel.iter_mut().filter(|_| is_check) {
+            let number = notes.first().map_or(0, |(number, _)| *number);
+            if !is_overdue(&mut oldest, channel, number, now) {
+                notes.retain(|(number, _)| *number > last_sent);
+            }
+        }
+        last_sent = last_note;
+        let sent =
+            join_all(by_channel.into_iter().map(|(channel, notes)| send(link, channel, notes)))
+                .await;
+        link.set_failure(
+            Part::Notes,
+            sent.into_iter().find_map(Result::err).map(|it| it.to_string()),
+        );
+    }
+}
+
+/// The number of the newest note, and the unconfirmed notes after a number.
+async fn read(
+    link: &Link,
+    after: u64,
+) -> Result<(u64, BTreeMap<Channel, Vec<Numbered>>), LinkError> {
+    let query = move |state: &StateMachine| {
+        let mut by_channel = BTreeMap::<_, Vec<_>>::new();
+        for (number, note) in state.link().notes_after(after) {
+            by_channel.entry(note.to).or_default().push((number, Arc::clone(note)));
+        }
+        (state.link().last_note(), by_channel)
+    };
+    Ok(link.read(query).await?)
+}
+
+/// Whether the notes to a channel have to be sent again, because the one with this number has been the oldest for long.
+fn is_overdue(
+    oldest: &mut BTreeMap<Channel, Oldest>,
+    channel: Channel,
+    number: u64,
+    now: Instant,
+) -> bool {
+    let Some(known) = oldest.get_mut(&channel).filter(|it| it.number == number) else {
+        oldest.insert(
+            channel,
+            Oldest { number, repeat_at: now + REPEAT_AFTER, repeat_after: REPEAT_AFTER },
+        );
+        return false;
+    };
+    let is_overdue = known.repeat_at <= now;
+    if is_overdue {
+        known.repeat_after = REPEAT_AFTER_MAX.min(known.repeat_after * 2);
+        known.repeat_at = now + known.repeat_after;
+    }
+    is_overdue
+}
+
+async fn send(link: &Link, channel: Channel, notes: Vec<Numbered>) -> Result<(), LinkError> {
+    let mut notes = notes.into_iter().peekable();
+    while notes.peek().is_some() {
+        let mut batch = Vec::new();
+        let mut n_bytes = 0;
+        while let Some((number, outgoing)) = notes.next_if(|_| n_bytes < MESSAGE_BYTES) {
+            n_bytes += codec::encoded_bytes(&outgoing.note);
+            batch.push((number, outgoing.note.clone()));
+        }
+        link.send(channel, &Message::Notes(batch)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,377 @@
+//! The recovery of a restored cell: finds what the cell has sent since its backup, so that it is not sent twice.
+//!
+//! Nothing of the search is committed but its result for the partitions. A new leader searches again.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{FutureExt, StreamExt};
+use tidings_state_machine::{Eras, Recovery, request_name};
+use tidings_types::answer::Answer;
+use tidings_types::cell::Channel;
+use tidings_types::cell::command::{CellCommand, Note, Received, RecoveryReport, RequestName};
+use tidings_types::codec;
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Event;
+use tidings_types::offset::Offset;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use crate::link::{Link, LinkError};
+use crate::lost::{LOST_EVENTS_MAX, Likeness, LostEvents, is_emitted, name_of};
+use crate::receiving::{Reading, follow};
+use crate::scan::{LogScan, find_start};
+use crate::status::Part;
+use crate::wire::{Envelope, Message};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time without a repeated event after which the recovery ends. Timers, outboxes and entrances need it to catch up.
+const QUIET: Duration = Duration::from_secs(5);
+/// The same if some emitted events have not come again.
+const QUIET_IF_MISSING: Duration = Duration::from_secs(30);
+/// The most events that a report names. The log lines name all of them.
+const EXAMPLES_MAX: usize = 10;
+/// The size from which on a command takes no further answer.
+const ANSWERS_BYTES: usize = 512 << 10;
+
+/// What the search has found.
+#[derive(Default)]
+struct Found {
+    lost: LostEvents,
+    /// The names of the lost events that handlers have emitted.
+    emitted: HashSet<u64>,
+    /// The lost requests, each with its answer if that has come.
+    requests: HashMap<RequestName, Option<Answer>>,
+    is_incomplete: bool,
+}
+
+/// Where the search of a channel has ended.
+struct Searched {
+    partition: u16,
+    end: u64,
+    released: Option<u32>,
+}
+
+/// Finds the lost events if the cell is recovering, and gives them to the sender. Then it returns the rest of the
+/// recovery, which has to run beside the other tasks.
+pub(crate) async fn begin<'a>(
+    link: &'a Link,
+    to_sender: &'a watch::Sender<Option<Arc<LostEvents>>>,
+) -> Option<impl Future<Output = ()> + 'a> {
+    let recovery =
+        link.persist(Part::Recovery, || link.read(|it| it.link().recovery.clone())).await?;
+    info!("this cell was restored; searching the broker for what it has sent since its backup");
+    let found = link.persist(Part::Recovery, || confirm(link, &recovery)).await;
+    if found.is_incomplete {
+        link.report_loss(format!(
+            "This cell was restored, and had sent more than {LOST_EVENTS_MAX} events since its backup. Other cells \
+             can get some of them twice. Make backups more often."
+        ));
+    }
+    let lost = Arc::new(found.lost);
+    to_sender.send_replace(Some(Arc::clone(&lost)));
+    let replay = Replay { link, recovery, lost, missing: found.emitted, requests: found.requests };
+    Some(async move {
+        replay.run().await;
+        link.persist(Part::Recovery, || link.flush()).await;
+        to_sender.send_replace(None);
+    })
+}
+
+/// Searches all partitions, and lets the groups run.
+async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
+    let found = Mutex::new(Found::default());
+    let searched = search_all(link, recovery, &|topic, event| {
+        let mut found = found.lock().expect("nothing panics under this lock");
+        if !found.lost.insert(topic, event) {
+            found.is_incomplete = true;
+        } else if is_emitted(event) {
+            found.emitted.insert(name_of(topic, event));
+        }
+        if event.reply_address().is_some() && !found.is_incomplete {
+            found.requests.insert(request_name(topic, event), None);
+        }
+    })
+    .await?;
+    let released = searched.iter().filter_map(|it| Some((it.partition, it.released?))).collect();
+    let ends = searched.iter().map(|it| (it.partition, it.end)).collect();
+    link.run(CellCommand::Confirm { released, ends }).await?;
+    Ok(found.into_inner().expect("nothing panics under this lock"))
+}
+
+/// Gets the name of its topic with each lost event.
+type Visit<'a> = dyn Fn(&str, &Event) + Sync + 'a;
+
+async fn search_all(
+    link: &Link,
+    recovery: &Recovery,
+    visit: &Visit<'_>,
+) -> Result<Vec<Searched>, LinkError> {
+    let eras = link.layout.borrow().eras.clone();
+    let partitions = 0..link.cell.n_partitions;
+    try_join_all(partitions.map(|partition| search(link, recovery, &eras, partition, visit))).await
+}
+
+/// Visits the lost events that the receiver of a partition gets. It leaves out the packs after a gap, as that does.
+async fn search(
+    link: &Link,
+    recovery: &Recovery,
+    eras: &Eras,
+    partition: u16,
+    visit: &Visit<'_>,
+) -> Result<Searched, LinkError> {
+    let channel = Channel::Partition(partition);
+    let own = link.cell.number;
+    let extent = link.broker.extent(channel).await?;
+    let last = recovery.sent.get(&partition).copied();
+    let is_trimmed = last.is_some_and(|last| last.offset < extent.oldest);
+    let mut start = extent.oldest;
+    if let Some(last) = last.filter(|last| (extent.oldest..extent.end).contains(&last.offset)) {
+        // A broker that has lost messages gives their offsets to later ones.
+        let is_last = |it: Envelope| {
+            Some(
+                it.from == own
+                    && matches!(it.message, Message::Pack(it) if it.through == last.through),
+            )
+        };
+        if link.search(channel, last.offset..extent.end, is_last).await? == Some(true) {
+            start = last.offset;
+        }
+    }
+    let mut mark = last.map(|it| it.through).unwrap_or_default();
+    let mut is_first = true;
+    let mut released = None;
+    let visit_message = |Envelope { from, message }| {
+        match message {
+            Message::Released { epoch } if from == own => released = released.max(Some(epoch)),
+            Message::Pack(pack)
+                if from == own && (pack.after <= mark || is_first && is_trimmed) =>
+            {
+                if pack.after > mark {
+                    link.report_loss(format!(
+                        "This cell was restored from a backup that is older than the retention at the broker. It \
+                         lacks events of {channel} or sends them twice. Raise cell.retention."
+                    ));
+                }
+                is_first = false;
+                mark = mark.max(pack.through);
+                for run in pack.runs.iter().filter(|run| !eras.has(run.last)) {
+                    let events = run.events().unwrap_or_default();
+                    let lost = events.iter().filter(|(serial, _)| !eras.has(*serial));
+                    lost.for_each(|(_, event)| visit(run.topic.as_str(), event));
+                }
+            }
+            _ => {}
+        }
+        None::<()>
+    };
+    link.search(channel, start..extent.end, visit_message).await?;
+    Ok(Searched { partition, end: extent.end, released })
+}
+
+/// Follows the log while the handlers do their lost work again.
+struct Replay<'a> {
+    link: &'a Link,
+    recovery: Arc<Recovery>,
+    lost: Arc<LostEvents>,
+    /// The names of the emitted events that have not come again.
+    missing: HashSet<u64>,
+    requests: HashMap<RequestName, Option<Answer>>,
+}
+
+impl Replay<'_> {
+    async fn run(mut self) {
+        let link = self.link;
+        let mut inbox = follow(link, Channel::Cell(link.cell.number), self.recovery.inbox_offset);
+        let mut scan = link.persist(Part::Recovery, || self.start_scan()).await;
+        let mut report = RecoveryReport::default();
+        // The requests that were made again and left out, until their answers are committed.
+        let mut waiting = Vec::new();
+        let mut goal = None;
+        let mut last_repeat = Instant::now();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            while let Some(Some(reading)) = inbox.next().now_or_never() {
+                self.note_answers(reading);
+            }
+            let n_before = report.n_left_out;
+            let stepped = async {
+                self.compare(&mut scan, &mut report, &mut waiting).await?;
+                self.answer(&mut waiting).await?;
+                self.has_caught_up(&mut goal).await
+            };
+            let has_caught_up = stepped.await;
+            link.set_failure(Part::Recovery, has_caught_up.as_ref().err().map(ToString::to_string));
+            if report.n_left_out > n_before || has_caught_up != Ok(true) {
+                last_repeat = Instant::now();
+            }
+            if last_repeat.elapsed()
+                >= if self.missing.is_empty() { QUIET } else { QUIET_IF_MISSING }
+            {
+                break;
+            }
+        }
+        report.n_missing = self.missing.len() as u64;
+        let names = link.persist(Part::Recovery, || self.name_missing()).await;
+        report.examples.extend(names);
+        report.examples.truncate(EXAMPLES_MAX);
+        report.ended_ms = link.host.wall_ms();
+        let end = || async {
+            link.flush().await?;
+            link.run(CellCommand::Recovered(report.clone())).await
+        };
+        link.persist(Part::Recovery, end).await;
+        let RecoveryReport { n_left_out, n_changed, n_missing, .. } = report;
+        info!(n_left_out, n_changed, n_missing, "the restored cell has caught up");
+    }
+
+    async fn start_scan(&self) -> Result<LogScan, LinkError> {
+        let progress = self.link.progress.borrow().clone();
+        let eras = &progress.layout.eras;
+        let after = eras.end_of(self.recovery.restored_through);
+        Ok(LogScan::new(&find_start(&*self.link.host, eras, after, &progress.ends).await?.offsets))
+    }
+
+    /// Keeps the answers to the lost requests. They can come before a handler has made its request again.
+    fn note_answers(&mut self, reading: Reading) {
+        let Reading::Arrived { arrival, .. } = reading else { return };
+        let Some(Envelope { message: Message::Notes(notes), .. }) = arrival.envelope else {
+            return;
+        };
+        for (_, note) in notes {
+            if let Note::Answer { request, answer } = note
+                && let Some(known) = self.requests.get_mut(&request)
+            {
+                known.get_or_insert(answer);
+            }
+        }
+    }
+
+    /// Compares the new events of the log with the lost ones, as the sender does.
+    async fn compare(
+        &mut self,
+        scan: &mut LogScan,
+        report: &mut RecoveryReport,
+        waiting: &mut Vec<RequestName>,
+    ) -> Result<(), LinkError> {
+        let progress = self.link.progress.borrow().clone();
+        scan.extend_to(&progress.ends);
+        while let Some(scanned) = scan.next(&*self.link.host).await? {
+            let Some(topic) = progress.layout.topics.get(&scanned.topic) else { continue };
+            for (_, event) in scanned.events().filter(|(_, it)| !it.is_from_broker()) {
+                let likeness = self.lost.compare(topic.as_str(), &event);
+                if likeness == Likeness::New {
+                    continue;
+                }
+                report.n_left_out += 1;
+                self.missing.remove(&name_of(topic.as_str(), &event));
+                waiting.extend(event.reply_address().map(|_| request_name(topic.as_str(), &event)));
+                if likeness == Likeness::Changed {
+                    warn!(%topic, id = event.id(), "an event was emitted again with other content, and is left out");
+                    report.n_changed += 1;
+                    if report.examples.len() < EXAMPLES_MAX {
+                        report.examples.push(format!("{topic}/{}", event.id()));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the requests that were left out the answers that their lost twins have got.
+    async fn answer(&self, waiting: &mut Vec<RequestName>) -> Result<(), LinkError> {
+        loop {
+            let mut notes = Vec::new();
+            let mut answered = HashSet::new();
+            let mut n_bytes = 0;
+            for &request in waiting.iter() {
+                let Some(Some(answer)) = self.requests.get(&request) else { continue };
+                if n_bytes >= ANSWERS_BYTES {
+                    break;
+                }
+                let note = Note::Answer { request, answer: answer.clone() };
+                n_bytes += codec::encoded_bytes(&note);
+                notes.push(note);
+                answered.insert(request);
+            }
+            if notes.is_empty() {
+                return Ok(());
+            }
+            self.link.run(CellCommand::Receive(Received { notes, ..Received::default() })).await?;
+            waiting.retain(|request| !answered.contains(request));
+        }
+    }
+
+    /// Whether the log has the lost events, and their handlers have nothing left to emit. `goal` keeps the ends of the
+    /// topics at the moment at which the log had them.
+    async fn has_caught_up(
+        &self,
+        goal: &mut Option<BTreeMap<TopicId, Offset>>,
+    ) -> Result<bool, LinkError> {
+        if goal.is_none() && self.has_read_channels().await? {
+            *goal = Some(self.link.progress.borrow().ends.clone());
+        }
+        let Some(goal) = goal.clone() else { return Ok(false) };
+        // A service that nobody runs must not hold up the end for nothing.
+        if self.missing.is_empty() {
+            return Ok(true);
+        }
+        let are_settled = self.link.read(move |state| {
+            let floors = state.group_ids().flat_map(|group| state.floors_of(group));
+            floors
+                .into_iter()
+                .all(|(topic, floor)| goal.get(&topic).is_none_or(|end| floor >= *end))
+        });
+        Ok(are_settled.await?)
+    }
+
+    async fn has_read_channels(&self) -> Result<bool, LinkError> {
+        let behind = self.link.read(|state| {
+            let ends = state.link().recovery.iter().flat_map(|it| it.ends.iter().flatten());
+            let owned = ends
+                .filter(|(partition, _)| state.ownership().is_some_and(|it| it.owns(**partition)));
+            let cursors = owned.map(|(&partition, &end)| {
+                let channel = Channel::Partition(partition);
+                (channel, state.link().cursor(channel).next, end)
+            });
+            cursors
+                .filter(|(_, next, end)| next < end)
+                .map(|(channel, next, _)| (channel, next))
+                .collect::<Vec<_>>()
+        });
+        for (channel, next) in behind.await? {
+            // The broker may have deleted or lost the rest.
+            let extent = self.link.broker.extent(channel).await?;
+            if next.max(extent.oldest) < extent.end {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Writes a log line for each missing event, and returns the first ones.
+    async fn name_missing(&self) -> Result<Vec<String>, LinkError> {
+        if self.missing.is_empty() {
+            return Ok(Vec::new());
+        }
+        let names = Mutex::new(Vec::new());
+        search_all(self.link, &self.recovery, &|topic, event| {
+            if self.missing.contains(&name_of(topic, event)) {
+                warn!(
+                    topic,
+                    id = event.id(),
+                    "an event that was sent before the restore was not emitted again"
+                );
+                let mut names = names.lock().expect("nothing panics under this lock");
+                if names.len() < EXAMPLES_MAX {
+                    names.push(format!("{topic}/{}", event.id()));
+                }
+            }
+        })
+        .await?;
+        Ok(names.into_inner().expect("nothing panics under this lock"))
+    }
+}

@@ -1,0 +1,71 @@
+//! Starts the tasks of a link in their order.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{mpsc, watch};
+
+use crate::link::Link;
+use crate::receiving::Outputs;
+use crate::sending::Inputs;
+use crate::status::Part;
+use crate::view::Progress;
+use crate::{admission, calls, notes, receiving, recovery, sending};
+
+/// The most requests to send again, and the most errands, that wait.
+const QUEUE_MAX: usize = 1_024;
+
+/// Runs a link. It never returns; drop it when the node no longer leads. A second link of the same cell does no harm.
+pub async fn run(link: &Link) {
+    run_all(vec![
+        Box::pin(follow_state(link)),
+        Box::pin(admission::run(link)),
+        Box::pin(exchange(link)),
+    ])
+    .await;
+}
+
+async fn exchange(link: &Link) {
+    let lost = watch::Sender::default();
+    let replay = recovery::begin(link, &lost).await;
+    link.until_running().await;
+    let (resends, resends_receiver) = mpsc::channel(QUEUE_MAX);
+    let (errands, errands_receiver) = mpsc::channel(QUEUE_MAX);
+    let outputs = Outputs { resends, errands };
+    let mut tasks: Vec<BoxFuture<'_, ()>> = vec![
+        Box::pin(sending::run(link, Inputs { resends: resends_receiver, lost: lost.subscribe() })),
+        // A full topic holds up the partitions, but no answer.
+        Box::pin(receiving::run(link, Part::Partitions, outputs.clone())),
+        Box::pin(receiving::run(link, Part::Inbox, outputs)),
+        Box::pin(notes::run(link)),
+        Box::pin(calls::run(link, errands_receiver)),
+    ];
+    if let Some(replay) = replay {
+        tasks.push(Box::pin(replay));
+    }
+    run_all(tasks).await;
+}
+
+/// Runs futures together, and polls only those that were woken.
+async fn run_all(tasks: Vec<BoxFuture<'_, ()>>) {
+    FuturesUnordered::from_iter(tasks).collect().await
+}
+
+/// Reads the state after each change, once for all tasks.
+async fn follow_state(link: &Link) {
+    let mut changes = link.host.changes();
+    loop {
+        changes.mark_unchanged();
+        let progress = link.persist(Part::State, || link.read(Progress::of)).await;
+        let progress = progress.expect("a cell stays a cell");
+        if *link.layout.borrow() != progress.layout {
+            link.layout.send_replace(Arc::clone(&progress.layout));
+        }
+        link.progress.send_replace(progress);
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The messages between cells, and their frames at the broker. No I/O.
+//!
+//! ```text
+//!   frame   "tdc" · version u8 · sender u16 · partitions u16 · hash of the message u64 · part u8 · parts u8 · bytes
+//! ```
+//!
+//! A message is bincode. One that exceeds the limit of the broker is cut into several frames.
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use tidings_types::cell::command::Note;
+use tidings_types::cell::{CELLS_MAX, Cell, Serial};
+use tidings_types::codec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::broker::MESSAGE_BYTES_MAX;
+use crate::pack::Pack;
+
+const MAGIC: [u8; 4] = *b"tdc\x01";
+const HEADER_BYTES: usize = 18;
+const PART_BYTES: usize = MESSAGE_BYTES_MAX - HEADER_BYTES;
+const PARTS_MAX: usize = 4;
+/// The size of the largest message, which has room for a whole log entry.
+pub const WHOLE_BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
+/// The most messages of one channel whose frames are collected at a time.
+const INCOMPLETE_MAX: usize = 8;
+
+/// What one cell appends to a channel. The order is part of the protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    /// In the channel of the sender itself: it claims its number, and names its settings.
+    Hello {
+        id: u64,
+        cell: Cell,
+    },
+    /// In the channel of a partition.
+    Pack(Pack),
+    /// To a cell: its packs to a partition have a gap.
+    Resend(Resend),
+    /// Notes with their numbers.
+    Notes(Vec<(u64, Note)>),
+    /// To a cell: its notes with these numbers are committed.
+    NotesDelivered(Vec<u64>),
+    /// In the channel of a partition: the sender has given it away. This is for the sender itself, after a restore.
+    Released {
+        epoch: u32,
+    },
+    Call(Call),
+    /// To a cell: the reply to its call.
+    Reply {
+        id: u64,
+        body: Bytes,
+    },
+}
+
+/// Asks a sender for its events after a serial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resend {
+    pub partition: u16,
+    pub after: Serial,
+    /// The [round](Pack::round) of the pack that has revealed the gap.
+    pub round: u64,
+}
+
+/// A question for a cell, or for the owner of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    pub id: u64,
+    /// The cell that gets the reply.
+    pub caller: u16,
+    /// The wall time from which on nobody waits for the reply.
+    pub deadline_ms: u64,
+    pub kind: CallKind,
+    pub body: Bytes,
+}
+
+/// Whether a call may run twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallKind {
+    /// It changes nothing, or a repeat does no harm.
+    Repeatable,
+    /// The receiver commits its position first, so that the next leader does not run it again.
+    Once,
+}
+
+/// A message with the number of the cell that has sent it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Envelope {
+    pub from: u16,
+    pub message: Message,
+}
+
+/// Why a frame is left out. If it was part of a pack, its sender is asked for that again.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum BadFrame {
+    #[error("a message is not from this release of tidings, or is damaged")]
+    Malformed,
+    #[error("cell {from} has {n_partitions} partitions; all cells need the same cell.partitions")]
+    OtherPartitions { from: u16, n_partitions: u16 },
+}
+
+/// The frames of a message. `None` if it exceeds [`WHOLE_BYTES_MAX`].
+pub fn frames(sender: Cell, message: &Message) -> Option<Vec<Bytes>> {
+    let whole = codec::encode(message);
+    let hash = xxh3_64(&whole);
+    let parts = whole.chunks(PART_BYTES);
+    let n_parts = parts.len();
+    let frame = |(number, part): (u8, &[u8])| {
+        let mut frame = Vec::with_capacity(HEADER_BYTES + part.len());
+        frame.put_slice(&MAGIC);
+        frame.put_u16_le(sender.number);
+        frame.put_u16_le(sender.n_partitions);
+        frame.put_u64_le(hash);
+        frame.put_u8(number);
+        frame.put_u8(n_parts as u8);
+        frame.put_slice(part);
+        Bytes::from(frame)
+    };
+    (n_parts <= PARTS_MAX).then(|| (0..).zip(parts).map(frame).collect())
+}
+
+/// Joins the frames of one channel. A message with a missing frame is lost, like any message that the broker loses.
+#[derive(Debug)]
+pub struct Assembler {
+    n_partitions: u16,
+    /// The oldest is first.
+    incomplete: VecDeque<Incomplete>,
+}
+
+#[derive(Debug)]
+struct Incomplete {
+    hash: u64,
+    parts: Vec<Option<Bytes>>,
+}
+
+impl Assembler {
+    pub const fn new(cell: Cell) -> Self {
+        Self { n_partitions: cell.n_partitions, incomplete: VecDeque::new() }
+    }
+
+    /// Takes a frame, and returns the message that it completes.
+    ///
+    /// # Errors
+    /// If the frame cannot be used.
+    pub fn push(&mut self, mut frame: Bytes) -> Result<Option<Envelope>, BadFrame> {
+        if frame.len() < HEADER_BYTES || frame.split_to(MAGIC.len()) != MAGIC[..] {
+            return Err(BadFrame::Malformed);
+        }
+        let from = frame.get_u16_le();
+        let n_partitions = frame.get_u16_le();
+        let hash = frame.get_u64_le();
+        let number = usize::from(frame.get_u8());
+        let n_parts = usize::from(frame.get_u8());
+        if !(1..=CELLS_MAX).contains(&from) || number >= n_parts || n_parts > PARTS_MAX {
+            return Err(BadFrame::Malformed);
+        }
+        let whole =
+            if n_parts == 1 { Some(frame) } else { self.collect(hash, number, n_parts, frame) };
+        let Some(whole) = whole else { return Ok(None) };
+        let message = (xxh3_64(&whole) == hash).then(|| codec::decode_shared(&whole).ok());
+        match message.flatten().ok_or(BadFrame::Malformed)? {
+            // The admission compares its settings, and has the better explanation.
+            message @ Message::Hello { .. } => Ok(Some(Envelope { from, message })),
+            message if n_partitions == self.n_partitions => Ok(Some(Envelope { from, message })),
+            _ => Err(BadFrame::OtherPartitions { from, n_partitions }),
+        }
+    }
+
+    fn collect(&mut self, hash: u64, number: usize, n_parts: usize, part: Bytes) -> Option<Bytes> {
+        let known = self.incomplete.iter().position(|it| it.hash == hash);
+        let known = known.and_then(|idx| self.incomplete.remove(idx));
+        let mut message = known.unwrap_or_else(|| Incomplete { hash, parts: vec![None; n_parts] });
+        *message.parts.get_mut(number)? = Some(part);
+        if let Some(parts) = message.parts.iter().cloned().collect::<Option<Vec<_>>>() {
+            return Some(parts.concat().into());
+        }
+        if self.incomplete.len() == INCOMPLETE_MAX {
+            self.incomplete.pop_front();
+        }
+        self.incomplete.push_back(message);
+        None
+    }
+}
