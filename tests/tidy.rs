@@ -245,7 +245,7 @@ fn crates_use_only_those_below() {
         };
         // The demo and `test-node` run the example services.
         let is_service = |used: &str| {
-            ["users", "notifications", "analytics", "orders"]
+            ["users", "notifications", "analytics", "orders", "marketplace"]
                 .iter()
                 .any(|service| used.strip_prefix("tidings-") == Some(service))
         };

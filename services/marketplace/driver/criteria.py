@@ -11,11 +11,11 @@ replication   A cart sees the price changes of one seller in their order.
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from connection import Connection
-from nodes import Nodes
+from nodes import Nodes, settle
 from workload import BACKLOG_LINE, BIG_SELLER, UNITS, Checkout, History, Line
 
 STATEFUL = [
@@ -67,10 +67,16 @@ class Verdict:
         return "\n".join([*lines, late])
 
 
-async def judge(history: History, nodes: Nodes, routes: Connection) -> Verdict:
-    """Waits until all events are handled, and checks every criterion."""
-    await nodes.settle()
-    audit = _Audit(history, {group: await nodes.states(group) for group in STATEFUL})
+async def judge(history: History, cells: Sequence[Nodes], routes: Connection) -> Verdict:
+    """Waits until all events are handled, and checks every criterion.
+
+    A plain cluster counts as one cell.
+    """
+    await settle(cells)
+    audit = _Audit(history, {group: {} for group in STATEFUL})
+    for group in STATEFUL:
+        for nodes in cells:
+            audit.add_states(group, await nodes.states(group))
     for order, checkout in history.checkouts.items():
         audit.check_order(order, checkout)
         audit.check_reservations(order, checkout)
@@ -79,10 +85,11 @@ async def judge(history: History, nodes: Nodes, routes: Connection) -> Verdict:
     audit.check_customers()
     audit.check_dashboards()
     await audit.check_sellers(routes)
-    await audit.check_depots(nodes)
-    for group in await nodes.groups():
-        what = f"the dead letters of {group['name']}"
-        audit.verdict.expect("event_order", what, group["dead_letters"], 0)
+    await audit.check_depots(cells[0])
+    for nodes in cells:
+        for group_info in await nodes.groups():
+            what = f"the dead letters of {group_info['name']}"
+            audit.verdict.expect("event_order", what, group_info["dead_letters"], 0)
     return audit.verdict
 
 
@@ -109,6 +116,11 @@ class _Audit:
         for parcels in history.rounds:
             for order, seller in parcels:
                 self.delivered[order].append(seller)
+
+    def add_states(self, group: str, states: dict[str, Any]) -> None:
+        twice = states.keys() & self.states[group].keys()
+        self.expect("atomic", f"the keys of {group} that two cells have", twice, set())
+        self.states[group] |= states
 
     def check_order(self, order: str, checkout: Checkout) -> None:
         status, lines = checkout.receipt["status"], checkout.receipt["lines"]

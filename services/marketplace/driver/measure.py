@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from connection import Connection
 from criteria import judge
-from nodes import Nodes
+from nodes import Nodes, settle
 from workload import Workload
 
 PROJECT = Path(__file__).resolve().parents[1] / "tidings.project.toml"
@@ -134,19 +134,19 @@ async def measure(build: Build, n_nodes: int, n_clients: int, n_checkouts: int) 
         checkouts = workload.history.checkouts
         await workload.stock_up()
         await workload.run(n_clients, lambda: len(checkouts) >= n_checkouts / 20)
-        await system.nodes.settle()
+        await settle([system.nodes])
 
         n_warm, n_events = len(checkouts), await system.nodes.n_events()
         cpu_ms, began = system.cpu_ms(), time.monotonic()
         await workload.run(n_clients, lambda: len(checkouts) >= n_warm + n_checkouts)
         seconds = time.monotonic() - began
-        await system.nodes.settle()
+        await settle([system.nodes])
         cpu_ms = system.cpu_ms() - cpu_ms
         n_events = await system.nodes.n_events() - n_events
 
         if build.is_judged:
             with contextlib.closing(Connection(system.route_ports)) as routes:
-                verdict = await judge(workload.history, system.nodes, routes)
+                verdict = await judge(workload.history, [system.nodes], routes)
             if verdict.violations:
                 sys.exit(f"{build.program} violates the criteria:\n{verdict}")
     times_ms = [(it.ended - it.began) * 1e3 for it in checkouts.values()][n_warm:]

@@ -1,6 +1,7 @@
 """What the driver reads from the nodes, through the HTTP API of tidings."""
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -42,13 +43,26 @@ class Nodes(Connection):
                 return entries
             query["from"] = page["entries"][-1]["name"] + "\0"
 
-    async def settle(self) -> None:
-        """Waits until all events are handled, and no further event follows from them."""
-        async with asyncio.timeout(SETTLE_WITHIN_SECONDS):
-            while True:
-                n_events = await self.n_events()
-                has_lag = any(group["lag"] for group in await self.groups())
-                # The event with the answers to an ask follows shortly after the last reply.
-                await asyncio.sleep(0.3)
-                if not has_lag and n_events == await self.n_events():
-                    return
+    async def has_lag(self) -> bool:
+        """Whether events wait for a service, or on their way to or from this cell."""
+        cell = (await self.get("/v1/status")).get("cell")
+        if cell and (cell["unsent"], cell["lag"]) != (0, 0):
+            return True
+        return any(group["lag"] for group in await self.groups())
+
+
+async def settle(cells: Sequence[Nodes]) -> None:
+    """Waits until all events are handled, and no further event follows from them.
+
+    A plain cluster counts as one cell.
+    """
+    # The event with the answers to an ask follows shortly after the last reply, and the lag at a
+    # broker is some seconds old.
+    quiet_seconds = 0.3 if len(cells) == 1 else 3
+    async with asyncio.timeout(SETTLE_WITHIN_SECONDS):
+        while True:
+            n_events = [await it.n_events() for it in cells]
+            lags = [await it.has_lag() for it in cells]
+            await asyncio.sleep(quiet_seconds)
+            if not any(lags) and n_events == [await it.n_events() for it in cells]:
+                return

@@ -74,7 +74,7 @@ async def check() -> None:
     if not HISTORY.exists():
         sys.exit("the load has left no history: it has failed, or some request has got no answer")
     history: History = pickle.loads(HISTORY.read_bytes())
-    verdict = await judge(history, Nodes(NODE_PORTS), Connection(ROUTE_PORTS))
+    verdict = await judge(history, [Nodes(NODE_PORTS)], Connection(ROUTE_PORTS))
     check_charges(verdict, history, await bank_statement())
     print(f"{len(history.checkouts):,} checkouts, and a backlog of {len(history.backlog):,} orders")
     print(verdict)

@@ -65,12 +65,35 @@ class History:
     backlog: list[str] = field(default_factory=list)
 
 
-class Client(Connection):
-    """A connection to the routes of the marketplace. No other client has its customers."""
+class Client:
+    """A client of the routes of the marketplace. No other client has its customers.
 
-    def __init__(self, ports: Sequence[int], number: int) -> None:
-        super().__init__(ports, number)
+    Each request goes to any cell, and its repeats go to the same cell.
+    """
+
+    def __init__(self, cells: Sequence[Sequence[int]], number: int) -> None:
         self.number = number
+        self._cells = cells
+        self._connections: dict[int, Connection] = {}
+
+    async def get(self, path: str) -> Any:
+        """Returns the JSON of the response."""
+        return await self._choose().get(path)
+
+    async def post(self, path: str, body: object) -> Any:
+        """Sends JSON, and returns the JSON of the response."""
+        return await self._choose().post(path, body)
+
+    def close(self) -> None:
+        """Closes all connections."""
+        for connection in self._connections.values():
+            connection.close()
+
+    def _choose(self) -> Connection:
+        idx = random.randrange(len(self._cells))
+        if idx not in self._connections:
+            self._connections[idx] = Connection(self._cells[idx], self.number)
+        return self._connections[idx]
 
 
 class Workload:
@@ -78,11 +101,15 @@ class Workload:
 
     def __init__(self, ports: Sequence[int], n_sellers: int) -> None:
         self.history = History(n_sellers)
-        self._ports = ports
+        self._cells = [ports]
         self._random = random.Random(1)
         self._ids = itertools.count()
         self._products: list[list[str]] = [[] for _ in range(n_sellers)]
         self._idle_sellers = list(range(n_sellers))
+
+    def add_cell(self, ports: Sequence[int]) -> None:
+        """Lets the clients also use the routes of a further cell."""
+        self._cells.append(ports)
 
     async def stock_up(self) -> None:
         """Lists the first products of all sellers."""
@@ -126,7 +153,7 @@ class Workload:
 
     async def _in_parallel(self, n_clients: int, work: Callable[[Client], Awaitable[None]]) -> None:
         async def run_client(number: int) -> None:
-            with contextlib.closing(Client(self._ports, number)) as client:
+            with contextlib.closing(Client(self._cells, number)) as client:
                 await work(client)
 
         await asyncio.gather(*map(run_client, range(n_clients)))
@@ -153,7 +180,7 @@ class Workload:
         self.history.checkouts[order] = Checkout(customer, card, cart, began, ended, receipt)
 
     def _choose_cart(self) -> list[Line]:
-        """Each line has the price of its listing, so a later price can only come from the copy."""
+        """Each line has the price of its listing, so a later price can only come from a list."""
         cart = {}
         seller = self._random.randrange(self.history.n_sellers)
         for _ in range(self._random.randint(1, LINES_MAX)):

@@ -6,13 +6,11 @@ use tidings::prelude::*;
 
 use crate::events::{CheckoutRequested, ItemAdded, Line, OrderPlaced, Receipt};
 use crate::orders::Orders;
-use crate::prices::Prices;
+use crate::prices;
 
 /// The service whose state is the lines of a cart.
 #[derive(Debug)]
-pub struct Carts {
-    pub prices: Prices,
-}
+pub struct Carts;
 
 impl Service for Carts {
     const GROUP: &'static str = "carts";
@@ -40,7 +38,7 @@ impl Carts {
     ) -> Handled<Ticket<Receipt>> {
         let CheckoutRequested { customer, order, card } = request;
         let mut lines = mem::take(cart);
-        self.prices.update(&mut lines);
+        prices::update(&mut lines, cx.publisher().clone()).await.unavailable()?;
         let ticket = cx.ticket_for([Orders::GROUP], 1.hours());
         cx.emit(OrderPlaced { order, customer, card, lines, ticket });
         Ok(ticket)

@@ -7,12 +7,13 @@ use tokio::time::{sleep, timeout};
 use crate::carts::Carts;
 use crate::dispatch::Dispatch;
 use crate::events::{
-    CheckoutRequested, DeliveryRequested, ItemAdded, Line, ParcelsReady, ProductListed, Receipt,
-    Status,
+    CheckoutRequested, DeliveryRequested, ItemAdded, Line, ParcelsReady, PriceRequested,
+    ProductListed, Receipt, SellerOrderChanged, SellerOrderClosed, ShipmentChanged, Status,
 };
 use crate::orders::Orders;
 use crate::payments::Payments;
-use crate::prices::Prices;
+use crate::prices::PriceLists;
+use crate::products::Products;
 use crate::sellers::{OPEN, OpenOrder, Sellers, Totals};
 use crate::shipments::Shipments;
 use crate::stock::{Item, Stock};
@@ -23,7 +24,9 @@ const ORDER: &str = "A-1";
 
 fn carts_and_orders() -> TestNodeBuilder {
     TestNode::builder()
-        .service(|| Carts { prices: Prices::default() })
+        .service(|| Carts)
+        .service(|| Products)
+        .service(|| PriceLists)
         .service(|| Orders { reserve_within: 1.secs() })
 }
 
@@ -91,6 +94,43 @@ async fn a_failed_payment_frees_the_stock_and_a_late_repeat_orders_nothing() {
 
     assert_eq!(tea(&node).await, Some(Item { free: 5, reserved: 0, sold: 0, is_active: true }));
     assert_eq!(dashboard(&node).await, (Totals::default(), Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_checkout_has_each_price_that_was_confirmed_before() {
+    let node = start().await;
+    assert_eq!(node.ask("products", PriceRequested { sku: "tea".to_owned(), cents: 120 }).await, 1);
+    let receipt = check_out(&node, &["tea"], "good").await;
+    assert_eq!(receipt.lines, [Line { cents: 120, version: 1, ..two_of("tea") }]);
+}
+
+/// The events of two orders come last to first, as they can from several cells.
+#[tokio::test(start_paused = true)]
+async fn a_seller_needs_no_order_of_events() {
+    let node = TestNode::start(|| Sellers).await;
+    let order = "A-2".to_owned();
+    node.publish(SellerOrderClosed { seller: SELLER, order, cents: 200, is_delivered: true }).await;
+    for status in [Status::Shipped, Status::Paid, Status::Invoiced] {
+        for order in [ORDER, "A-2"].map(str::to_owned) {
+            let lines = vec![two_of("tea")];
+            node.publish(SellerOrderChanged { seller: SELLER, order, status, lines }).await;
+        }
+    }
+    let open = OpenOrder { status: Status::Shipped, lines: vec![two_of("tea")] };
+    let totals = Totals { n_open: 1, open_cents: 200, delivered_cents: 200 };
+    assert_eq!(dashboard(&node).await, (totals, vec![(ORDER.to_owned(), open)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_passes_each_step_once_if_a_delivery_overtakes() {
+    let node = start().await;
+    check_out(&node, &["tea"], "good").await;
+    for status in [Status::Delivered, Status::InTransit] {
+        node.publish(ShipmentChanged { order: ORDER.to_owned(), status }).await;
+    }
+    node.wait_until_settled("orders").await;
+    let history = node.state::<Orders>(ORDER).await.unwrap().history;
+    assert_eq!(history[3..], [Status::Shipped, Status::InTransit, Status::Delivered]);
 }
 
 /// The stock is down during the checkout, and reserves the tea when it is back.

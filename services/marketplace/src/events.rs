@@ -30,8 +30,8 @@ pub fn by_seller(lines: &[Line]) -> BTreeMap<u32, Vec<Line>> {
     sellers
 }
 
-/// How far an order has come.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+/// How far an order has come. A later status compares as greater.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
     Reserving,
     /// None of its lines is in stock.
@@ -52,9 +52,9 @@ pub struct Receipt {
     pub lines: Vec<Line>,
 }
 
-/// A seller offers a product.
+/// A seller offers a product. After the reply, it can be ordered in any cell.
 #[derive(Event, Serialize, Deserialize, Debug)]
-#[event(topic = "products", type = "product.listed.v1", key = sku)]
+#[event(topic = "products", type = "product.listed.v1", key = sku, reply = ())]
 pub struct ProductListed {
     pub sku: String,
     pub seller: u32,
@@ -62,7 +62,7 @@ pub struct ProductListed {
     pub units: u32,
 }
 
-/// Changes a price. The reply is its new version.
+/// Changes a price. The reply is its new version, and comes when carts get it.
 #[derive(Event, Serialize, Deserialize, Debug)]
 #[event(topic = "products", type = "product.price_requested.v1", key = sku, reply = u32)]
 pub struct PriceRequested {
@@ -77,13 +77,6 @@ pub struct DeleteRequested {
     pub sku: String,
 }
 
-/// A product is no longer on sale.
-#[derive(Event, Serialize, Deserialize, Debug)]
-#[event(topic = "catalog", type = "product.deleted.v1", key = sku)]
-pub struct ProductDeleted {
-    pub sku: String,
-}
-
 /// A product has a new price. The key is the seller, so that carts see the changes of one seller in their order.
 #[derive(Event, Serialize, Deserialize, Debug)]
 #[event(topic = "prices", type = "price.changed.v1", key = seller)]
@@ -92,11 +85,14 @@ pub struct PriceChanged {
     pub sku: String,
     pub cents: u64,
     pub version: u32,
+    pub ticket: Ticket<u32>,
 }
 
 /// A customer has put a line into their cart, with the price that they have seen.
+///
+/// A checkout in another cell could overtake it, so the customer waits for its reply.
 #[derive(Event, Serialize, Deserialize, Debug)]
-#[event(topic = "carts", type = "cart.item_added.v1", key = customer)]
+#[event(topic = "carts", type = "cart.item_added.v1", key = customer, reply = ())]
 pub struct ItemAdded {
     pub customer: u32,
     pub line: Line,
@@ -195,7 +191,7 @@ pub struct ParcelDelivered {
 
 /// A seller's part of an order is invoiced, paid or shipped.
 ///
-/// It has the lines each time, so the seller can replace its entry without reading it.
+/// It has the lines each time, because any of these events can be the first that the seller gets.
 #[derive(Event, Serialize, Deserialize, Debug)]
 #[event(topic = "sellers", type = "seller.order_changed.v1", key = seller)]
 pub struct SellerOrderChanged {

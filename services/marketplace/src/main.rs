@@ -7,17 +7,7 @@ use std::error::Error;
 
 use mimalloc::MiMalloc;
 use tidings::prelude::*;
-use tidings_marketplace::carts::Carts;
-use tidings_marketplace::customers::Customers;
-use tidings_marketplace::dispatch::Dispatch;
-use tidings_marketplace::orders::Orders;
-use tidings_marketplace::payments::Payments;
-use tidings_marketplace::prices::{PriceCopy, Prices};
-use tidings_marketplace::products::Products;
-use tidings_marketplace::routes::routes;
-use tidings_marketplace::sellers::Sellers;
-use tidings_marketplace::shipments::Shipments;
-use tidings_marketplace::stock::Stock;
+use tidings_marketplace::program::add_to;
 
 /// A node frees most buffers on another thread than the one that has allocated them, which is cheap in mimalloc.
 #[global_allocator]
@@ -33,21 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
         None => 5.mins(),
     };
-    let prices = Prices::default();
-    let for_carts = prices.clone();
-    let node = Node::from_env()?
-        .service(|| Products)
-        .service(move || PriceCopy { prices: prices.clone() })
-        .service(|| Stock)
-        .service(move || Orders { reserve_within })
-        .service(move || Payments { bank: bank.clone() })
-        .service(|| Shipments)
-        .service(|| Dispatch)
-        .service(|| Sellers)
-        .service(|| Customers)
-        .service(move || Carts { prices: for_carts.clone() })
-        .routes(routes);
-    Ok(node.run().await?)
+    Ok(add_to(Node::from_env()?, bank, reserve_within).run().await?)
 }
 
 #[expect(clippy::disallowed_methods, reason = "these are settings of the program, not of tidings")]

@@ -104,13 +104,18 @@ impl Orders {
         Ok(())
     }
 
+    /// These events can overtake each other when the order moves to another cell, so each implies the earlier ones.
     async fn shipment_changed(
         &mut self,
         order: &mut Order,
         event: ShipmentChanged,
         cx: &mut Cx,
     ) -> Handled {
-        order.enter(event.status, cx);
+        for status in [Status::Shipped, Status::InTransit, Status::Delivered] {
+            if status <= event.status && order.history.last() < Some(&status) {
+                order.enter(status, cx);
+            }
+        }
         Ok(())
     }
 }

@@ -1,47 +1,74 @@
-//! A copy of the changed prices in each process, from which the carts read.
+//! The price lists, with one key for each seller. Carts read them, and so get the prices of a seller at one moment.
+//!
+//! A copy in each process would be cheaper to read, but in a cell it would have only the sellers of that cell.
 
-use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::collections::BTreeMap;
 
 use tidings::prelude::*;
 
-use crate::events::{Line, PriceChanged};
+use crate::events::{Line, PriceChanged, by_seller};
 
-/// The last change of each product. All clones share one copy.
-#[derive(Clone, Debug, Default)]
-pub struct Prices(Arc<RwLock<HashMap<String, PriceChanged>>>);
+/// The last change of each product.
+const CHANGED: Map<String, Price> = Map::new("changed");
 
-impl Prices {
-    /// Gives these lines the prices of one moment, unless the customer has seen a newer price.
-    pub fn update(&self, lines: &mut [Line]) {
-        let prices = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        for line in lines {
-            if let Some(price) = prices.get(&line.sku).filter(|it| it.version > line.version) {
-                line.cents = price.cents;
-                line.version = price.version;
-            }
-        }
-    }
+#[derive(Serialize, Deserialize, Clone, Copy, Debug)]
+struct Price {
+    cents: u64,
+    version: u32,
 }
 
-/// The service that fills the copy. A new process gets no checkouts until it has read all changes.
+/// The service that collects the changes of each seller, and confirms them.
 #[derive(Debug)]
-pub struct PriceCopy {
-    pub prices: Prices,
-}
+pub struct PriceLists;
 
-impl Service for PriceCopy {
-    const GROUP: &'static str = "price-copy";
+impl Service for PriceLists {
+    const GROUP: &'static str = "price-lists";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.replay_on_start().on(Self::changed)
+        plan.on(Self::changed)
     }
 }
 
-impl PriceCopy {
-    async fn changed(&mut self, event: PriceChanged, _: &mut Cx) -> Handled {
-        let mut prices = self.prices.0.write().unwrap_or_else(PoisonError::into_inner);
-        prices.insert(event.sku.clone(), event);
+impl Stateful for PriceLists {
+    /// The number of changes.
+    type State = u64;
+}
+
+impl PriceLists {
+    /// A seller learns of its change only from here, so its next change cannot overtake this one.
+    async fn changed(
+        &mut self,
+        n_changes: &mut u64,
+        event: PriceChanged,
+        cx: &mut StateCx,
+    ) -> Handled {
+        let PriceChanged { sku, cents, version, ticket, .. } = event;
+        let mut changed = cx.map(CHANGED);
+        if changed.get(&sku).await?.is_none_or(|known| known.version < version) {
+            changed.insert(sku, &Price { cents, version });
+        }
+        *n_changes += 1;
+        cx.reply_to(ticket, version);
         Ok(())
     }
+}
+
+/// Gives these lines their current prices, unless the customer has seen a newer price.
+///
+/// # Errors
+/// If the list of a seller cannot be read.
+pub async fn update(lines: &mut [Line], publisher: Publisher) -> Result<(), StateError> {
+    let mut prices = BTreeMap::new();
+    for seller in by_seller(lines).into_keys() {
+        let list = publisher.key::<PriceLists>(seller).map(CHANGED);
+        let (_, changed) = list.range(..).with_state().await?;
+        prices.extend(changed);
+    }
+    for line in lines {
+        if let Some(price) = prices.get(&line.sku).filter(|it| it.version > line.version) {
+            line.cents = price.cents;
+            line.version = price.version;
+        }
+    }
+    Ok(())
 }

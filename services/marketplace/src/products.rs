@@ -4,7 +4,8 @@ use std::mem;
 
 use tidings::prelude::*;
 
-use crate::events::{DeleteRequested, PriceChanged, PriceRequested, ProductDeleted, ProductListed};
+use crate::events::{DeleteRequested, PriceChanged, PriceRequested, ProductListed};
+use crate::prices::PriceLists;
 
 /// The state of one product.
 #[derive(Serialize, Deserialize, Debug, Default)]
@@ -44,21 +45,23 @@ impl Products {
         product: &mut Product,
         request: PriceRequested,
         cx: &mut Cx,
-    ) -> Handled<u32> {
+    ) -> Handled<Ticket<u32>> {
         let PriceRequested { sku, cents } = request;
         product.cents = cents;
         product.version += 1;
-        cx.emit(PriceChanged { seller: product.seller, sku, cents, version: product.version });
-        Ok(product.version)
+        let Product { seller, version, .. } = *product;
+        let ticket = cx.ticket_for([PriceLists::GROUP], 1.hours());
+        cx.emit(PriceChanged { seller, sku, cents, version, ticket });
+        Ok(ticket)
     }
 
+    /// The stock gets the same request, so after this reply no reservation can overtake it.
     async fn delete(
         &mut self,
         product: &mut Product,
-        request: DeleteRequested,
-        cx: &mut Cx,
+        _: DeleteRequested,
+        _: &mut Cx,
     ) -> Handled<bool> {
-        cx.emit(ProductDeleted { sku: request.sku });
         Ok(mem::take(&mut product.is_active))
     }
 }

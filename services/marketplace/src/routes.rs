@@ -41,23 +41,14 @@ struct Dashboard {
 /// The routes for sellers, customers and depots.
 pub fn routes(publisher: Publisher) -> Router {
     Router::new()
-        .route("/list/{id}", post(publish::<ProductListed>))
+        .route("/list/{id}", post(ask::<Products, ProductListed>))
         .route("/price/{id}", post(ask::<Products, PriceRequested>))
         .route("/delete/{id}", post(ask::<Products, DeleteRequested>))
-        .route("/add/{id}", post(publish::<ItemAdded>))
+        .route("/add/{id}", post(ask::<Carts, ItemAdded>))
         .route("/checkout", post(check_out))
         .route("/deliver/{id}", post(ask::<Dispatch, DeliveryRequested>))
         .route("/dashboard/{seller}", get(dashboard))
         .with_state(publisher)
-}
-
-async fn publish<E: Event>(
-    State(publisher): State<Publisher>,
-    Path(id): Path<String>,
-    Json(event): Json<E>,
-) -> Response<()> {
-    publisher.publish(&event.with_id(id)).await.map_err(unavailable)?;
-    Ok(Json(()))
 }
 
 async fn ask<S: Service, R: Request>(

@@ -1,7 +1,7 @@
 //! The sellers, with one key for each. The totals of a seller are its state, and its open orders are a map.
 //!
-//! Three services send these events, but the log keeps them in order: none can overtake the invoice of its order.
-//! So the handlers only write, and never have to read an entry.
+//! Three services send these events. One cluster keeps them in order. Cells keep only the order of each sender, and the
+//! sender changes when an order moves to another cell. So the handlers give the same result for any order of events.
 
 use tidings::prelude::*;
 
@@ -9,6 +9,8 @@ use crate::events::{Line, SellerOrderChanged, SellerOrderClosed, Status, total_c
 
 /// The open orders of a seller, by their ids.
 pub const OPEN: Map<String, OpenOrder> = Map::new("open");
+/// Whether each closed order was delivered. Its earlier events may still come.
+const CLOSED: Map<String, bool> = Map::new("closed");
 
 /// The part of an order that one seller has yet to deliver.
 #[derive(Serialize, Deserialize, Debug, PartialEq, Eq)]
@@ -49,11 +51,19 @@ impl Sellers {
         cx: &mut StateCx,
     ) -> Handled {
         let SellerOrderChanged { order, status, lines, .. } = event;
-        if status == Status::Invoiced {
-            totals.n_open += 1;
-            totals.open_cents += total_cents(&lines);
+        let mut open = cx.map(OPEN);
+        match open.get(&order).await? {
+            Some(known) if known.status >= status => return Ok(()),
+            Some(_) => {}
+            None => {
+                if cx.map(CLOSED).get(&order).await?.is_some() {
+                    return Ok(());
+                }
+                totals.n_open += 1;
+                totals.open_cents += total_cents(&lines);
+            }
         }
-        cx.map(OPEN).insert(order, &OpenOrder { status, lines });
+        open.insert(order, &OpenOrder { status, lines });
         Ok(())
     }
 
@@ -63,12 +73,16 @@ impl Sellers {
         event: SellerOrderClosed,
         cx: &mut StateCx,
     ) -> Handled {
-        totals.n_open -= 1;
-        totals.open_cents -= event.cents;
+        let mut open = cx.map(OPEN);
+        if open.get(&event.order).await?.is_some() {
+            totals.n_open -= 1;
+            totals.open_cents -= event.cents;
+            open.remove(&event.order);
+        }
         if event.is_delivered {
             totals.delivered_cents += event.cents;
         }
-        cx.map(OPEN).remove(event.order);
+        cx.map(CLOSED).insert(event.order, &event.is_delivered);
         Ok(())
     }
 }

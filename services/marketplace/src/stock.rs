@@ -2,7 +2,7 @@
 
 use tidings::prelude::*;
 
-use crate::events::{ProductDeleted, ProductListed, ReservationEnded, Reserve};
+use crate::events::{DeleteRequested, ProductListed, ReservationEnded, Reserve};
 
 /// The units of one product.
 #[derive(Serialize, Deserialize, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,10 @@ impl Service for Stock {
     const GROUP: &'static str = "stock";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::listed).on(Self::deleted).on(Self::reserve).on(Self::ended)
+        plan.on(Self::listed.without_reply())
+            .on(Self::deleted.without_reply())
+            .on(Self::reserve)
+            .on(Self::ended)
     }
 }
 
@@ -36,8 +39,8 @@ impl Stock {
         Ok(())
     }
 
-    /// A deletion has another topic than the reservations, but no later reservation overtakes it.
-    async fn deleted(&mut self, item: &mut Item, _: ProductDeleted, _: &mut Cx) -> Handled {
+    /// A deletion has another topic than the reservations, but no reservation that arrives later overtakes it.
+    async fn deleted(&mut self, item: &mut Item, _: DeleteRequested, _: &mut Cx) -> Handled {
         item.is_active = false;
         Ok(())
     }

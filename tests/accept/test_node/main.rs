@@ -57,6 +57,10 @@ fn main() -> tidings::Result<()> {
         Some("notifications") => tidings_notifications::add_to(Node::from_env()?),
         Some("analytics") => tidings_analytics::add_to(Node::from_env()?),
         Some("orders") => add_orders(Node::from_env()?),
+        Some("marketplace") => {
+            let bank = std::env::var_os("BANK").and_then(|it| it.into_string().ok());
+            tidings_marketplace::program::add_to(Node::from_env()?, bank, 2.secs())
+        }
         _ => node_of_arguments()?,
     };
     runtime.build().expect("the system has room for threads").block_on(node.run())
