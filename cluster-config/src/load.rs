@@ -433,6 +433,14 @@ mod tests {
             let text = complaint(&options, &[(&name, value)]);
             assert!(text.starts_with(&name) && text.contains(expected), "{text}");
         }
+        for (name, write, expected) in
+            [("out", "ORDERS", "is the entrance of this topic"), ("cell", "a", "its own bridge")]
+        {
+            let table = format!("[bridge.{name}]\nurl = \"kafka://a:9092\"\ntopic = \"orders\"");
+            let (_dir, options) = with_file(&format!("{CELL}\n{table}\nwrite = {write:?}"));
+            let text = complaint(&options, &[]);
+            assert!(text.contains(expected), "{text}");
+        }
         let (_dir, options) = with_file("[broker]\ncell = \"2/4\"");
         let text = complaint(&options, &[]);
         assert!(text.contains("write [cell] in place of [broker]"), "{text}");

@@ -38,10 +38,7 @@ pub(crate) fn validate_brokers(config: &Config, is_client: bool) -> Vec<(String,
     } else if cell.is_set() {
         validate_cell(cell, is_client, check);
         wrong.extend(ignored_settings(config, "broker", "cell"));
-        if config.bridges.contains_key("cell") {
-            let reason = "a cell has its own bridge named cell, so give this one another name";
-            wrong.push(("bridge.cell.url".to_owned(), reason.to_owned()));
-        }
+        wrong.extend(bridges_against_cell(config));
     }
     wrong
 }
@@ -54,6 +51,28 @@ fn ignored_settings(config: &Config, unused: &str, used: &str) -> Vec<(String, S
         if table == unused && default_of(&key) != Some(value.as_str()) {
             let reason = format!("has no effect beside [{used}]: set {used}.{name} instead");
             wrong.push((key, reason));
+        }
+    }
+    wrong
+}
+
+/// The settings of bridges that a cell cannot have, each with the reason.
+fn bridges_against_cell(config: &Config) -> Vec<(String, String)> {
+    let cell = &config.cell;
+    let mut wrong = Vec::new();
+    for (name, bridge) in &config.bridges {
+        if name == "cell" {
+            let reason = "a cell has its own bridge named cell, so give this one another name";
+            wrong.push(("bridge.cell.url".to_owned(), reason.to_owned()));
+        }
+        let is_same_broker = bridge.connection.url == cell.connection.url;
+        if is_same_broker && cell.topics.get(&bridge.topic) == Some(&bridge.write) {
+            let reason = format!(
+                "{:?} is the entrance of this topic, so the cells would read their own events again; write to \
+                 another name",
+                bridge.write
+            );
+            wrong.push((format!("bridge.{name}.write"), reason));
         }
     }
     wrong
