@@ -11,6 +11,7 @@ mod server;
 mod bank;
 mod bridges;
 mod cells;
+mod channels;
 mod erase;
 mod formats;
 mod kafka_cluster;

@@ -17,15 +17,15 @@ const FAILOVER_MAX: Duration = secs(120);
 const DEAD_LETTERS: &str = "orders-payment-dead";
 const PASSWORD: &str = "shared";
 
-struct NatsCluster {
-    servers: [Broker; 3],
+pub(super) struct NatsCluster {
+    pub(super) servers: [Broker; 3],
     route_ports: [u16; 3],
     /// The server that the test itself talks to.
     healthy_idx: usize,
 }
 
 impl NatsCluster {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let route_ports = [free_port(), free_port(), free_port()];
         let start = |idx| Broker::own(Kind::Nats, &server_settings(idx, route_ports, PASSWORD));
         let cluster = Self { servers: [0, 1, 2].map(start), route_ports, healthy_idx: 1 };
@@ -34,7 +34,7 @@ impl NatsCluster {
         cluster
     }
 
-    fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         self.servers.each_ref().map(|server| server.url.as_str()).join(",")
     }
 

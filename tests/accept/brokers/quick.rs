@@ -2,6 +2,7 @@
 
 use crate::brokers::bridges::assert_kills_lose_nothing;
 use crate::brokers::cells::assert_events_count_once_in_their_owner;
+use crate::brokers::channels::assert_contract_holds;
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
 use crate::verify::n_faults;
@@ -28,6 +29,18 @@ fn cells_count_each_event_once_at_kafka() {
 #[ignore = "broker"]
 fn cells_count_each_event_once_at_nats() {
     assert_events_count_once_in_their_owner(Kind::Nats);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
+async fn channels_keep_their_contract_at_kafka() {
+    assert_contract_holds(Kind::Kafka).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
+async fn channels_keep_their_contract_at_nats() {
+    assert_contract_holds(Kind::Nats).await;
 }
 
 /// The processes have the default timeouts, and lose their partitions if they wait too long for a core.
