@@ -235,7 +235,8 @@ impl Receiving<'_> {
             link.host.catch_up().await?;
             link.read(move |state| {
                 let layout = Progress::of(state).expect("a cell stays a cell").layout;
-                let owned = layout.ownership.tenures().filter(|(_, it)| it.role == Role::Owned);
+                let ownership = Arc::clone(&layout.ownership);
+                let owned = ownership.tenures().filter(|(_, it)| it.role == Role::Owned);
                 let channels: Vec<_> = if is_inbox {
                     vec![(Channel::Cell(layout.ownership.cell.number), 0)]
                 } else {

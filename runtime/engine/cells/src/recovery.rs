@@ -2,7 +2,7 @@
 //!
 //! Nothing of the search is committed but its result for the partitions. A new leader searches again.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ struct Found {
     /// The names of the lost events that handlers have emitted.
     emitted: HashSet<u64>,
     /// The lost requests, each with its answer if that has come.
-    requests: HashMap<RequestName, Option<Answer>>,
+    requests: BTreeMap<RequestName, Option<Answer>>,
     is_incomplete: bool,
 }
 
@@ -179,7 +179,7 @@ struct Replay<'a> {
     lost: Arc<LostEvents>,
     /// The names of the emitted events that have not come again.
     missing: HashSet<u64>,
-    requests: HashMap<RequestName, Option<Answer>>,
+    requests: BTreeMap<RequestName, Option<Answer>>,
 }
 
 impl Replay<'_> {
@@ -285,7 +285,7 @@ impl Replay<'_> {
     async fn answer(&self, waiting: &mut Vec<RequestName>) -> Result<(), LinkError> {
         loop {
             let mut notes = Vec::new();
-            let mut answered = HashSet::new();
+            let mut answered = BTreeSet::new();
             let mut n_bytes = 0;
             for &request in waiting.iter() {
                 let Some(Some(answer)) = self.requests.get(&request) else { continue };

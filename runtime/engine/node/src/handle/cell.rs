@@ -77,7 +77,7 @@ impl NodeHandle {
                 status.connected(wall_ms);
             }
             status.set_lag(Some(now.n_unread));
-            status.set_lag_since(now.unread_since_ms);
+            now.unread_since_ms.into_iter().for_each(|since_ms| status.set_oldest_unread(since_ms));
             if now.has_caught_up {
                 status.set_caught_up();
             }
