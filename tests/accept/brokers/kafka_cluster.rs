@@ -91,7 +91,7 @@ impl Reader {
         let inbound = bridge("in", url, "read", topic, "orders") + access;
         let settings = match way {
             Way::Bridge => inbound,
-            Way::Cell => shared("cell", topic) + "number = 1\ncount = 1\n",
+            Way::Cell => shared("cell", topic) + "number = 1\n",
             Way::Direct => shared("broker", topic),
             Way::Relay => {
                 inbound + "group = \"relay\"\n" + &shared("broker", &format!("{topic}-copy"))
@@ -346,9 +346,8 @@ fn bridges_and_cells_choose_partitions_as_java_does() {
     producer.env("LC_ALL", "C.UTF-8").stdin(File::open(lines).unwrap()).text();
 
     let url = &kafka.url;
-    let cell = format!(
-        "[cell]\nurl = {url:?}\ntopics = [\"marks=source\"]\npartitions = 7\nnumber = 1\ncount = 1\n"
-    );
+    let cell =
+        format!("[cell]\nurl = {url:?}\ntopics = [\"marks=source\"]\npartitions = 7\nnumber = 1\n");
     let inbound = bridge("in", url, "read", "source", "orders");
     let node = Node::serving(&(inbound + &bridge("out", url, "write", "target", "orders") + &cell));
     let partitions = |topic: &str| -> BTreeMap<String, u64> {

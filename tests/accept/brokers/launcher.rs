@@ -1,5 +1,7 @@
 //! Starts cells, and the bridges of a project, with `tidings up`.
 
+use serde_json::Value;
+
 use crate::brokers::route::{PATIENCE, bridge};
 use crate::brokers::server::{Broker, Kind, new_place};
 use crate::harness::*;
@@ -49,16 +51,18 @@ fn a_bridge_of_a_project_takes_its_password_from_a_variable_or_a_file() {
 /// `up`, `ps` and `down` cover all cells, other commands reach exactly one, and a later `up` needs no flags.
 #[test]
 #[ignore = "broker"]
-fn cells_start_and_stop_together_and_keep_their_number() {
-    let broker = Broker::any(Kind::chosen_with_log());
+fn cells_start_and_stop_together_and_keep_their_founders() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
     let cells = Cluster::new(&[RELAXED]);
     let _down = Down(&cells);
     let up = format!("up --port 0 -n 1 --broker {}", broker.url);
     assert_contains(&cells.command(&format!("{up} --cells 3")).error(), "topics");
     let up = format!("{up} --cells 2 --topics t={}", new_place());
-    assert_contains(&cells.command(&up).exits_with(0).stderr, "tidings status --cell 1");
+    assert_contains(&cells.command(&up).exits_with(0).stderr, "tidings cell ls");
     assert_eq!(running(&cells, ""), [1, 2]);
-    assert_contains(&cells.command("up --cells 3").exits_with(2).stderr, "has 2 cells");
+    assert_contains(&cells.command("up --cells 1").exits_with(2).stderr, "has 2 cells");
+    let other_founders = "up --cells 3 --founders 3";
+    assert_contains(&cells.command(other_founders).exits_with(2).stderr, "has 2 founders");
     for words in ["status", "chaos kill n1"] {
         assert_contains(&cells.command(words).exits_with(2).stderr, "--cell 1");
         assert_contains(&cells.command(&format!("{words} --cell 3")).error(), "no cell 3");
@@ -71,7 +75,7 @@ fn cells_start_and_stop_together_and_keep_their_number() {
     assert_eq!(cells.n_running(), 0);
 
     cells.run("up");
-    cells.wait_for_text("status --cell 2", "cell 2/2");
+    cells.wait_for_text("status --cell 2", "cell 2");
     cells.run("topic create t --cell 1");
     for key in 0..12 {
         cells.run(&format!("publish t 1 --type a.v1 --key {key} --cell 1"));
@@ -79,11 +83,62 @@ fn cells_start_and_stop_together_and_keep_their_number() {
     cells.wait_for_text("-o jsonl tail t --from start --no-follow --cell 2", "a.v1");
 }
 
+/// The commands come from the output of `up`. The instance keeps running while its nodes restart.
+#[test]
+#[ignore = "broker"]
+fn a_running_cluster_becomes_the_first_cell_and_gets_a_second_one() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let cells = Cluster::new(&[RELAXED]);
+    let _down = Down(&cells);
+    let program = example("welcome");
+    let project = format!(
+        "[services.welcome]\ncommand = [{program:?}]\nconsume = {{ welcome = [\"users\"] }}"
+    );
+    cells.folder.write("tidings.project.toml", project);
+    cells.up("-n 3").text();
+    cells.run("topic create t");
+    cells.publish(1).unwrap();
+    let instance = || cells.list("ps welcome")[0]["pid"].clone();
+    let first_instance = instance();
+
+    let up = format!("up --broker {} --topics users", broker.url);
+    let two_founders = format!("{up} --cells 2 --founders 2");
+    assert_contains(&cells.command(&two_founders).exits_with(2).stderr, "has 1 founder");
+    let told = cells.command(&format!("{up} --cells 1")).exits_with(0).stderr;
+    assert_eq!(told.matches("as a node of cell 1").count(), 3, "{told}");
+    assert_contains(&told, "tidings up --cells 2");
+    assert_eq!(cells.events("t").len(), 1);
+    assert_eq!(instance(), first_instance);
+
+    let told = cells.command("up --cells 2 --port 0").exits_with(0).stderr;
+    assert!(!told.contains("restarting"), "{told}");
+    assert_eq!(running(&cells, ""), [1, 1, 1, 1, 2, 2, 2, 2]);
+    let words = line_after(&told, "cell 2 has no partitions yet: tidings ");
+    eventually(PATIENCE, || cells.try_run(&format!("{words} --dry-run")));
+    cells.run(words);
+    let n_partitions = |cell: &Value| cell["partitions"].as_array().unwrap().len();
+    assert_eq!(cells.list("cell ls").iter().map(n_partitions).collect::<Vec<_>>(), [12, 12]);
+    cells.run("down --wipe");
+    assert!(!cells.folder.join(".tidings/cluster").exists());
+}
+
+/// The program has no client of a broker, and its node must not stay down.
+#[test]
+#[ignore = "broker"]
+fn a_cluster_whose_program_cannot_be_a_cell_stays_as_it_was() {
+    let cluster = Cluster::new(&[RELAXED]);
+    through(cluster.up("-n 1 --"), &test_node("payment", cluster.folder.path())).text();
+    let up = "up --cells 1 --broker nats://127.0.0.1:1 --topics orders";
+    assert_contains(&cluster.command(up).error(), "n1 cannot run as a cell");
+    assert!(cluster.is_ready("n1"));
+    assert_eq!(cluster.list("ps")[0]["cell"], Value::Null);
+}
+
 /// Each cell has its own instances, although the file fixes their port. Dependencies and commands run once.
 #[test]
 #[ignore = "broker"]
 fn a_project_runs_in_each_cell() {
-    let broker = Broker::any(Kind::chosen_with_log());
+    let broker = Broker::own(Kind::chosen_with_log(), "");
     let cells = Cluster::new(&[RELAXED]);
     let _down = Down(&cells);
     let project = format!(

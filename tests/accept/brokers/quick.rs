@@ -1,8 +1,13 @@
-//! One short case each for bridges, cells and topics at a broker, on Kafka and on NATS. `.ci/run` runs them.
+//! Short cases for bridges, cells and topics at a broker, on Kafka and on NATS. `.ci/run` runs them.
 
+use crate::brokers::any_cell::assert_any_cell_answers;
 use crate::brokers::bridges::assert_kills_lose_nothing;
 use crate::brokers::cells::assert_events_count_once_in_their_owner;
 use crate::brokers::channels::assert_contract_holds;
+use crate::brokers::moves::{assert_cluster_splits_and_joins, assert_move_carries_everything};
+use crate::brokers::restored_cells::{
+    assert_lost_tail_is_repeated, assert_restored_cell_does_not_pay_twice,
+};
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
 use crate::verify::n_faults;
@@ -41,6 +46,34 @@ async fn channels_keep_their_contract_at_kafka() {
 #[ignore = "broker"]
 async fn channels_keep_their_contract_at_nats() {
     assert_contract_holds(Kind::Nats).await;
+#[test]
+#[ignore = "broker"]
+fn any_cell_answers_at_nats() {
+    assert_any_cell_answers(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_plain_cluster_splits_at_nats() {
+    assert_cluster_splits_and_joins(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_move_carries_everything_at_nats() {
+    assert_move_carries_everything(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_restored_cell_does_not_pay_twice_at_nats() {
+    assert_restored_cell_does_not_pay_twice(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_lost_tail_is_repeated_at_nats() {
+    assert_lost_tail_is_repeated();
 }
 
 /// The processes have the default timeouts, and lose their partitions if they wait too long for a core.

@@ -177,7 +177,6 @@ async fn orders_wait_for_the_prices_that_the_broker_holds_for_a_cell() {
     let mut config = market.config();
     let broker = std::mem::take(&mut config.broker);
     config.cell.number = 1;
-    config.cell.count = 1;
     config.cell.connection = broker.connection;
     config.cell.topics = broker.topics;
     config.cell.partitions = broker.partitions;

@@ -16,9 +16,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::brokers::kafka::KafkaCluster;
 use crate::harness::*;
 
-/// With its usual window of two minutes, NATS would drop most repeats before a cell sees them.
-const FORGETFUL_NATS: &str = r#"jetstream { limits { duplicate_window: "100ms" } }"#;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Nats,
@@ -121,11 +118,6 @@ impl Broker {
         broker
     }
 
-    /// Starts a server that does not hide repeated messages from its readers.
-    pub(super) fn forgetful(kind: Kind) -> Self {
-        Self::own(kind, if kind == Kind::Nats { FORGETFUL_NATS } else { "" })
-    }
-
     /// Like `own`, for a server that also accepts TLS, where it requires a password.
     pub(super) fn protected(kind: Kind) -> (Self, TlsAccess) {
         let mut broker = Self::new(kind);
@@ -185,6 +177,22 @@ impl Broker {
         if self.signal_rabbitmq(Signal::TERM) {
             server.wait(secs(180));
         }
+    }
+
+    /// Restarts a server of NATS, and meanwhile copies its data.
+    pub(super) fn save_data(&mut self) {
+        self.signal(Signal::TERM);
+        self.server.take().unwrap().wait(secs(60));
+        Command::new("cp").args(["-R", "data", "saved"]).current_dir(self.folder.path()).text();
+        self.start();
+    }
+
+    /// Kills a server of NATS, and starts it without the messages that have come after `save_data`.
+    pub(super) fn go_back_to_saved_data(&mut self) {
+        self.crash();
+        fs::remove_dir_all(self.folder.join("data")).unwrap();
+        fs::rename(self.folder.join("saved"), self.folder.join("data")).unwrap();
+        self.start();
     }
 
     pub(super) fn log(&self) -> String {

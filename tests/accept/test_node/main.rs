@@ -11,6 +11,7 @@ mod carts;
 mod cases;
 mod customers;
 mod dispatch;
+mod errands;
 mod formats;
 mod greedy;
 mod ledger;
@@ -106,6 +107,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),
         "customers" => node.service(|| customers::Customers).bridges()?,
+        "errands" => errands::add_to(node, folder.as_ref())?,
         "ledger" => ledger::add_to(node)?,
         "marks" => marks::add_to(node)?,
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,

@@ -1,0 +1,119 @@
+//! A cell or its broker goes back to older data, and no event counts twice or is lost.
+
+use serde_json::json;
+
+use crate::brokers::cells::{
+    assert_both_have, assert_has, keys, mark, publish, status_becomes, two_cells,
+};
+use crate::brokers::moves::{assert_all_read, first_and_empty_cell};
+use crate::brokers::server::{Broker, Kind};
+use crate::harness::*;
+
+/// The new events get offsets that the other cell has already seen from this cell.
+#[test]
+#[ignore = "broker"]
+fn a_restored_cell_gets_its_lost_events_back_and_its_new_events_count() {
+    let (broker, [mut one, two]) = two_cells(Kind::chosen_with_log());
+    publish(&one, 0..3);
+    one.wait_until_settled();
+    one.back_up();
+    publish(&one, 3..20);
+    one.wait_until_settled();
+    one.restore_backup();
+    one.start(broker.cell_command(&one, "marks", "1/2"));
+    assert_both_have(&broker, [&one, &two], 0..20);
+    publish(&one, 20..23);
+    assert_both_have(&broker, [&one, &two], 0..23);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_restored_cell_does_not_pay_twice() {
+    assert_restored_cell_does_not_pay_twice(Kind::chosen_with_log());
+}
+
+/// After its backup, a key of cell 1 passes 20 numbers on to all other keys. Its handler runs again after the restore.
+pub(super) fn assert_restored_cell_does_not_pay_twice(kind: Kind) {
+    let (broker, [mut one, two]) = two_cells(kind);
+    let payer = &broker.keys_of(1)[0];
+    let pay = |number: u64| {
+        let mut passed = mark(payer, number);
+        passed["data"]["pass_to"] = keys().filter(|key| key != payer).collect();
+        passed
+    };
+    publish(&one, 0..1);
+    one.wait_until_settled();
+    one.back_up();
+    one.post_events("marks", (1..21).map(pay)).unwrap();
+    assert_both_have(&broker, [&one, &two], 0..21);
+    one.wait_until_settled();
+
+    one.restore_backup();
+    one.start(broker.cell_command(&one, "marks", "1/2"));
+    assert_has(&one, &broker.keys_of(1), 0..21);
+    // This payment takes the same way as the repeats would, and comes after them.
+    one.post_events("marks", [pay(21)]).unwrap();
+    assert_both_have(&broker, [&one, &two], 0..22);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_sender_repeats_the_tail_that_the_broker_has_lost() {
+    assert_lost_tail_is_repeated();
+}
+
+/// No later event reveals the loss, and the owner has never seen the lost messages.
+pub(super) fn assert_lost_tail_is_repeated() {
+    let (mut broker, [one, mut two]) = two_cells(Kind::Nats);
+    publish(&one, 0..20);
+    assert_both_have(&broker, [&one, &two], 0..20);
+    two.kill();
+    publish(&one, 20..50);
+    status_becomes(&one, "unsent", 0);
+    broker.save_data();
+    publish(&one, 50..80);
+    status_becomes(&one, "unsent", 0);
+
+    broker.go_back_to_saved_data();
+    two.start(broker.cell_command(&two, "marks", "2/2"));
+    assert_both_have(&broker, [&one, &two], 0..80);
+}
+
+/// Returns two cells. The one with this index has a backup, and then half of the partitions have moved to cell 2.
+fn moved_after_backup(idx: usize) -> (Broker, [Node; 2]) {
+    let (broker, cells) = first_and_empty_cell(Kind::chosen_with_log());
+    publish(&cells[0], 0..5);
+    assert_all_read(&cells[1], 0..5);
+    cells[idx].back_up();
+    publish(&cells[0], 5..10);
+    cells[0].run("cell move --to 2 --partitions 1,3,5");
+    publish(&cells[0], 10..15);
+    assert_all_read(&cells[1], 0..15);
+    status_becomes(&cells[0], "unsent", 0);
+    (broker, cells)
+}
+
+/// By its backup, cell 1 owns all partitions.
+#[test]
+#[ignore = "broker"]
+fn a_cell_whose_backup_is_older_than_a_move_away_does_not_take_the_partitions_back() {
+    let (broker, [mut one, two]) = moved_after_backup(0);
+    one.restore_backup();
+    one.start(broker.cell_command(&one, "marks", "1/1"));
+    one.partitions_become(json!([0, 2, 4]));
+    assert_both_have(&broker, [&one, &two], 0..15);
+    publish(&one, 15..20);
+    assert_both_have(&broker, [&one, &two], 0..20);
+}
+
+/// By its backup, cell 2 owns no partition.
+#[test]
+#[ignore = "broker"]
+fn a_cell_whose_backup_is_older_than_a_move_to_it_gets_the_partitions_again() {
+    let (broker, [one, mut two]) = moved_after_backup(1);
+    two.restore_backup();
+    two.start(broker.cell_command(&two, "marks", "2/1"));
+    two.partitions_become(json!([1, 3, 5]));
+    publish(&one, 15..20);
+    assert_both_have(&broker, [&one, &two], 0..20);
+}
