@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::bridges::BridgeInfo;
+use crate::cells::CellInfo;
 use crate::fields::null_as_default;
 use crate::groups::GroupInfo;
 use crate::instances::InstanceInfo;
@@ -27,22 +28,6 @@ pub struct OverviewInfo {
     /// The cell that the cluster is, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,
-}
-
-/// The place of a cluster among the cells, and its backlogs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CellInfo {
-    /// The number of the cell, from 1 to `n_cells`.
-    pub number: u16,
-    pub n_cells: u16,
-    /// The partitions that this cell owns in each shared topic, from 0.
-    pub partitions: Vec<u16>,
-    pub n_partitions: u16,
-    /// Messages that wait for this cell at the broker. `None` while the broker does not tell.
-    pub lag: Option<u64>,
-    /// Events of the shared topics that the senders of this cell have not passed yet.
-    pub unsent: u64,
 }
 
 /// A node of the cluster, as it described itself last.
@@ -201,6 +186,10 @@ open_enum! {
         ScheduleAhead = "schedule_ahead",
         ScheduleFull = "schedule_full",
         DividedState = "divided_state",
+        CellLag = "cell_lag",
+        CellRecovering = "cell_recovering",
+        RecoveryDiffers = "recovery_differs",
+        MoveWaiting = "move_waiting",
         WipeOverdue = "wipe_overdue",
         RetentionHeldBack = "retention_held_back",
         EventsMissed = "events_missed",

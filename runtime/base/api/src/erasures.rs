@@ -31,6 +31,13 @@ pub struct EraseRequest {
     pub dry_run: bool,
     /// Whether to count the events, for which all topics are read to their end. By default, only a dry run counts them.
     pub count_events: Option<bool>,
+    /// Erases only in the asked cell. By default, an erasure covers all cells.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub this_cell: bool,
     /// The cursor of the last response, to wait for the same work. With an unknown cursor, the work starts again.
     pub cursor: Option<String>,
 }

@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    asks::*, backup::*, bridges::*, cancellations::*, chain::*, cluster::*, credentials::*,
-    dead_letters::*, entries::*, erasures::*, events::*, fields::*, groups::*, instances::*,
-    leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*, services::*, state::*,
-    steps::*, test_mode::*, topics::*, work::*,
+    asks::*, backup::*, bridges::*, cancellations::*, cells::*, chain::*, cluster::*,
+    credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, groups::*,
+    instances::*, leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*,
+    services::*, state::*, steps::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -263,6 +263,15 @@ routes! {
         ExplainCode(code) = GET "/v1/problems/{code}" for Credential => 200, json ErrorCodeInfo;
         /// Get the OpenAPI document of this API.
         DescribeApi() = GET "/v1/openapi.json" for Credential => 200, json Value;
+    }
+    "cells" {
+        /// List all cells with their partitions, backlogs and problems. 404 if the cluster is no cell.
+        ListCells() = GET "/v1/cells" for Viewer => 200, json CellList;
+        /// Move partitions to a cell. While the status is 202, repeat the request: that shows the progress, and begins
+        /// the move of the next cell. Repeating it is harmless.
+        MovePartitions() = POST "/v1/cells/moves" for Admin, body MoveRequest => 200 | 202, json MovesInfo;
+        /// Abort the unfinished moves of all cells, and list them. A partition that was handed over stays in its new cell.
+        AbortMoves() = POST "/v1/cells/moves/abort" for Admin, body Empty => 200, json Vec<MoveInfo>;
     }
     "tests" {
         /// Skip time, and wait until the events that become due are settled. Only a node of `tidings serve --test`
