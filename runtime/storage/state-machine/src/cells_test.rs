@@ -1,66 +1,188 @@
-//! A cell keeps its place, and no two events of its lineage get the same name.
+//! A cell keeps its place, stores each message once, and never gives two events the same serial.
 
-use tidings_types::cell::{Cell, CellConflict, CellSettings, Partitioner};
+use bytes::Bytes;
+use tidings_types::answer::{Answer, IdHash};
+use tidings_types::cell::command::{CellCommand, ChannelCursor, Received, RecoveryReport};
+use tidings_types::cell::{Cell, CellConflict, CellSettings, Channel, LogPlace, Partitioner};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
+use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::naive_test::records;
 use crate::state::StateMachine;
-use crate::support_test::{TOPIC, command, with_events};
+use crate::support_test::{GROUP, TOPIC, ack, apply, command, create_group, names, with_events};
 
-const CELL: Cell = Cell { number: 1, n_cells: 2, n_partitions: 4, partitioner: Partitioner::Fnv1a };
+const CELL: Cell =
+    Cell { number: 1, n_founders: 2, n_partitions: 2, partitioner: Partitioner::Fnv1a };
+/// The name of [`TOPIC`].
+const SHARED: &str = "topic-0";
+/// A key of the partition 0, which cell 1 owns.
+const KEY: &[u8] = b"a";
+const PARTITION: Channel = Channel::Partition(0);
 
-fn join(
-    state: &mut StateMachine,
-    cell: Cell,
-    topic: &str,
-    seed: u64,
-) -> Result<CommandReply, Refused> {
-    let settings = CellSettings { cell, topics: [TopicName::new(topic).unwrap()].into() };
-    command(state, Command::JoinCells { settings, seed })
+fn run(state: &mut StateMachine, it: CellCommand) -> Result<CommandReply, Refused> {
+    let reply = command(state, Command::Cell(it));
+    assert!(StateMachine::decode(&state.encode()).unwrap() == *state);
+    reply
+}
+
+fn join(state: &mut StateMachine, cell: Cell) -> Result<CommandReply, Refused> {
+    let settings = CellSettings { cell, topics: [TopicName::new(SHARED).unwrap()].into() };
+    run(state, CellCommand::Join { settings, seed: 1 })
+}
+
+/// An admitted cell with one group.
+fn running(number: u16) -> StateMachine {
+    let mut state = StateMachine::new();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    join(&mut state, Cell { number, ..CELL }).unwrap();
+    run(&mut state, CellCommand::Admit).unwrap();
+    state
+}
+
+/// A section with a request to the group, as it is published or as it comes from the broker.
+fn request(is_from_broker: bool) -> Bytes {
+    let own = ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: None }.before(&[]);
+    let mut marked = Vec::new();
+    put_from_broker(&own, &mut marked);
+    let headers = if is_from_broker { &marked } else { &own };
+    let event = NewEvent { id: "id", kind: "t.v1", key: KEY, time_ms: 1, headers, payload: b"1" };
+    let mut records = RecordsBuilder::with_capacity(0);
+    records.push_with(&event, DuplicateCheck::Id);
+    records.finish(TOPIC, ProducerId::NONE, Sequence::new(0))
+}
+
+/// The request from a cell, with this revision of the cursor of its partition.
+fn received(sender: u16, revision: u64) -> Received {
+    Received {
+        cursors: [(PARTITION, ChannelCursor { revision, ..ChannelCursor::default() })].into(),
+        sections: vec![request(true).into()],
+        senders: vec![sender],
+        ..Received::default()
+    }
+}
+
+fn is_direct(state: &StateMachine) -> bool {
+    state.ownership().unwrap().tenure(0).unwrap().is_direct()
+}
+
+fn restored(state: &StateMachine, wall_ms: u64) -> StateMachine {
+    state.clone().for_new_cluster("lost", wall_ms, &mut Vec::new())
 }
 
 #[test]
-fn a_cell_keeps_its_place_and_shares_no_topic_with_events() {
-    let mut state = with_events(1);
-    let topic = state.topic_name(TOPIC).unwrap().clone();
-    let refused = join(&mut state, CELL, topic.as_str(), 1);
-    assert_eq!(refused, Err(Refused::Cell(CellConflict::HasEvents { topic }.into())));
-    assert_eq!(join(&mut state, Cell { n_cells: 0, ..CELL }, "shared", 1), Err(Refused::Malformed));
+fn a_cell_keeps_its_place() {
+    let mut state = StateMachine::new();
+    assert_eq!(join(&mut state, Cell { n_founders: 0, ..CELL }), Err(Refused::Malformed));
     assert_eq!(state.cell(), None);
 
-    join(&mut state, CELL, "shared", 1).unwrap();
-    for other in
-        [Cell { number: 2, ..CELL }, Cell { n_cells: 3, ..CELL }, Cell { n_partitions: 8, ..CELL }]
-    {
+    join(&mut state, CELL).unwrap();
+    for other in [
+        Cell { number: 2, ..CELL },
+        Cell { n_founders: 1, ..CELL },
+        Cell { n_partitions: 8, ..CELL },
+    ] {
         let conflict = CellConflict::OtherCell { stored: CELL, given: Some(other) };
-        assert_eq!(join(&mut state, other, "shared", 1), Err(Refused::Cell(conflict.into())));
+        assert_eq!(join(&mut state, other), Err(Refused::Cell(conflict.into())));
     }
-    assert!(StateMachine::decode(&state.encode()).unwrap().check_cell(None).is_err());
+    assert!(state.check_cell(None).is_err());
 }
 
 #[test]
-fn only_the_new_events_of_a_restored_cell_get_a_new_branch() {
-    let mut state = StateMachine::new();
-    join(&mut state, CELL, "shared", 1).unwrap();
-    let first = state.lineage(TOPIC).unwrap().current();
-    let sections = vec![records(TOPIC, 2, ProducerId::NONE, Sequence::new(0)).into()];
-    let (source, bookmarks) = Default::default();
-    command(
-        &mut state,
-        Command::AppendFromSource { source, after: 0, through: 1, bookmarks, sections },
-    )
-    .unwrap();
-    join(&mut state, CELL, "shared", 2).unwrap();
+fn only_the_owner_of_all_partitions_can_share_a_topic_with_events() {
+    let mut state = with_events(1);
+    let conflict = CellConflict::HasEvents { topic: TopicName::new(SHARED).unwrap() };
+    assert_eq!(join(&mut state, CELL), Err(Refused::Cell(conflict.into())));
 
-    let [[old, new], [_, again]] = [7, 8].map(|wall_ms| {
-        let restored = state.clone().for_new_cluster("lost", wall_ms, &mut Vec::new());
-        [1, 2].map(|offset| restored.lineage(TOPIC).unwrap().branch_of(Offset::new(offset)))
-    });
-    assert!(old == first && new != first && again != new);
-    let lineage = state.lineage(TOPIC).unwrap();
-    assert!(lineage.has_same_root(again) && !lineage.has_same_root(!first));
+    join(&mut state, Cell { n_founders: 1, ..CELL }).unwrap();
+    assert!(state.ownership().unwrap().tenure(1).unwrap().was_direct(LogPlace::default()));
+    assert_eq!(state.sent_floors(), [(TOPIC, Offset::new(1))].into(), "old events are not sent");
+}
+
+#[test]
+fn only_the_owner_stores_a_message_and_only_once() {
+    let receive = |state: &mut StateMachine, revision| {
+        run(state, CellCommand::Receive(received(2, revision))).map(drop)
+    };
+    assert_eq!(receive(&mut running(2), 1), Err(Refused::CellChanged));
+
+    let mut owner = running(1);
+    assert_eq!(receive(&mut owner, 2), Err(Refused::CellChanged));
+    assert_eq!(receive(&mut owner, 1), Ok(()));
+    assert_eq!(receive(&mut owner, 1), Err(Refused::CellChanged));
+    assert_eq!(owner.topic_end(TOPIC), Offset::new(1));
+}
+
+#[test]
+fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
+    let answer = |state: &StateMachine| {
+        state.answer(GROUP, TopicOffset::new(TOPIC, Offset::ZERO), IdHash::of("id"), None)
+    };
+    let mut asked = running(2);
+    apply(&mut asked, SectionKind::Records, &request(false));
+    ack(&mut asked, 0, 1);
+    assert_eq!(answer(&asked), None, "the ack of a foreign event is no answer");
+
+    let mut owner = running(1);
+    run(&mut owner, CellCommand::Receive(received(2, 1))).unwrap();
+    ack(&mut owner, 0, 1);
+    let (number, outgoing) = owner.link().notes_after(0).next().unwrap();
+    assert_eq!(outgoing.to, Channel::Cell(2));
+    let notes = vec![outgoing.note.clone()];
+    run(&mut asked, CellCommand::Receive(Received { notes, ..Received::default() })).unwrap();
+    assert_eq!(answer(&asked), Some(Answer::NoReply));
+
+    let delivered = Received { delivered_notes: vec![number], ..Received::default() };
+    run(&mut owner, CellCommand::Receive(delivered)).unwrap();
+    assert_eq!(owner.link().notes_after(0).count(), 0);
+}
+
+#[test]
+fn each_restore_gives_new_serials_to_the_places_after_its_backup() {
+    let state = running(1);
+    let kept = state.link().eras.end_of(state.applied());
+    let lost = state.link().eras.end_of(state.applied().next());
+    let [first, second] = [7, 8].map(|wall_ms| restored(&state, wall_ms).link().eras.clone());
+    assert!(first.has(kept) && !first.has(lost));
+
+    let again = first.end_of(state.applied().next());
+    assert!(again > lost && !second.has(again));
+}
+
+#[test]
+fn a_restored_cell_gives_up_the_partitions_that_it_has_released() {
+    let mut state = restored(&running(1), 7);
+    assert!(state.group_snapshots().iter().all(|it| it.awaits_cell));
+    assert_eq!(run(&mut state, CellCommand::Receive(received(2, 1))), Err(Refused::CellChanged));
+
+    run(&mut state, CellCommand::Confirm { released: [(0, 1)].into(), ends: [].into() }).unwrap();
+    assert!(state.group_snapshots().iter().all(|it| !it.awaits_cell));
+    assert!(state.check_key(GROUP, KEY).is_err());
+}
+
+#[test]
+fn events_are_direct_again_when_the_last_forwarded_one_has_come_back() {
+    let mut state = restored(&running(1), 7);
+    run(&mut state, CellCommand::Confirm { released: [].into(), ends: [].into() }).unwrap();
+    run(&mut state, CellCommand::Recovered(RecoveryReport::default())).unwrap();
+    let before = state.link().eras.end_of(state.applied());
+    apply(&mut state, SectionKind::Records, &request(false));
+    let after = state.link().eras.end_of(state.applied());
+
+    let mut empty = Received { sections: Vec::new(), senders: Vec::new(), ..received(1, 1) };
+    empty.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, before);
+    run(&mut state, CellCommand::Receive(empty)).unwrap();
+    assert!(!is_direct(&state));
+
+    let mut back = received(1, 2);
+    back.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, after);
+    let reply = run(&mut state, CellCommand::Receive(back));
+    assert_eq!(reply, Ok(CommandReply::Appended { n_duplicates: 0 }), "it is no repeat of itself");
+    assert!(is_direct(&state));
 }
