@@ -46,6 +46,8 @@ async fn channels_keep_their_contract_at_kafka() {
 #[ignore = "broker"]
 async fn channels_keep_their_contract_at_nats() {
     assert_contract_holds(Kind::Nats).await;
+}
+
 #[test]
 #[ignore = "broker"]
 fn any_cell_answers_at_nats() {
