@@ -1,11 +1,12 @@
-"""Measures how CPU time, log and rows divide among 1, 2 and 4 cells on NATS.
+"""Measures what cells cost beside one plain node, and how the work divides among 4 and 8 of them.
 
 benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
 """
 
 import argparse
-import asyncio
 import contextlib
+import functools
+import http.client
 import json
 import os
 import random
@@ -16,49 +17,142 @@ import sys
 import tempfile
 import time
 import urllib.parse
-import urllib.request
 from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import nats
-from costs import N_EVENTS, wait_until
-from memory import WITHOUT_PROXY
 from peers.orders import N_ORDERS, order
 
-N_KEYS = 100_000
-N_PARTITIONS = 12
+KAFKA = Path(__file__).resolve().parents[1] / "tests/kafka/kafka.py"
+KAFKA_JVM = "-Xms1g -Xmx1g"
+N_EVENTS = 300_000
+N_PARTITIONS = 24
+N_CONNECTIONS = 4
 BATCH_EVENTS = 500
-RATIO_MAX = 1.15
+SINGLES_PER_SECOND = 50
+N_SINGLES = 750
+# So many further events come first. They warm up the caches, and the compiler of Kafka.
+WARM_UP_SHARE = 0.2
+FEW_KEYS = 5_000
+MANY_KEYS = 1_000_000
+WAIT_SECONDS_MAX = 180
 TYPE = "bench.sample.v1"
 GROUP = "/v1/groups/bench-counter"
+EVENTS = "/v1/topics/bench/events"
 
 
-class Event(NamedTuple):
-    key: str
-    partition: int
-    order: str
+class Load(NamedTuple):
+    n_keys: int
+    is_single: bool = False
+
+    def __str__(self) -> str:
+        keys = "one key" if self.n_keys == 1 else f"{self.n_keys:,} keys"
+        return f"{keys}, single events at {SINGLES_PER_SECOND}/s" if self.is_single else keys
 
 
-class Cost(NamedTuple):
-    cpu_seconds: float
-    log_mb: float
-    n_rows: int
+class Layout(NamedTuple):
+    """No cells mean one plain node."""
+
+    n_cells: int = 0
+    broker: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.n_cells} cells, {self.broker}" if self.n_cells else "one plain node"
 
 
-def partition_of(key: str) -> int:
-    """Uses FNV-1a with 32 bits."""
-    digest = 0x811C9DC5
-    for byte in key.encode():
-        digest = (digest ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return digest % N_PARTITIONS
+class Result(NamedTuple):
+    """CPU times are microseconds for each event."""
+
+    nodes_us: list[float]
+    broker_us: float
+    per_second: float
 
 
-def generate(n_events: int) -> list[Event]:
+class Figure(NamedTuple):
+    """A ratio to one plain node with the same load. Without bounds, it is only reported."""
+
+    name: str
+    of: Callable[[Result], float]
+    load: Load
+    layout: Layout
+    at_most: float | None = None
+    at_least: float | None = None
+
+    def target(self) -> str:
+        if self.at_most:
+            return f"at most {self.at_most}"
+        return f"at least {self.at_least}" if self.at_least else ""
+
+    def is_met(self, ratio: float) -> bool:
+        return (self.at_least or ratio) <= ratio <= (self.at_most or ratio)
+
+
+def all_cpu(result: Result) -> float:
+    return sum(result.nodes_us) + result.broker_us
+
+
+def busiest_cpu(result: Result) -> float:
+    return max(result.nodes_us)
+
+
+def rate(result: Result) -> float:
+    return result.per_second
+
+
+FEW, MANY, BUSY = Load(FEW_KEYS), Load(MANY_KEYS), Load(1)
+NATS, THREE_NATS, ONE_KAFKA = "NATS", "NATS with three replicas", "Kafka"
+TWO = Layout(2, NATS)
+ROWS = {
+    "cpu": [Figure("all CPU", all_cpu, it, TWO, at_most=2.5) for it in (FEW, MANY)],
+    "single": [
+        Figure("all CPU", all_cpu, Load(it, is_single=True), TWO, at_most=2.5)
+        for it in (FEW_KEYS, MANY_KEYS)
+    ],
+    "rate": [Figure("rate", rate, it, TWO, at_least=0.33) for it in (FEW, MANY)],
+    "busy": [Figure("rate", rate, BUSY, TWO, at_least=0.5)],
+    "busiest": [
+        Figure("CPU of the busiest cell", busiest_cpu, MANY, Layout(4, NATS), at_most=0.6),
+        Figure("CPU of the busiest cell", busiest_cpu, MANY, Layout(8, NATS), at_most=0.33),
+    ],
+    "replicas": [Figure("all CPU", all_cpu, it, Layout(2, THREE_NATS)) for it in (FEW, MANY)],
+    "kafka": [Figure("all CPU", all_cpu, it, Layout(2, ONE_KAFKA)) for it in (FEW, MANY)],
+}
+
+
+class Request(NamedTuple):
+    keys: list[str]
+    body: bytes
+
+
+@functools.cache
+def generate(load: Load, n_events: int) -> list[Request]:
     rng = random.Random(0)
     orders = [order(rng) for _ in range(N_ORDERS)]
-    keys = [(key, partition_of(key)) for key in map(str, rng.sample(range(N_KEYS), N_KEYS))]
-    return [Event(*keys[it % N_KEYS], orders[it % N_ORDERS]) for it in range(n_events)]
+    size = 1 if load.is_single else BATCH_EVENTS
+    requests = []
+    for first in range(0, n_events, size):
+        keys = [str(rng.randrange(load.n_keys)) for _ in range(size)]
+        lines = (
+            f'{{"type":"{TYPE}","key":"{key}","data":{orders[number % N_ORDERS]}}}'
+            for number, key in enumerate(keys, first)
+        )
+        requests.append(Request(keys, "\n".join(lines).encode()))
+    return requests
+
+
+def wait_until(is_done: Callable[[], bool]) -> None:
+    end = time.monotonic() + WAIT_SECONDS_MAX
+    while not is_done():
+        if time.monotonic() > end:
+            sys.exit(f"not done after {WAIT_SECONDS_MAX} s; VERBOSE=1 shows the logs")
+        time.sleep(0.05)
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
 
 
 class Server:
@@ -67,19 +161,20 @@ class Server:
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self.stack = stack
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cells-")))
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = free_port()
 
     def start(self, command: list[object], variables: dict[str, str]) -> None:
+        output = sys.stderr if os.getenv("VERBOSE") else subprocess.DEVNULL
         self.process = subprocess.Popen(
             list(map(str, command)),
             env=os.environ | variables,
             cwd=self.folder,
-            stderr=None if os.getenv("VERBOSE") else subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
         )
         self.stack.callback(self.process.wait)
         self.stack.callback(self.process.kill)
-        wait_until(self.is_ready, 30)
+        wait_until(self.is_ready)
 
     def is_ready(self) -> bool:
         if self.process.poll() is not None:
@@ -97,137 +192,217 @@ class Server:
         return time.clock_gettime(~self.process.pid << 3 | 2)
 
 
-class Broker(Server):
-    def __init__(self, stack: contextlib.ExitStack) -> None:
-        super().__init__(stack)
-        self.url = f"nats://127.0.0.1:{self.port}"
-        self.start(["nats-server", "-a", "127.0.0.1", "-p", self.port, "-js", "-sd", "."], {})
+class Broker(NamedTuple):
+    servers: list[Server]
+    url: str
 
-    async def publish(self, events: list[Event]) -> None:
-        """Waits for one confirmation in each batch."""
-        client = await nats.connect(self.url)
-        stream, headers = client.jetstream(timeout=30), {"ce-type": TYPE}
-        for number, (key, partition, data) in enumerate(events, 1):
-            sender = client if number % BATCH_EVENTS and number < len(events) else stream
-            await sender.publish(f"bench.{partition}.{key}", data.encode(), headers=headers)
-        await client.close()
+
+def start_nats(stack: contextlib.ExitStack, n_servers: int) -> Broker:
+    servers = [Server(stack) for _ in range(n_servers)]
+    route_ports = [free_port() for _ in servers]
+    routes = [f"nats://127.0.0.1:{it}" for it in route_ports]
+    for server, route_port in zip(servers, route_ports):
+        lines = [
+            f"server_name: s{server.port}",
+            'jetstream { store_dir: ".", sync_interval: always }',
+        ]
+        if n_servers > 1:
+            listen = f'"127.0.0.1:{route_port}"'
+            lines.append(
+                f"cluster {{ name: bench, listen: {listen}, routes: {json.dumps(routes)} }}"
+            )
+        (server.folder / "server.conf").write_text("\n".join(lines))
+        server.start(["nats-server", "-a", "127.0.0.1", "-p", server.port, "-c", "server.conf"], {})
+    return Broker(servers, ",".join(f"nats://127.0.0.1:{it.port}" for it in servers))
+
+
+def start_kafka(stack: contextlib.ExitStack) -> Broker:
+    server = Server(stack)
+    folder = server.folder / "kafka"
+    address = subprocess.check_output([sys.executable, KAFKA, "create", folder], text=True).strip()
+    server.port = int(address.rpartition(":")[2])
+    server.start([sys.executable, KAFKA, "serve", folder, 1], {"KAFKA_JVM_OPTIONS": KAFKA_JVM})
+    return Broker([server], f"kafka://{address}")
 
 
 class Node(Server):
-    """Runs the counter, as a cell if there is a broker."""
+    """Runs the counter, with these settings."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, binary: Path, broker: Broker | None, cell: str
+        self, stack: contextlib.ExitStack, binary: Path, settings: dict[str, object]
     ) -> None:
         super().__init__(stack)
-        self.binary, self.url = binary, f"http://127.0.0.1:{self.port}"
-        settings = {"HTTP__PORT": self.port, "NODE__DATA_DIR": self.folder / "data"}
-        if broker:
-            number, count = cell.split("/")
-            settings |= {"CELL__NUMBER": number, "CELL__COUNT": count, "CELL__URL": broker.url}
-            settings |= {"CELL__TOPICS": "bench", "CELL__PARTITIONS": N_PARTITIONS}
+        settings = settings | {"HTTP__PORT": self.port, "NODE__DATA_DIR": self.folder / "data"}
         variables = {f"TIDINGS_{name}": str(value) for name, value in settings.items()}
         self.start([binary, "bench", "member", "--stateful"], variables)
-        if broker:
-            # The lag is known once the stream exists.
-            wait_until(lambda: self.request("/v1/status")["cell"]["lag"] == 0, 30)
 
     def probe(self) -> None:
-        self.request(GROUP)
+        self.get(GROUP)
 
-    def request(self, path: str, lines: bytes | None = None) -> Any:
-        headers = {"content-type": "application/x-ndjson"} if lines else {}
-        request = urllib.request.Request(self.url + path, lines, headers)
-        with WITHOUT_PROXY.open(request, timeout=60) as response:
-            return response.read() if lines else json.load(response)
+    def connect(self) -> http.client.HTTPConnection:
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
 
-    def publish(self, events: list[Event]) -> None:
-        lines = (f'{{"type":"{TYPE}","key":"{it.key}","data":{it.order}}}' for it in events)
-        self.request("/v1/topics/bench/events", "\n".join(lines).encode())
+    def get(self, path: str) -> Any:
+        with contextlib.closing(self.connect()) as connection:
+            connection.request("GET", path)
+            return json.loads(read_response(connection))
 
-    def switch_reader(self, verb: str) -> None:
-        command = [self.binary, "--server", self.url, "-o", "none", "bridge", verb, "cell.bench"]
-        subprocess.run(command, cwd=self.folder, check=True)
+    def has_handled(self, n_stored: int) -> bool:
+        return self.get("/v1/topics/bench")["end"] >= n_stored and not self.get(GROUP)["lag"]
 
-    def is_done(self, n_stored: int) -> bool:
-        if self.request("/v1/topics/bench")["end"] < n_stored or self.request(GROUP)["lag"]:
-            return False
-        cell = self.request("/v1/status").get("cell")
-        return not cell or cell["unsent"] == cell["lag"] == 0
-
-    def log_mb(self) -> float:
-        """A segment is allocated in advance, and ends with zeros."""
-        segments = self.folder.glob("data/log/*")
-        return sum(len(it.read_bytes().rstrip(b"\0")) for it in segments) / 1e6
+    def has_sent(self) -> bool:
+        cell = self.get("/v1/status").get("cell")
+        # The lag is known once the cell reads its channels.
+        return not cell or (cell["unsent"] == 0 and cell["lag"] is not None)
 
     def counts(self) -> dict[str, int]:
         counts, query = {}, {"limit": 1_000}
         while True:
-            page = self.request(f"{GROUP}/state/keys?{urllib.parse.urlencode(query)}")
+            page = self.get(f"{GROUP}/state/keys?{urllib.parse.urlencode(query)}")
             counts |= {it["key"]: it["state"] for it in page["keys"]}
             if not page["cursor"]:
                 return counts
             query["cursor"] = page["cursor"]
 
 
-def measure(binary: Path, events: list[Event], n_cells: int, way: str) -> tuple[list[Cost], float]:
-    """The cost of each node, and the CPU time of the broker. No cells mean a plain cluster."""
-    n_nodes = max(n_cells, 1)
-    owned = [Counter(it.key for it in events if it.partition % n_nodes == n) for n in range(n_nodes)]
-    n_stored = [counts.total() for counts in owned]
-    with contextlib.ExitStack() as stack:
-        broker = Broker(stack) if n_cells else None
-        nodes = [Node(stack, binary, broker, f"{n + 1}/{n_cells}") for n in range(n_nodes)]
-        paused = nodes if way == "backlog" else []
-        for node in paused:
-            node.switch_reader("pause")
-        before = {it: it.cpu_seconds() for it in [*nodes, broker] if it}
-        if way == "http":
-            for turn, start in enumerate(range(0, len(events), BATCH_EVENTS)):
-                idx, batch = turn % n_nodes, events[start : start + BATCH_EVENTS]
-                nodes[idx].publish(batch)
-                n_stored[idx] += sum(it.partition % n_nodes != idx for it in batch)
+def read_response(connection: http.client.HTTPConnection) -> bytes:
+    response = connection.getresponse()
+    body = response.read()
+    if response.status >= 300:
+        raise OSError(f"status {response.status}: {body.decode()}")
+    return body
+
+
+def fnv1a(key: bytes) -> int:
+    """The hash by which cells choose partitions at NATS."""
+    digest = 0x811C9DC5
+    for byte in key:
+        digest = (digest ^ byte) * 0x01000193 & 0xFFFFFFFF
+    return digest
+
+
+def murmur2(key: bytes) -> int:
+    """The hash by which cells choose partitions at Kafka."""
+
+    def scramble(number: int) -> int:
+        return number * 0x5BD1E995 & 0xFFFFFFFF
+
+    digest, n_whole = 0x9747B28C ^ len(key), len(key) // 4 * 4
+    for at in range(0, n_whole, 4):
+        word = scramble(int.from_bytes(key[at : at + 4], "little"))
+        digest = scramble(digest) ^ scramble(word ^ word >> 24)
+    if n_whole < len(key):
+        digest = scramble(digest ^ int.from_bytes(key[n_whole:], "little"))
+    digest = scramble(digest ^ digest >> 13)
+    return (digest ^ digest >> 15) & 0x7FFFFFFF
+
+
+class System:
+    """The processes of one run, and the counts that its nodes must have."""
+
+    def __init__(self, stack: contextlib.ExitStack, binary: Path, layout: Layout) -> None:
+        self.hash = murmur2 if layout.broker == ONE_KAFKA else fnv1a
+        if layout.n_cells:
+            n_servers = 3 if layout.broker == THREE_NATS else 1
+            is_kafka = layout.broker == ONE_KAFKA
+            self.broker = start_kafka(stack) if is_kafka else start_nats(stack, n_servers)
+            shared = {"CELL__URL": self.broker.url, "CELL__FOUNDERS": layout.n_cells}
+            shared |= {"CELL__TOPICS": "bench", "CELL__PARTITIONS": N_PARTITIONS}
+            shared |= {"CELL__REPLICAS": n_servers}
+            numbers = range(1, layout.n_cells + 1)
+            self.nodes = [Node(stack, binary, shared | {"CELL__NUMBER": it}) for it in numbers]
         else:
-            asyncio.run(broker.publish(events))
-        for node in paused:
-            node.switch_reader("resume")
-        wait_until(lambda: all(map(Node.is_done, nodes, n_stored)), 120)
-        cpu = {it: it.cpu_seconds() - seconds for it, seconds in before.items()}
-        costs = []
-        for node, expected in zip(nodes, owned):
+            self.broker = Broker([], "")
+            self.nodes = [Node(stack, binary, {})]
+        wait_until(lambda: all(map(Node.has_sent, self.nodes)))
+        self.expected = [Counter[str]() for _ in self.nodes]
+        self.n_stored = [0 for _ in self.nodes]
+
+    def run(self, requests: list[Request], is_paced: bool) -> Result:
+        """Sends the requests to the nodes in turn, and waits until their events are handled."""
+        for turn, request in enumerate(requests):
+            self.expect(turn % len(self.nodes), request.keys)
+        processes = [*self.nodes, *self.broker.servers]
+        before = [it.cpu_seconds() for it in processes]
+        began = time.monotonic()
+        with ThreadPoolExecutor(N_CONNECTIONS) as pool:
+            publish = functools.partial(self.publish, requests, began if is_paced else None)
+            list(pool.map(publish, range(N_CONNECTIONS)))
+        for node, n_stored in zip(self.nodes, self.n_stored):
+            wait_until(functools.partial(node.has_handled, n_stored))
+        seconds = time.monotonic() - began
+        wait_until(lambda: all(map(Node.has_sent, self.nodes)))
+        n_events = sum(len(it.keys) for it in requests)
+        cpu_us = [(it.cpu_seconds() - old) * 1e6 / n_events for it, old in zip(processes, before)]
+        n_nodes = len(self.nodes)
+        return Result(cpu_us[:n_nodes], sum(cpu_us[n_nodes:]), n_events / seconds)
+
+    def expect(self, receiver: int, keys: list[str]) -> None:
+        """An event is stored where it is published, and again in another cell that owns it."""
+        self.n_stored[receiver] += len(keys)
+        for key in keys:
+            owner = self.hash(key.encode()) % N_PARTITIONS % len(self.nodes)
+            self.expected[owner][key] += 1
+            self.n_stored[owner] += owner != receiver
+
+    def publish(self, requests: list[Request], paced_from: float | None, first: int) -> None:
+        connections = [node.connect() for node in self.nodes]
+        for turn in range(first, len(requests), N_CONNECTIONS):
+            if paced_from:
+                time.sleep(max(0, paced_from + turn / SINGLES_PER_SECOND - time.monotonic()))
+            connection = connections[turn % len(connections)]
+            headers = {"content-type": "application/x-ndjson"}
+            connection.request("POST", EVENTS, requests[turn].body, headers)
+            read_response(connection)
+        for connection in connections:
+            connection.close()
+
+    def check_counts(self) -> None:
+        for node, expected in zip(self.nodes, self.expected):
             if (counts := node.counts()) != expected:
                 sys.exit(f"wrong counts: {sum(counts.values()):,} of {expected.total():,} events")
-            costs.append(Cost(cpu[node], node.log_mb(), len(counts)))
-        return costs, cpu.get(broker, 0)
+
+
+@functools.cache
+def measure(binary: Path, load: Load, layout: Layout, n_events: int) -> Result:
+    """Prints one line of the first table."""
+    n_measured = min(n_events, N_SINGLES) if load.is_single else n_events
+    requests = generate(load, round(n_measured * (1 + WARM_UP_SHARE)))
+    n_warm = round(len(requests) * WARM_UP_SHARE / (1 + WARM_UP_SHARE))
+    with contextlib.ExitStack() as stack:
+        system = System(stack, binary, layout)
+        system.run(requests[:n_warm], load.is_single)
+        result = system.run(requests[n_warm:], load.is_single)
+        system.check_counts()
+    nodes = " + ".join(f"{it:,.1f}" for it in result.nodes_us)
+    figures = f"{nodes} | {result.broker_us:,.1f} | {all_cpu(result):,.1f} | {rate(result):,.0f}"
+    print(f"| {load} | {layout} | {figures} |", flush=True)
+    return result
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", type=Path, help="a release build with the feature `nats`")
-    parser.add_argument("--events", type=int, default=N_EVENTS)
-    parser.add_argument("--live", action="store_true", help="read while the client publishes")
+    parser.add_argument("binary", type=Path, help="a release build with NATS and Kafka")
+    parser.add_argument("--events", type=int, default=N_EVENTS, help="for each run; at least 5000")
+    parser.add_argument("--only", action="append", choices=ROWS, help="can be repeated")
     args = parser.parse_args()
     # The servers would outlive this program, so a signal must unwind the stack.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-    events, single, worst = generate(args.events), None, 0.0
-    runs = [(n_cells, "live" if args.live else "backlog") for n_cells in (1, 2, 4)]
-    print("| published to | node | CPU, s | log, MB | rows | broker's CPU, s | all CPU, µs/event |")
-    print("|---|---|--:|--:|--:|--:|--:|")
-    for n_cells, way in [*runs, (0, "http"), (2, "http")]:
-        costs, broker_seconds = measure(args.binary.resolve(), events, n_cells, way)
-        single = single or costs[0]
-        all_us = (broker_seconds + sum(it.cpu_seconds for it in costs)) * 1e6 / len(events)
-        for number, cost in enumerate(costs, 1):
-            ratios = [own * len(costs) / whole for own, whole in zip(cost, single)]
-            worst = worst if way == "http" else max(worst, *ratios)
-            row = ["HTTP" if way == "http" else "NATS"]
-            row += [f"cell {number}/{n_cells}" if n_cells else "plain cluster"]
-            row += [f"{round(own, 2):,} ({ratio:.2f})" for own, ratio in zip(cost, ratios)]
-            row += [f"{broker_seconds:.2f}", f"{all_us:.1f}"] if number == 1 else ["", ""]
-            print("|", " | ".join(row), "|", flush=True)
-    print(f"\nAll counts add up. The largest ratio from NATS is {worst:.2f}.")
-    if RATIO_MAX < worst:
-        sys.exit(f"the target is at most {RATIO_MAX}")
+    print("| load | processes | nodes, µs/event | broker, µs/event | all | events/s |")
+    print("|---|---|--:|--:|--:|--:|")
+    ratios = {}
+    for figure in (it for row in args.only or ROWS for it in ROWS[row]):
+        plain = measure(args.binary.resolve(), figure.load, Layout(), args.events)
+        cells = measure(args.binary.resolve(), figure.load, figure.layout, args.events)
+        ratios[figure] = figure.of(cells) / figure.of(plain)
+
+    print("\nAll counts add up.\n\n| against one plain node | load | processes | ratio | target |")
+    print("|---|---|---|--:|---|")
+    for figure, ratio in ratios.items():
+        target = figure.target() + ("" if figure.is_met(ratio) else ": missed")
+        print(f"| {figure.name} | {figure.load} | {figure.layout} | {ratio:.2f} | {target} |")
+    if not all(figure.is_met(ratio) for figure, ratio in ratios.items()):
+        sys.exit("a target is missed")
 
 
 if __name__ == "__main__":
