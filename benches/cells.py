@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from peers.orders import N_ORDERS, order
 
 KAFKA = Path(__file__).resolve().parents[1] / "tests/kafka/kafka.py"
-KAFKA_JVM = "-Xms1g -Xmx1g"
+KAFKA_JVM = "-Xms1g -Xmx1g -XX:+UseG1GC"
 N_EVENTS = 300_000
 N_PARTITIONS = 24
 N_CONNECTIONS = 4
@@ -252,8 +252,8 @@ class Node(Server):
 
     def has_sent(self) -> bool:
         cell = self.get("/v1/status").get("cell")
-        # The lag is known once the cell reads its channels.
-        return not cell or (cell["unsent"] == 0 and cell["lag"] is not None)
+        # This is known once the cell reads its channels.
+        return not cell or (cell["unsent"] == 0 and cell["unread"] is not None)
 
     def counts(self) -> dict[str, int]:
         counts, query = {}, {"limit": 1_000}

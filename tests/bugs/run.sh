@@ -24,7 +24,10 @@ for bug in "$@"; do
     plant <"$bug"
     if [ -n "$test" ]; then
         # `.ci/full` also runs the test without a bug.
-        if violation=$(grep -m1 -oP '"audits":\[\{.*\K"violations":\["(?!no process).*' <<<"$(accept "$test")"); then
+        # A bank must fail its audit, and any other test one of its assertions.
+        finding='"audits":\[\{.*\K"violations":\["(?!no process).*'
+        [[ $test = brokers::bank* ]] || finding='panicked at \K.*tests/accept/brokers/.*'
+        if violation=$(grep -m1 -oP "$finding" <<<"$(accept "$test")"); then
             echo "ok   $bug: ${violation:0:300}"
         else
             echo "FAIL $bug: $test reported no violation" && status=1

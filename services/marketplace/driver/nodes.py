@@ -46,7 +46,7 @@ class Nodes(Connection):
     async def has_lag(self) -> bool:
         """Whether events wait for a service, or on their way to or from this cell."""
         cell = (await self.get("/v1/status")).get("cell")
-        if cell and (cell["unsent"], cell["lag"]) != (0, 0):
+        if cell and (cell["unsent"], cell["unread"]) != (0, 0):
             return True
         return any(group["lag"] for group in await self.groups())
 

@@ -317,9 +317,11 @@ fn any_cell_shows_all_cells_with_their_partitions_and_a_cell_that_is_down() {
     assert_both_have(&broker, [&one, &two], 0..2);
     let expected = json!([[1, [0, 2, 4], 0, 0], [2, [1, 3, 5], 0, 0]]);
     for cell in [&one, &two] {
-        let fields =
-            |row: &Value| json!(["number", "partitions", "lag", "unsent"].map(|it| &row[it]));
-        let rows = || cell.try_list("cell ls").unwrap_or_default().iter().map(fields).collect();
+        let fields = |row: &Value| {
+            json!(["number", "partitions", "unread", "unsent"].map(|it| &row["cell"][it]))
+        };
+        let rows =
+            || cell.json("/v1/cells")["cells"].as_array().unwrap().iter().map(fields).collect();
         becomes(PATIENCE, expected.clone(), rows);
     }
     one.wait_for_text("status --all-cells", "cell 2");
@@ -335,7 +337,7 @@ fn an_old_lag_at_the_broker_is_a_problem() {
     two.run("bridge pause cell");
     two.bridge_becomes("cell", json!({ "state": "paused" }));
     publish(&one, 0..1);
-    let has_problem = || two.status()["problems"].to_string().contains("at the broker");
+    let has_problem = || two.status()["problems"].to_string().contains("cell_lag");
     wait_until(secs(120), has_problem);
     two.run("bridge resume cell");
     assert_both_have(&broker, [&one, &two], 0..1);

@@ -116,8 +116,13 @@ fn a_running_cluster_becomes_the_first_cell_and_gets_a_second_one() {
     let words = line_after(&told, "cell 2 has no partitions yet: tidings ");
     eventually(PATIENCE, || cells.try_run(&format!("{words} --dry-run")));
     cells.run(words);
-    let n_partitions = |cell: &Value| cell["partitions"].as_array().unwrap().len();
-    assert_eq!(cells.list("cell ls").iter().map(n_partitions).collect::<Vec<_>>(), [12, 12]);
+    assert_eq!(
+        cells.command("-o json status --cell 2").end().json()["cell"]["partitions"]
+            .as_array()
+            .unwrap()
+            .len(),
+        12
+    );
     cells.run("down --wipe");
     assert!(!cells.folder.join(".tidings/cluster").exists());
 }

@@ -24,11 +24,12 @@ impl Node {
     /// Waits until this cell knows so many cells, and each of them answers.
     #[track_caller]
     pub(super) fn wait_for_cells(&self, n_cells: usize) {
-        eventually(PATIENCE, || {
-            let cells = self.try_list("cell ls")?;
-            let n_answers = cells.iter().filter(|cell| cell["partitions"].is_array()).count();
-            if n_answers == n_cells { Ok(()) } else { Err(format!("{cells:?}")) }
-        });
+        let n_running = || {
+            let listed = self.json("/v1/cells");
+            let cells = listed["cells"].as_array().into_iter().flatten();
+            cells.filter(|it| it["cell"]["state"] == "running").count()
+        };
+        becomes(PATIENCE, n_cells, n_running);
     }
 }
 
@@ -179,7 +180,7 @@ fn an_aborted_move_leaves_the_partitions_where_they_were_and_can_begin_again() {
     publish(&one, 0..5);
     set_limit(1);
     let mut moving = Process::start(one.command(MOVE_HALF), one.folder.join("move.log"));
-    moving.wait_until(PATIENCE, || !one.json("/v1/status")["cell"]["move"].is_null());
+    moving.wait_until(PATIENCE, || one.json("/v1/status")["cell"]["moves"] != json!([]));
     one.run("cell move --abort");
     assert!(!moving.wait(PATIENCE).success(), "{}", moving.log());
     set_limit(-1);

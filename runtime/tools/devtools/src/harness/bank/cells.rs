@@ -111,7 +111,7 @@ async fn n_on_their_way(ports: &[u16]) -> Option<u64> {
     let mut n_events = 0;
     for port in ports {
         let cell = Connection::local(*port).call(ShowStatus::request()).await.ok()?.cell?;
-        n_events += cell.unsent + cell.lag?;
+        n_events += cell.unsent + cell.unread?;
     }
     Some(n_events)
 }

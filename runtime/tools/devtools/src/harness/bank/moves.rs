@@ -75,7 +75,7 @@ pub(super) fn mark_disturbed(moves: &mut [Move], faults_us: &[Range<u64>]) {
 async fn reads_broker(ports: &[u16]) -> bool {
     let Some(port) = ports.first() else { return false };
     let status = Connection::local(*port).call(ShowStatus::request()).await;
-    status.is_ok_and(|status| status.cell.is_some_and(|cell| cell.lag.is_some()))
+    status.is_ok_and(|status| status.cell.is_some_and(|cell| cell.unread.is_some()))
 }
 
 /// Repeats the command until it succeeds. `ports` returns the nodes that it can ask at present.
