@@ -1,8 +1,8 @@
-//! An erasure cannot reach the events at a broker, so it names their places and says what to do.
+//! An erasure covers all cells. It cannot reach the events at a broker, so it names their places and says what remains.
 
 use serde_json::{Value, json};
 
-use crate::brokers::nats::request;
+use crate::brokers::cells::{assert_has, mark, two_cells};
 use crate::brokers::route::{PATIENCE, bridge};
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
@@ -13,36 +13,31 @@ fn places(erased: &Value) -> Value {
     copies.map(|copy| (copy["remote"].as_str().unwrap(), copy["is_source"].clone())).collect()
 }
 
-/// An event has left the first cell, and its owner has not read it yet. So neither cell finds it unhandled.
+/// The first cell has the published events of a key, and the second cell has their copies and the state.
 #[test]
 #[ignore = "broker"]
-fn each_cell_warns_of_an_event_that_waits_at_the_broker_and_its_advice_works() {
-    let broker = Broker::own(Kind::Nats, "");
-    let [one, two] = ["1/2", "2/2"].map(|cell| broker.start_cell(cell));
-    let keys = broker.keys_of(2);
-    let mark =
-        |key: &str| json!({ "type": "marks.v1", "key": key, "data": { "key": key, "number": 7 } });
-    two.bridge_becomes("cell.marks", json!({ "state": "running" }));
-    two.run("bridge pause cell.marks");
-    two.bridge_becomes("cell.marks", json!({ "state": "paused" }));
-    one.post_events("marks", [mark(&keys[1]), mark(&keys[0])]).unwrap();
-    one.bridge_becomes("broker.marks", json!({ "copied": 2, "lag": 0 }));
+fn an_erasure_covers_all_cells_and_says_until_when_the_packs_remain() {
+    let (broker, [one, two]) = two_cells(Kind::Nats);
+    let keys = &broker.keys_of(2)[..2];
+    let stored = |cell: &Node| -> Value {
+        cell.events("marks").iter().map(|event| event["key"].clone()).collect()
+    };
+    one.post_events("marks", keys.iter().map(|key| mark(key, 7))).unwrap();
+    assert_has(&two, keys, [7]);
+    one.wait_until_settled();
 
     let erase = format!("erase --key {}", keys[0]);
-    for cell in [&one, &two] {
-        let warning = cell.command(&erase).exits_with(0).stderr;
-        let place = format!("marks at {} (topic marks); events that wait there can", broker.url);
-        assert_contains(&warning, &place);
-        assert_contains(&warning, "Delete the keys there");
-        assert_contains(&warning, "repeat this command");
-    }
+    one.run(&format!("{erase} --this-cell"));
+    assert_eq!(stored(&one), json!([keys[1]]));
+    assert_has(&two, keys, [7]);
 
-    let filter = json!({ "filter": format!("marks.*.{}", keys[0]) }).to_string();
-    assert_eq!(request(&broker, "$JS.API.STREAM.PURGE.marks", &[], &filter)["purged"], 1);
-    two.run("bridge resume cell.marks");
-    two.bridge_becomes("cell.marks", json!({ "copied": 1, "lag": 0 }));
-    let stored: Vec<_> = two.events("marks").iter().map(|event| event["key"].clone()).collect();
-    assert_eq!(stored, [json!(keys[1])]);
+    let Ended { stdout, stderr, .. } = one.command(&erase).exits_with(0);
+    assert_has(&two, &keys[1..], [7]);
+    assert_eq!(stored(&two), json!([keys[1]]));
+    let told = stdout + &stderr;
+    for part in ["packs", "until", &format!("marks at {}", broker.url)] {
+        assert_contains(&told, part);
+    }
 }
 
 #[test]

@@ -218,6 +218,7 @@ fn new_streams_and_consumers_are_replicated_and_a_single_replica_is_reported() {
     cluster.publish_order("source", 0, "none");
 
     assert_eq!(["orders", DEAD_LETTERS, "source", "target", "marks"].map(n_replicas), [3; 5]);
+    assert_eq!(["tidings-packs-0", "tidings-cell-1"].map(n_replicas), [3; 2]);
     assert_eq!(n_followers("orders", "tidings-payment-0"), 2);
     assert_eq!(n_followers("source", "tidings-source"), 2);
     node.status_shows(&["stream single-in has one replica", "stream single-out has one replica"]);
@@ -247,7 +248,7 @@ fn dead_letters_get_the_replicas_of_their_topic_and_services_and_cells_report_a_
     assert_eq!(cluster.stream(DEAD_LETTERS)["config"]["num_replicas"], 1);
     node.status_shows(&["stream orders has one", "stream orders-payment-dead has one"]);
     assert_contains(&node.log(), "stream orders has one replica");
-    cell.status_shows(&["stream marks has one replica"]);
+    cell.status_shows(&["stream marks has one replica", "stream tidings-"]);
 }
 
 /// An operator has given the dead letters one replica, and its server is down when the service starts.

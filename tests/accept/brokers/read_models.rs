@@ -177,6 +177,7 @@ async fn orders_wait_for_the_prices_that_the_broker_holds_for_a_cell() {
     let mut config = market.config();
     let broker = std::mem::take(&mut config.broker);
     config.cell.number = 1;
+    config.cell.name = new_place();
     config.cell.connection = broker.connection;
     config.cell.topics = broker.topics;
     config.cell.partitions = broker.partitions;
