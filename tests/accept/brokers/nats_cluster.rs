@@ -248,7 +248,7 @@ fn dead_letters_get_the_replicas_of_their_topic_and_services_and_cells_report_a_
     assert_eq!(cluster.stream(DEAD_LETTERS)["config"]["num_replicas"], 1);
     node.status_shows(&["stream orders has one", "stream orders-payment-dead has one"]);
     assert_contains(&node.log(), "stream orders has one replica");
-    cell.status_shows(&["stream marks has one replica", "stream tidings-"]);
+    cell.status_shows(&["stream marks has one replica", "begins with tidings-"]);
 }
 
 /// An operator has given the dead letters one replica, and its server is down when the service starts.
