@@ -425,23 +425,27 @@ async fn summarize_cells(
     show_by_cell(output, &lines)?;
     let first = cells.first().expect("a cell was started");
     // Client commands have no --dir.
-    let ask_first = |command: &str| {
+    let ask = |cell: &Cluster, command: &str| {
         if flags.dir == Path::new(DEFAULT_DIR) {
-            first.command(command)
+            cell.command(command)
         } else {
-            format!("{command} --server {}", first.servers())
+            format!("{command} --server {}", cell.servers())
         }
     };
-    let n_cells = first.cell().map_or(1, |cell| cell.n_cells);
-    let n_partitions = first.settings_for_new_node()?.cell.partitions;
+    let &CellFlags { n_cells, n_founders, .. } = first.cell().expect("it is a cell");
+    let share = first.settings_for_new_node()?.cell.partitions / n_cells;
+    let founders = Cluster::open_cells(&flags.dir)?;
     for number in empty {
-        let words = format!("tidings cell move --to {number} --count {}", n_partitions / n_cells);
-        output.hint(&format!("cell {number} has no partitions yet: {}", ask_first(&words)));
+        let words =
+            format!("tidings cell move --to {number} --count {}", share.div_ceil(n_founders));
+        let moves: Vec<_> =
+            founders.iter().take(n_founders.into()).map(|it| ask(it, &words)).collect();
+        output.hint(&format!("cell {number} has no partitions yet: {}", moves.join("     ")));
     }
     let [ps, down, grow] = ["tidings ps", "tidings down", "tidings up --cells 2"]
         .map(|it| command_for_all(&flags.dir, it));
     let second = if n_cells == 1 { grow } else { first.command("tidings chaos kill n1") };
-    output.next_here(&[&ask_first("tidings cell ls"), &second, &ps, &down]);
+    output.next_here(&[&ask(first, "tidings cell ls"), &second, &ps, &down]);
     Ok(())
 }
 
