@@ -45,6 +45,8 @@ pub enum LinkError {
     TooManyCalls,
     #[error("{0} has not answered in time; its cell or the broker may be down")]
     NoReply(Channel),
+    #[error("the broker knows no cell {0}; start that cell first")]
+    NoSuchCell(u16),
     /// The settings of this cell contradict those of another cluster.
     #[error("{0}")]
     Conflict(String),
@@ -60,6 +62,7 @@ pub struct Link {
     /// For each shared topic, the offset below which the broker has confirmed all events.
     pub(crate) floors: watch::Sender<BTreeMap<TopicId, Offset>>,
     status: watch::Sender<LinkStatus>,
+    known_cells: watch::Sender<Vec<u16>>,
     calls: Mutex<Calls>,
 }
 
@@ -87,6 +90,7 @@ impl Link {
             progress: watch::Sender::new(progress),
             floors: watch::Sender::default(),
             status: watch::Sender::default(),
+            known_cells: watch::Sender::default(),
             calls: Mutex::new(Calls { last_id: seed >> 1, waiting: BTreeMap::new() }),
         }
     }
@@ -164,12 +168,24 @@ impl Link {
 
     /// Appends a message, and returns the offset of its first frame when the broker has confirmed it.
     pub(crate) async fn send(&self, channel: Channel, message: &Message) -> Result<u64, LinkError> {
+        self.check_exists(channel).await?;
         let mut first = None;
         for frame in frames(self.cell, message).ok_or(LinkError::TooLarge)? {
             let offset = self.broker.append(channel, frame).await?;
             first.get_or_insert(offset);
         }
         Ok(first.expect("a message has a frame"))
+    }
+
+    /// Only a cell itself may create its channel. Otherwise a wrong number would make a cell that never answers.
+    async fn check_exists(&self, channel: Channel) -> Result<(), LinkError> {
+        let (Channel::Cell(number) | Channel::Moves(number)) = channel else { return Ok(()) };
+        if number == self.cell.number || self.known_cells.borrow().contains(&number) {
+            return Ok(());
+        }
+        self.known_cells.send_replace(self.broker.cells().await?);
+        let exists = self.known_cells.borrow().contains(&number);
+        if exists { Ok(()) } else { Err(LinkError::NoSuchCell(number)) }
     }
 
     /// Shows the messages at some offsets of a channel to `visit`, until that returns a value.

@@ -123,7 +123,11 @@ async fn send(link: &Link, channel: Channel, notes: Vec<Numbered>) -> Result<(),
             n_bytes += codec::encoded_bytes(&outgoing.note);
             batch.push((number, outgoing.note.clone()));
         }
-        link.send(channel, &Message::Notes(batch)).await?;
+        match link.send(channel, &Message::Notes(batch)).await {
+            // A forged ticket can name any cell, which must not make the link fail.
+            Err(LinkError::NoSuchCell(_)) => return Ok(()),
+            sent => sent?,
+        };
     }
     Ok(())
 }
