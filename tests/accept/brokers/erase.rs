@@ -35,7 +35,9 @@ fn an_erasure_covers_all_cells_and_says_until_when_the_packs_remain() {
     assert_has(&two, &keys[1..], [7]);
     assert_eq!(stored(&two), json!([keys[1]]));
     let told = stdout + &stderr;
-    for part in ["packs", "until", &format!("marks at {}", broker.url)] {
+    for part in
+        ["cell.retention", ", until 20", "in the cells 1-2", &format!("marks at {}", broker.url)]
+    {
         assert_contains(&told, part);
     }
 }

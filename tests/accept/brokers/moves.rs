@@ -21,7 +21,7 @@ impl Node {
         becomes(PATIENCE, expected, || self.json("/v1/status")["cell"]["partitions"].take());
     }
 
-    /// Waits until this cell knows so many cells, and each of them answers.
+    /// Waits until this cell knows so many cells, and the last of them is ready for a move.
     #[track_caller]
     pub(super) fn wait_for_cells(&self, n_cells: usize) {
         let n_running = || {
@@ -30,6 +30,8 @@ impl Node {
             cells.filter(|it| it["cell"]["state"] == "running").count()
         };
         becomes(PATIENCE, n_cells, n_running);
+        let words = format!("cell move --to {n_cells} --count 1 --dry-run");
+        wait_until(PATIENCE, || !self.command(&words).end().stderr.contains("just started"));
     }
 }
 
@@ -216,7 +218,7 @@ fn a_move_to_a_cell_without_room_is_refused() {
     one.wait_for_cells(2);
     publish(&one, 0..1);
     disk.fill(1 << 20);
-    one.wait_for_text(&format!("{MOVE_HALF} --dry-run"), "no room");
-    assert_contains(&one.command(MOVE_HALF).error(), "no room");
+    one.wait_for_text(&format!("{MOVE_HALF} --dry-run"), "MiB to spare");
+    assert_contains(&one.command(MOVE_HALF).error(), "MiB to spare");
     assert_nothing_has_moved(&one, &two, 1);
 }
