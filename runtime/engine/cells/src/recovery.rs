@@ -127,7 +127,7 @@ async fn search(
     let own = link.cell.number;
     let extent = link.broker.extent(channel).await?;
     let last = recovery.sent.get(&partition).copied();
-    let is_trimmed = last.is_some_and(|last| last.offset < extent.oldest);
+    let is_trimmed = last.is_none_or(|last| last.offset < extent.oldest);
     let mut start = extent.oldest;
     if let Some(last) = last.filter(|last| (extent.oldest..extent.end).contains(&last.offset)) {
         // A broker that has lost messages gives their offsets to later ones.

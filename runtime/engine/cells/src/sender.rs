@@ -123,6 +123,10 @@ impl Sender {
         let of_section = layout.eras.serial(scanned.place, Offset::ZERO);
         for (offset, event) in scanned.events().filter(|(_, it)| !it.is_from_broker()) {
             let serial = Serial { offset, ..of_section };
+            // A topic can have events from before it was shared.
+            if serial <= self.scanned {
+                continue;
+            }
             self.scanned = serial;
             let partition = layout.ownership.partition_of(&event);
             let lane =
