@@ -195,7 +195,7 @@ impl KafkaBroker {
             let n_partitions = if name == self.packs_topic() { self.config.partitions } else { 1 };
             let places = BridgeConfig { write: name.to_owned(), ..BridgeConfig::default() };
             let bridge = Bridge::of_cell(LINK_NAME.to_owned(), &self.config, n_partitions, places);
-            Arc::new(Topic { bridge, settings: None.into(), n_replicas: AtomicUsize::new(0) })
+            Arc::new(Topic { bridge, settings: tokio::sync::Mutex::default(), n_replicas: AtomicUsize::new(0) })
         };
         Arc::clone(lock(&self.topics).entry(name.to_owned()).or_insert_with(new))
     }
