@@ -142,7 +142,9 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 14] = [
+const EDGES: [&str; 16] = [
+    "runtime/engine/cells/",
+    "tests/sim/src/cells/env.rs",
     "runtime/sdk/bridges/",
     "runtime/sdk/registry/src/client.rs",
     "runtime/engine/link/",

@@ -11,7 +11,13 @@ mod trace;
 
 mod record;
 
+mod counts;
+
 mod stats;
+
+mod failure;
+
+mod seed_sweep;
 
 mod disk;
 
@@ -45,16 +51,17 @@ mod simulation;
 
 mod run;
 
-mod seed_sweep;
-
 pub mod results;
 
 pub mod crash;
 
+pub mod cells;
+
 #[cfg(test)]
 mod run_test;
 
+pub use failure::{RunFailure, keep_panics};
 pub use plan::Plan;
-pub use run::{RunFailure, RunReport, keep_panics, run};
-pub use seed_sweep::{Summary, sweep};
+pub use run::{RunReport, run, sweep};
+pub use seed_sweep::Summary;
 pub use stats::Stats;

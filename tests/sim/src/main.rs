@@ -3,13 +3,16 @@
 
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use clap::{Args as ClapArgs, Parser, Subcommand};
 use mimalloc::MiMalloc;
 use tidings_checker::history::Line;
-use tidings_sim::{Plan, RunFailure, Summary, crash, keep_panics, results, run, sweep};
+use tidings_sim::{
+    Plan, RunFailure, Stats, Summary, cells, crash, keep_panics, results, run, sweep,
+};
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
@@ -44,6 +47,18 @@ enum What {
         /// Try only every n-th disk call
         #[arg(long, default_value_t = 1)]
         every: u64,
+    },
+    /// Run cells with a lossy broker, moves and restores, and stop at the first violation
+    Cells {
+        /// Range of seeds, without the last one: 0..1000
+        #[arg(long, value_parser = seeds, default_value = "0..1000")]
+        seeds: (u64, u64),
+        /// Number of threads
+        #[arg(long, default_value_t = 2)]
+        threads: usize,
+        /// File for the trace of the failed seed, or else of the first seed
+        #[arg(long)]
+        trace: Option<PathBuf>,
     },
     /// Run one seed again and write its trace or history
     Replay {
@@ -104,16 +119,44 @@ fn main() -> ExitCode {
             println!("{summary}");
             code(summary.is_clean())
         }
+        What::Cells { seeds, threads, trace } => run_cells(seeds.0..seeds.1, threads, trace),
         What::Replay { nodes, seed, trace, history } => replay(nodes, seed, trace, history),
     }
 }
 
-fn run_seeds(seeds: &Seeds) -> Summary {
+fn run_seeds(seeds: &Seeds) -> Summary<Stats> {
     let range = seeds.seeds.0..seeds.seeds.1;
     let is_chosen = |plan: &Plan| plan.has_shortage() || !seeds.only_shortages;
     let summary = sweep(seeds.nodes, range, seeds.threads, is_chosen);
     print_summary(seeds.nodes, &summary);
     summary
+}
+
+fn run_cells(seeds: Range<u64>, n_threads: usize, trace: Option<PathBuf>) -> ExitCode {
+    let summary = cells::sweep(seeds.clone(), n_threads);
+    println!(
+        "{} seeds of cells in {:.1} s: {:.1} seeds/s",
+        summary.n_runs,
+        summary.duration.as_secs_f64(),
+        summary.rate()
+    );
+    print_counts(&summary.stats.named(), summary.hash);
+    match &summary.failure {
+        None => println!("violations 0"),
+        Some((seed, failure)) => println!(
+            "seed {seed} failed: {}\n{}\nrepeat: cargo run --release -p tidings-sim -- cells --seeds {seed}..{} \
+             --trace trace.txt",
+            failure.what,
+            failure.witness,
+            seed + 1
+        ),
+    }
+    let traced = summary.failure.as_ref().map_or(seeds.start, |(seed, _)| *seed);
+    if let Some(Err(error)) = trace.map(|path| fs::write(path, cells::trace(traced))) {
+        println!("cannot write: {error}");
+        return ExitCode::FAILURE;
+    }
+    code(summary.failure.is_none())
 }
 
 /// The commit that is checked out, followed by `+` if there are uncommitted changes.
@@ -131,7 +174,7 @@ fn code(is_ok: bool) -> ExitCode {
     if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn print_summary(nodes: usize, summary: &Summary) {
+fn print_summary(nodes: usize, summary: &Summary<Stats>) {
     let stats = &summary.stats;
     println!(
         "{} seeds of {nodes} nodes in {:.1} s: {:.1} seeds/s, {:.0} simulated seconds",
@@ -140,13 +183,17 @@ fn print_summary(nodes: usize, summary: &Summary) {
         summary.rate(),
         stats.simulated_us as f64 / 1e6
     );
-    let counts: Vec<String> = stats.named().iter().map(|(name, n)| format!("{name} {n}")).collect();
-    println!("{}", counts.join(" · "));
-    println!("hash {:016x}", summary.hash);
+    print_counts(&stats.named(), summary.hash);
     match &summary.failure {
         None => println!("violations 0"),
         Some((seed, failure)) => print_failure(nodes, *seed, failure),
     }
+}
+
+fn print_counts(counts: &[(&str, u64)], hash: u64) {
+    let counts: Vec<String> = counts.iter().map(|(name, n)| format!("{name} {n}")).collect();
+    println!("{}", counts.join(" · "));
+    println!("hash {hash:016x}");
 }
 
 fn print_failure(nodes: usize, seed: u64, failure: &RunFailure) {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use crate::seed_sweep::Summary;
+use crate::stats::Stats;
 
 const HEAD: &str = "# Seeds that were run\n\n\
     Each line is one or more calls of `cargo run --profile seeds -p tidings-sim -- ledger`. A commit \
@@ -15,7 +16,7 @@ const HEAD: &str = "# Seeds that were run\n\n\
     |---|---|---|---|---|---|---|---|---|\n";
 
 /// Formats the line of one range.
-pub fn line(commit: &str, nodes: usize, seeds: &Range<u64>, summary: &Summary) -> String {
+pub fn line(commit: &str, nodes: usize, seeds: &Range<u64>, summary: &Summary<Stats>) -> String {
     let stats = &summary.stats;
     let faults = stats.kills
         + stats.powercuts

@@ -1,18 +1,16 @@
 //! Runs one plan and checks its history.
 
-use std::cell::RefCell;
+use std::ops::Range;
 use std::panic::{self, AssertUnwindSafe};
 
 use tidings_checker::history::Line;
 use tidings_checker::verdict::check;
 
+use crate::failure::RunFailure;
 use crate::plan::Plan;
+use crate::seed_sweep::{SeedResult, Summary, sweep_with};
 use crate::simulation::Simulation;
 use crate::stats::Stats;
-
-thread_local! {
-    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
-}
 
 /// Result of a run.
 #[derive(Debug)]
@@ -29,23 +27,6 @@ pub struct RunReport {
     pub violation: Option<RunFailure>,
 }
 
-/// A violation that a run has shown.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RunFailure {
-    /// The failed check: an invariant such as `I3`, `panic` or `simulator`.
-    pub what: String,
-    /// The details.
-    pub witness: String,
-}
-
-/// Makes panics part of the report instead of printing them. Must be called once per process.
-pub fn keep_panics() {
-    panic::set_hook(Box::new(|info| {
-        let text = info.to_string();
-        PANIC.with_borrow_mut(|panic| *panic = Some(text));
-    }));
-}
-
 /// Runs a plan and checks its history.
 pub fn run(plan: Plan) -> RunReport {
     let mut sim = Simulation::new(plan);
@@ -54,15 +35,26 @@ pub fn run(plan: Plan) -> RunReport {
     let history = end.record.into_lines();
     let mut stats = end.stats;
     stats.lines = history.len() as u64;
-    let panicked = result.err().map(|_| {
-        let text = PANIC.with_borrow_mut(Option::take);
-        RunFailure { what: "panic".to_owned(), witness: text.unwrap_or_default() }
-    });
+    let panicked = result.err().map(|_| RunFailure::of_last_panic());
     let broken = end.broken.map(|witness| RunFailure { what: "simulator".to_owned(), witness });
     let violation = panicked.or(broken);
     let violation = violation.or_else(|| if end.may_fork { None } else { check_history(&history) });
     let hash = end.trace.hash();
     RunReport { stats, history, hash, trace: end.trace.into_text(), violation }
+}
+
+/// Runs those of the seeds whose plan for `n_nodes` replicas is chosen, with a progress bar.
+pub fn sweep(
+    n_nodes: usize,
+    seeds: Range<u64>,
+    n_threads: usize,
+    is_chosen: impl Fn(&Plan) -> bool + Sync,
+) -> Summary<Stats> {
+    sweep_with(seeds, n_threads, |seed| {
+        let plan = Some(Plan::random(n_nodes, seed)).filter(&is_chosen)?;
+        let RunReport { stats, hash, violation, .. } = run(plan);
+        Some(SeedResult { stats, hash, violation })
+    })
 }
 
 fn check_history(history: &[Line]) -> Option<RunFailure> {

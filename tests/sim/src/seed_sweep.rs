@@ -1,6 +1,6 @@
 //! Runs many seeds in several threads, until all are done or one fails.
 
-use std::ops::Range;
+use std::ops::{AddAssign, Range};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
@@ -9,15 +9,21 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use tidings_types::seam::{Rng, SplitMix};
 
-use crate::plan::Plan;
-use crate::run::{RunFailure, run};
-use crate::stats::Stats;
+use crate::failure::RunFailure;
+
+/// What a sweep needs to know of one run.
+pub(crate) struct SeedResult<S> {
+    pub(crate) stats: S,
+    pub(crate) hash: u64,
+    pub(crate) violation: Option<RunFailure>,
+}
 
 /// Result of many runs.
 #[derive(Debug, Default)]
-pub struct Summary {
+pub struct Summary<S> {
+    pub n_runs: u64,
     /// Sums over all runs.
-    pub stats: Stats,
+    pub stats: S,
     /// A failed run: its seed and the violation.
     pub failure: Option<(u64, RunFailure)>,
     /// One hash over all runs. It does not depend on the number of threads.
@@ -26,25 +32,24 @@ pub struct Summary {
     pub duration: Duration,
 }
 
-impl Summary {
+impl<S> Summary<S> {
     /// Runs per second.
     pub fn rate(&self) -> f64 {
-        self.stats.runs as f64 / self.duration.as_secs_f64().max(1e-9)
+        self.n_runs as f64 / self.duration.as_secs_f64().max(1e-9)
     }
 }
 
-/// Runs those of the seeds whose plan for `n_nodes` replicas is chosen, with a progress bar.
-pub fn sweep(
-    n_nodes: usize,
+/// Runs seeds with a progress bar. `run` returns `None` for a seed that it skips.
+pub(crate) fn sweep_with<S: AddAssign + Default + Send>(
     seeds: Range<u64>,
     n_threads: usize,
-    is_chosen: impl Fn(&Plan) -> bool + Sync,
-) -> Summary {
+    run: impl Fn(u64) -> Option<SeedResult<S>> + Sync,
+) -> Summary<S> {
     let n_seeds = seeds.end.saturating_sub(seeds.start);
     let bar = ProgressBar::new(n_seeds);
     let style = "{bar:30} {pos}/{len} seeds · {per_sec} · {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("the template is fixed"));
-    let summary = Mutex::new(Summary::default());
+    let summary = Mutex::new(Summary::<S>::default());
     let next = AtomicU64::new(seeds.start);
     let is_over = AtomicBool::new(false);
     let work = || {
@@ -53,14 +58,13 @@ pub fn sweep(
             if seed >= seeds.end {
                 return;
             }
-            let plan = Plan::random(n_nodes, seed);
-            if !is_chosen(&plan) {
+            let Some(report) = run(seed) else {
                 bar.inc(1);
                 continue;
-            }
-            let report = run(plan);
+            };
             // A panic in another thread cannot leave the counts half-changed.
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
+            summary.n_runs += 1;
             summary.stats += report.stats;
             // The sum does not depend on the order in which threads finish.
             summary.hash = summary.hash.wrapping_add(SplitMix::new(seed ^ report.hash).next_u64());

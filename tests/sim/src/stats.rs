@@ -1,31 +1,9 @@
 //! Counts of the situations that occurred in runs.
 
-use std::ops::AddAssign;
-
-macro_rules! counts {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Counts of one or more runs.
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Stats {
-            $($(#[$doc])* pub $name: u64,)*
-        }
-
-        impl AddAssign for Stats {
-            fn add_assign(&mut self, other: Self) {
-                $(self.$name += other.$name;)*
-            }
-        }
-
-        impl Stats {
-            /// Returns each count with its name.
-            pub fn named(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
-            }
-        }
-    };
-}
+use crate::counts::counts;
 
 counts! {
+    Stats:
     /// Number of runs.
     runs,
     /// Simulated time in microseconds.

@@ -39,4 +39,19 @@ mod recovery;
 
 mod tasks;
 
+#[cfg(test)]
+mod support_test;
+
+#[cfg(test)]
+mod pack_test;
+
+#[cfg(test)]
+mod wire_test;
+
+#[cfg(test)]
+mod sender_test;
+
+#[cfg(test)]
+mod receiver_test;
+
 pub use tasks::run;

@@ -21,8 +21,8 @@ pub(crate) struct Scanned {
     pub(crate) place: LogPlace,
     /// The wall time at which the log has stored them.
     pub(crate) stored_ms: u64,
-    block: Block,
-    from: Offset,
+    pub(crate) block: Block,
+    pub(crate) from: Offset,
 }
 
 impl Scanned {

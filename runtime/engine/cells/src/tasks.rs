@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, watch};
 
 use crate::link::Link;
@@ -48,9 +46,9 @@ async fn exchange(link: &Link) {
     run_all(tasks).await;
 }
 
-/// Runs futures together, and polls only those that were woken.
+/// Runs futures together. They are polled in a fixed order, so that the simulator can repeat a run.
 async fn run_all(tasks: Vec<BoxFuture<'_, ()>>) {
-    FuturesUnordered::from_iter(tasks).collect().await
+    join_all(tasks).await;
 }
 
 /// Reads the state after each change, once for all tasks.

@@ -1,0 +1,74 @@
+//! What must have happened in the end, according to the clients and the handlers. No cell can change it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_types::erasure::KeyDigest;
+
+use crate::cells::env::Env;
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The ids of the published events that must take effect.
+    pub(super) owed: BTreeSet<String>,
+    /// The ids that must take effect if an id does: those of its emitted events, timers and answers.
+    pub(super) consequences: BTreeMap<String, BTreeSet<String>>,
+    /// The money that each deposit brings into the bank.
+    pub(super) deposits: BTreeMap<String, i64>,
+    /// Who has sent each event of a shared topic.
+    pub(super) sendings: BTreeMap<String, Sending>,
+    /// The events that a log has recorded a step for, since the last restore.
+    pub(super) with_step: BTreeSet<String>,
+    /// The key of each event of a guest.
+    pub(super) guests: BTreeMap<String, KeyDigest>,
+    /// For each restored cell, the erased events that the broker had before their erasure.
+    pub(super) erased: BTreeMap<u16, BTreeSet<String>>,
+    n_sendings: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sending {
+    /// `None` if several cells have sent the event.
+    pub(super) cell: Option<u16>,
+    /// Its place among the events of all cells.
+    pub(super) number: u64,
+    /// The time at which it was stored, until it has taken effect.
+    pub(super) at_ms: u64,
+}
+
+impl Ledger {
+    /// Notes that the log of a cell has stored an event that has not come from the broker.
+    pub(super) fn sent(&mut self, id: &str, cell: u16, at_ms: u64) {
+        self.n_sendings += 1;
+        let sending = Sending { cell: Some(cell), number: self.n_sendings, at_ms };
+        let first = self.sendings.entry(id.to_owned()).or_insert(sending);
+        first.cell.take_if(|other| *other != cell);
+    }
+
+    /// Checks an event that the log of a cell has got from the broker.
+    pub(super) fn received(&self, id: &str, cell: u16, env: &mut Env) {
+        if self.erased.get(&cell).is_some_and(|ids| ids.contains(id)) {
+            env.violate(
+                "I61",
+                format!("the restored cell {cell} has stored the erased event {id}"),
+            );
+        }
+    }
+
+    pub(super) fn expect(&mut self, cause: &str, consequence: &str) {
+        self.consequences.entry(cause.to_owned()).or_default().insert(consequence.to_owned());
+    }
+
+    /// Forgives the events that only a lost cell may have had, and returns the number of the published ones.
+    pub(super) fn forgive(&mut self, cell: u16, surviving: &BTreeSet<String>) -> u64 {
+        let n_before = self.owed.len();
+        self.sendings.retain(|id, sending| {
+            let is_lost = sending.cell.is_none_or(|it| it == cell) && !surviving.contains(id);
+            if is_lost {
+                self.owed.remove(id);
+            }
+            !is_lost || sending.cell.is_none()
+        });
+        self.with_step.clear();
+        (n_before - self.owed.len()) as u64
+    }
+}

@@ -1,0 +1,200 @@
+//! The faults that hit whole cells and the broker, and the backups and restores of cells.
+
+use std::collections::BTreeSet;
+
+use tidings_types::cell::ownership::Role;
+
+use crate::cells::broker::APPEND_DELAY_MAX_MS;
+use crate::cells::cell_log::CellLog;
+use crate::cells::cluster::Cluster;
+use crate::cells::nodes;
+use crate::cells::plan::{Disaster, Round};
+use crate::cells::stats::CellStats;
+use crate::cells::world::{CellParts, Sim, World};
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Checkpoint,
+    ChangeLeader,
+    StopCell,
+    StopBroker,
+    LoseTails,
+    BackUp,
+    LoseCell,
+}
+
+/// Starts the faults of a round, each of which ends by itself. It never returns.
+pub(super) async fn run(sim: &Sim, round: Round) {
+    let mut faults = vec![Fault::Checkpoint];
+    faults.extend([Fault::ChangeLeader; 3].iter().filter(|_| round.faults.changes_leaders));
+    faults.extend(round.faults.stops_cells.then_some(Fault::StopCell));
+    faults.extend(round.faults.stops_broker.then_some(Fault::StopBroker));
+    match round.faults.disaster {
+        Some(Disaster::LostTails) => faults.extend([Fault::LoseTails; 2]),
+        Some(Disaster::LostCells) => {
+            faults.extend([Fault::BackUp, Fault::BackUp, Fault::BackUp, Fault::LoseCell])
+        }
+        None => {}
+    }
+    loop {
+        sim.pause(0, round.duration_ms / 8).await;
+        let (fault, cell) = sim.with(|world| {
+            let fault = world.env.rng.pick(&faults).expect("there is always a checkpoint");
+            let cell = world.pick(|it| it.is_up() && it.log.state.cell().is_some());
+            world.env.note(|| format!("fault {fault:?}, cell {cell:?}"));
+            (fault, cell)
+        });
+        let Some(cell) = cell else { continue };
+        match fault {
+            Fault::Checkpoint => sim.with_cell(cell, |it| it.cluster.checkpoint(it.env, it.ledger)),
+            Fault::ChangeLeader => change_leader(sim, cell),
+            Fault::StopCell => stop_cell(sim, cell),
+            Fault::StopBroker => stop_broker(sim),
+            Fault::LoseTails => sim.with(lose_tails),
+            Fault::BackUp => sim.with(back_up),
+            Fault::LoseCell => lose_cell(sim, cell),
+        }
+    }
+}
+
+fn change_leader(sim: &Sim, cell: u16) {
+    let term = nodes::depose(sim, cell);
+    let goes_on = sim.with_cell(cell, |CellParts { cluster, env, .. }| {
+        let goes_on = env.rng.percent(40);
+        env.stats.leader_changes += 1;
+        env.stats.old_links += u64::from(goes_on);
+        if goes_on && env.rng.percent(50) {
+            cluster.leaders.entry(term).and_modify(|it| it.cut_off = Some(cluster.log.clone()));
+        }
+        goes_on
+    });
+    if !goes_on {
+        nodes::drop_link(sim, cell, term);
+    }
+    sim.spawn({
+        let sim = sim.clone();
+        async move {
+            sim.pause(0, 400).await;
+            nodes::elect(&sim, cell);
+            sim.pause(0, 4_000).await;
+            nodes::drop_link(&sim, cell, term);
+        }
+    });
+}
+
+fn stop_cell(sim: &Sim, cell: u16) {
+    sim.world().env.stats.cell_outages += 1;
+    nodes::stop(sim, cell);
+    sim.spawn({
+        let sim = sim.clone();
+        async move {
+            sim.pause(500, 8_000).await;
+            nodes::elect(&sim, cell);
+        }
+    });
+}
+
+fn stop_broker(sim: &Sim) {
+    let World { channels, env, .. } = &mut *sim.world();
+    if channels.is_down {
+        return;
+    }
+    env.stats.broker_outages += 1;
+    channels.is_down = true;
+    channels.add_incident();
+    sim.spawn({
+        let sim = sim.clone();
+        async move {
+            sim.pause(100, 5_000).await;
+            sim.world().channels.is_down = false;
+        }
+    });
+}
+
+fn lose_tails(World { channels, env, .. }: &mut World) {
+    channels.lose_tails(env);
+    if env.rng.percent(50) {
+        channels.add_incident();
+    } else {
+        env.stats.silent_losses += 1;
+    }
+}
+
+fn back_up(world: &mut World) {
+    for cluster in
+        world.clusters.iter_mut().filter(|it| it.is_up() && it.log.state.cell().is_some())
+    {
+        world.env.note(|| {
+            format!("cell {} has a backup @{}", cluster.number, cluster.log.state.applied())
+        });
+        cluster.backups.push(cluster.log.clone());
+    }
+}
+
+fn lose_cell(sim: &Sim, cell: u16) {
+    if sim.with_cell(cell, |it| it.cluster.backups.is_empty()) {
+        return;
+    }
+    nodes::stop(sim, cell);
+    sim.with_cell(cell, |CellParts { cluster, .. }| {
+        cluster.is_lost = true;
+        cluster.life += 1;
+    });
+    sim.spawn({
+        let sim = sim.clone();
+        async move {
+            // No message of the lost cluster is on its way any more.
+            sim.pause(APPEND_DELAY_MAX_MS + 1, 2_500).await;
+            sim.with(|world| restore(world, cell));
+            nodes::elect(&sim, cell);
+        }
+    });
+}
+
+/// Replaces a lost cell with one of its backups, and with the erasures that it has known at its end.
+fn restore(world: &mut World, cell: u16) {
+    let packed = world.channels.packed_ids(&world.env);
+    let CellParts { cluster, env, ledger } = world.cell(cell);
+    cluster.backups.truncate(env.rng.between(1, cluster.backups.len() as u64) as usize);
+    let mut log = cluster.backups.last().expect("the cell had a backup").clone();
+    env.note(|| format!("cell {cell} is restored from @{}", log.state.applied()));
+    count_restore(cluster, &log, &mut env.stats);
+
+    let mut surviving = log.event_ids();
+    surviving.extend(packed.keys().cloned());
+    env.stats.unsent_at_restores += ledger.forgive(cell, &surviving);
+
+    let wall_ms = env.wall_ms();
+    let retractions = cluster.log.state.retractions("lost".to_owned(), wall_ms);
+    let missed = log.state.missed(wall_ms, vec![retractions]);
+    let mut effects = Vec::new();
+    log.state = log.state.for_new_cluster("lost", wall_ms, &mut effects);
+    log.state.erase_missed(&missed, &mut effects);
+    effects.iter().for_each(|effect| log.store(effect, wall_ms));
+    let mut erased_ids = BTreeSet::new();
+    for erasure in missed.erasures() {
+        let erased = log.events().filter(|(at, event)| erasure.scope.contains(at.topic, event));
+        let positions: Vec<_> = erased.map(|(position, _)| position).collect();
+        log.state.skip_erased(&positions);
+        log.hide(erasure);
+        let is_covered = |(id, stored_ms): &(&String, &u64)| {
+            **stored_ms < erasure.cut.wall_ms
+                && ledger.guests.get(*id).is_some_and(|key| erasure.scope.keys.contains(key))
+        };
+        erased_ids.extend(packed.iter().filter(is_covered).map(|(id, _)| id.clone()));
+    }
+    ledger.erased.insert(cell, erased_ids);
+    cluster.log = log;
+    cluster.is_lost = false;
+}
+
+fn count_restore(lost: &Cluster, backup: &CellLog, stats: &mut CellStats) {
+    let tenures = |log: &CellLog| -> Vec<(Role, u32)> {
+        let all = log.state.ownership().into_iter().flat_map(|it| it.tenures());
+        all.map(|(_, it)| (it.role, it.epoch)).collect()
+    };
+    let is_recovering = |log: &CellLog| log.state.link().recovery.is_some();
+    stats.restores += 1;
+    stats.restores_in_recovery += u64::from(is_recovering(&lost.log) || is_recovering(backup));
+    stats.restores_across_moves += u64::from(tenures(&lost.log) != tenures(backup));
+}

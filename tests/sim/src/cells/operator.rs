@@ -1,0 +1,89 @@
+//! The operator, who adds cells, moves partitions, redrives dead letters and erases keys.
+
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::store::Table;
+
+use crate::cells::bank::GUEST;
+use crate::cells::clients::N_GUESTS;
+use crate::cells::cluster::Cluster;
+use crate::cells::nodes;
+use crate::cells::plan::Round;
+use crate::cells::world::{CellParts, Sim};
+
+/// Starts the founders, or the plain cluster that will become the first cell.
+pub(super) fn found(sim: &Sim) {
+    let plan = sim.world().env.plan.clone();
+    for cell in 1..=plan.n_cells {
+        nodes::install(sim, cell);
+    }
+    for cell in 1..=plan.n_founders {
+        sim.with_cell(cell, |it| it.cluster.is_cell = !plan.begins_plain);
+        nodes::elect(sim, cell);
+    }
+}
+
+/// Makes the plain cluster a cell, and starts the later cells, within the first half of a round.
+pub(super) async fn grow(sim: &Sim, round: Round) {
+    let n_cells = sim.world().env.plan.n_cells;
+    for cell in 1..=n_cells {
+        if sim.with_cell(cell, |it| it.cluster.is_cell) {
+            continue;
+        }
+        sim.pause(0, round.duration_ms / 2 / u64::from(n_cells)).await;
+        sim.with_cell(cell, |CellParts { cluster, env, .. }| {
+            env.stats.conversions += u64::from(cell == 1);
+            env.stats.new_cells += u64::from(cell > 1);
+            cluster.is_cell = true;
+        });
+        nodes::stop(sim, cell);
+        nodes::elect(sim, cell);
+    }
+}
+
+/// Redrives and erases now and then. It never returns.
+pub(super) async fn maintain(sim: &Sim, round: Round) {
+    loop {
+        sim.pause(0, round.duration_ms / 2).await;
+        let Some(cell) = sim.world().pick(Cluster::is_up) else { continue };
+        sim.with_cell(cell, redrive);
+        if round.has_erasures {
+            erase_everywhere(sim);
+        }
+    }
+}
+
+fn redrive(CellParts { cluster, env, .. }: CellParts<'_>) {
+    let group = cluster.bank();
+    let rows = cluster.log.rows(Table::DeadLetters(group)).take(2);
+    let dead_letters: Vec<_> = rows.flat_map(|(_, row)| DeadLetterRow::parse(row)).collect();
+    if !dead_letters.is_empty() {
+        env.stats.redrives += 1;
+        let read_at = cluster.log.state.applied();
+        drop(cluster.propose(Command::Redrive { group, read_at, dead_letters }.into(), env));
+    }
+}
+
+/// Erases a guest in all cells that are up.
+fn erase_everywhere(sim: &Sim) {
+    let world = &mut *sim.world();
+    let key = format!("{GUEST}{}", world.env.rng.below(N_GUESTS));
+    let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+    let env = &mut world.env;
+    env.stats.erasures += 1;
+    for cluster in world.clusters.iter_mut().filter(|it| it.is_up()) {
+        let erased = cluster.log.events().filter(|(at, event)| scope.contains(at.topic, event));
+        let events = erased.map(|(position, _)| position).collect();
+        cluster.run_now(Command::SkipEvents { events }, env, &mut world.ledger);
+        let erase = Command::Erase {
+            scope: scope.clone(),
+            through: cluster.log.state.applied(),
+            cut: ErasureCut { last_scheduled: 0, wall_ms: env.wall_ms() },
+            is_urgent: false,
+        };
+        cluster.run_now(erase, env, &mut world.ledger);
+    }
+}
+
+pub(super) async fn move_partitions(_sim: &Sim, _round: Round) {}
