@@ -44,6 +44,8 @@ open_enum! {
         Recovering = "recovering",
         /// Its link to the broker has an error, which the problems name.
         Failing = "failing",
+        /// An operator has paused its link, so it neither sends nor reads.
+        Paused = "paused",
     }
 }
 

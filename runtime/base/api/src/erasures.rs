@@ -66,13 +66,59 @@ pub struct EraseInfo {
     pub found: Vec<ErasedCount>,
     /// When the bytes will have left the files of all running nodes, as RFC 3339.
     pub wipe_by: Option<String>,
+    /// The newest erasure in each cell, if it has covered several cells. `id` is then that of one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cells: Vec<CellErasureInfo>,
+}
+
+impl EraseInfo {
+    /// Adds the result of a later erasure with the same settings: of other keys, or in another cell.
+    pub fn add(&mut self, later: Self) {
+        for found in later.found {
+            let is_same = |it: &&mut ErasedCount| {
+                (&it.kind, &it.topic, &it.group) == (&found.kind, &found.topic, &found.group)
+            };
+            match self.found.iter_mut().find(is_same) {
+                Some(known) => known.count += found.count,
+                None => self.found.push(found),
+            }
+        }
+        // The wipe of an erasure includes the earlier ones.
+        self.cells.retain(|known| later.cells.iter().all(|it| it.cell != known.cell));
+        self.at_broker.retain(|known| later.at_broker.iter().all(|it| !it.is_same_place(known)));
+        unite(&mut self.cells, later.cells);
+        unite(&mut self.at_broker, later.at_broker);
+        unite(&mut self.topics, later.topics);
+        unite(&mut self.groups, later.groups);
+        self.keys += later.keys;
+        self.searched += later.searched;
+        self.id = later.id;
+        self.dry_run = later.dry_run;
+        self.events_counted = later.events_counted;
+        self.wipe_by = self.wipe_by.take().max(later.wipe_by);
+    }
+}
+
+fn unite<T: Ord>(known: &mut Vec<T>, further: Vec<T>) {
+    known.extend(further);
+    known.sort_unstable();
+    known.dedup();
+}
+
+/// The erasure in one cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CellErasureInfo {
+    pub cell: u16,
+    /// Identifies it in the list of the pending erasures of that cell.
+    pub id: u64,
 }
 
 /// A place at a broker that has events of a topic, because a bridge, a cell or a service reads or writes it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BrokerCopyInfo {
-    /// The topic in tidings.
+    /// The topic in tidings. The channels of cells list their topics, with commas.
     pub topic: String,
     /// Addresses of the broker, without credentials.
     pub url: String,
@@ -80,6 +126,19 @@ pub struct BrokerCopyInfo {
     pub remote: String,
     /// Whether tidings reads this place, so that events of the erased keys can still arrive from it.
     pub is_source: bool,
+    /// For the channels of cells: what they have of the keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<String>,
+    /// For the channels of cells: the end of the broker's retention for what they have now, RFC 3339. `None` if the
+    /// broker has no limit of age, or has not told it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_until: Option<String>,
+}
+
+impl BrokerCopyInfo {
+    fn is_same_place(&self, other: &Self) -> bool {
+        self.topic == other.topic && self.url == other.url && self.remote == other.remote
+    }
 }
 
 /// The data of one kind in one place.
@@ -124,6 +183,9 @@ impl From<DataKind> for ErasedKind {
 pub struct ErasureQuery {
     /// Only this erasure. It is wiped on all nodes once the list is empty.
     pub id: Option<u64>,
+    /// The number of the cell whose erasures are listed. The default is the asked cell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cell: Option<u16>,
 }
 
 /// The oldest pending erasures.

@@ -68,8 +68,6 @@ codes! {
          stored";
     DISK_SHARE_USED_UP = "T0135" 503 SameRequest "topic has used up its share of the disk"
         "`tidings status` says how to free space; then send the same request again; nothing was stored";
-    FOREIGN_KEY = "T0136" 421 Never "key belongs to another cell"
-        "send the request to the cell that the error names; nothing was changed";
     IDS_FORGOTTEN = "T0139" 504 Unknown "retry comes too late to be recognized"
         "this retry has stored nothing, but an earlier attempt may have; look for the events with \
          `tidings event show ID` before you publish them again";
@@ -180,7 +178,7 @@ codes! {
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
     BAD_TICKET = "T0321" 422 Never "invalid ticket"
-        "pass the `ticket` of a leased event on unchanged, and answer it in its own cell; nothing was done";
+        "pass the `ticket` of a leased event on unchanged; nothing was done";
     BAD_ASK = "T0322" 422 Never "invalid ask"
         "correct the ask as the detail says; nothing was done";
     NOT_CANCELLABLE = "T0329" 403 Never "handler is not cancellable"
@@ -195,6 +193,12 @@ codes! {
         "end the handler, and report the outcome `unavailable`; the event comes again, and uses no attempt";
     STEPS_TOO_LARGE = "T0352" 413 Never "steps are too large"
         "report the outcome `unstorable`; keep large results elsewhere, and record where they are";
+    CELL_UNAVAILABLE = "T0360" 503 SameRequest "another cell does not answer"
+        "send the same request again; `tidings cell ls` shows the cells";
+    CELL_OUTCOME_UNKNOWN = "T0361" 504 Unknown "outcome in another cell unknown"
+        "the change may have been made; `tidings cell ls` shows the cells, and `tidings audit` there the change";
+    CELLS_NOT_ERASED = "T0362" 409 SameRequest "erasure has not covered all cells"
+        "the other cells have erased the keys; repeat the erasure when `tidings cell ls` shows all cells running";
 }
 
 #[cfg(test)]

@@ -110,6 +110,9 @@ pub struct TimerInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
     pub keys: Vec<KeyStateInfo>,
+    /// The number of the cell, if the cluster is one. The list then has only the keys of that cell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<u16>,
     /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }
@@ -120,6 +123,9 @@ pub struct KeyStatePage {
 pub struct TimerPage {
     /// The timers of this page. With a prefix, a page can be empty before the last page.
     pub timers: Vec<TimerInfo>,
+    /// The number of the cell, if the cluster is one. The list then has only the keys of that cell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<u16>,
     /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }

@@ -21,7 +21,8 @@ use tidings_types::offset::{GroupEpoch, Offset};
 use crate::error::{CallError, CommandError};
 
 pub use crate::cluster::cancel::{
-    CancelError, CancelOutcome, CancelRequest, CancelTarget, Cancelled, SparedEvent,
+    CancelError, CancelOutcome, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
+    SparedEvent,
 };
 pub use crate::cluster::reads::{
     EntryQuery, EntryReading, EntrySelection, KeyQuery, KeyReading, KeyState, KeysQuery,
@@ -61,7 +62,7 @@ pub trait Cluster: Any + Send + Sync {
         topic: &'a TopicName,
     ) -> BoxFuture<'a, Result<bool, CommandError>>;
 
-    /// Waits until a group has reached a goal. The wait outlasts changes of the leader, so its caller must set a
+    /// Waits until a group has reached a goal, in the cell that handles the event. The wait outlasts changes of the leader, so its caller must set a
     /// deadline.
     fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>>;
 
@@ -72,6 +73,12 @@ pub trait Cluster: Any + Send + Sync {
     /// Cancels events, and waits until that is committed. An instance acts with its own credential, and never as an
     /// operator, whatever the request says.
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
+
+    /// Lets the other cells delete scheduled events, and returns their number. An instance acts with its own credential.
+    fn cancel_scheduled_elsewhere(
+        &self,
+        request: CancelScheduled,
+    ) -> BoxFuture<'_, Result<u32, CancelError>>;
 
     /// The position of a group as the leader has it. It is `None` without a leader, if the group does not exist, and
     /// while the cell is still reading the backlog of one of its topics from the broker.
@@ -114,6 +121,10 @@ pub enum WaitEnd {
     NotSubscribed,
     Reached,
     Answered(Answer),
+    /// The group is a read model of one process, which never gets the event, because another cell owns its partition.
+    OtherCell {
+        partition: u16,
+    },
 }
 
 /// How far a group has come in all of its topics.

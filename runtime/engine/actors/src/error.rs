@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::effect::Refused;
 use tidings_types::retry::RetryClass;
 
 /// The node did not reply to a request.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum CallError {
     /// The node has stopped.
     #[error("node has stopped")]
@@ -28,7 +29,7 @@ impl CallError {
 }
 
 /// A command was not applied, or its outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum CommandError {
     /// The state machine refused the command.
     #[error(transparent)]

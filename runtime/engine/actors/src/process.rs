@@ -13,7 +13,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_types::cell::{CellSettings, ForeignKey, partition_key};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, NodeId, ProcessId};
 use tidings_types::leader_request::LeaderRequest;
@@ -168,19 +167,6 @@ impl ProcessHandle {
         Ok(reply)
     }
 
-    /// Checks that the groups of this cluster handle the event with this key and id. It only reads memory.
-    ///
-    /// # Errors
-    /// If the topic is shared, and another cell owns the key.
-    pub fn check_key(&self, topic: &str, key: &[u8], id: &str) -> Result<(), ForeignKey> {
-        match &*self.0.catalog.cell.borrow() {
-            Some(CellSettings { cell, topics }) if topics.contains(topic) => {
-                cell.check_key(partition_key(key, id))
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// The number of this cell; 0 in a cluster that is no cell.
     pub fn cell_number(&self) -> u16 {
         self.0.catalog.cell.borrow().as_ref().map_or(0, |settings| settings.cell.number)
@@ -191,7 +177,7 @@ impl ProcessHandle {
         self.0.catalog.cell.borrow().as_ref().is_some_and(|it| it.topics.contains(topic))
     }
 
-    /// Makes sure that [`Self::check_key`] knows the cell, which an instance otherwise learns with its next heartbeat.
+    /// Makes sure that [`Self::cell_number`] knows the cell, which an instance otherwise learns with its next heartbeat.
     ///
     /// # Errors
     /// If no leader answers.

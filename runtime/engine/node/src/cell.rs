@@ -1,23 +1,30 @@
 //! What a node keeps for the [link](tidings_cells) of its cell.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Weak;
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
-/// Answers the calls of other cells. See [`Host::answer`](tidings_cells::host::Host::answer).
-pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+/// The waits of other cells that are held at a time. They take half of the calls that the link answers at a time.
+const HELD_WAITS_MAX: usize = 128;
 
-#[derive(Default)]
 pub(crate) struct CellParts {
     pub(crate) changes: watch::Sender<()>,
     /// The link, while this node runs it.
     pub(crate) link: watch::Sender<Weak<Link>>,
-    pub(crate) call_handler: OnceLock<CallHandler>,
+    pub(crate) held_waits: Semaphore,
+}
+
+impl Default for CellParts {
+    fn default() -> Self {
+        Self {
+            changes: watch::Sender::default(),
+            link: watch::Sender::default(),
+            held_waits: Semaphore::new(HELD_WAITS_MAX),
+        }
+    }
 }
 
 impl CellParts {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_actors::error::CallError;
 use tidings_types::retry::RetryClass;
 use tokio::task::JoinError;
 
 /// Events cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum ReadError {
     #[error("topic {name} does not exist")]
     NoSuchTopic { name: String },

@@ -22,7 +22,7 @@ pub mod schemas;
 
 mod bridges;
 
-pub mod cell;
+mod cell;
 
 pub mod replica;
 

@@ -4,11 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_actors::error::CallError;
 use tidings_actors::status::bridge::{bridge_group, bridge_name};
-use tidings_api::{
-    BridgeDirection, BridgeInfo, BridgeState, CellInfo, CheckInfo, GroupInfo, GroupState,
-};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CheckInfo, GroupInfo, GroupState};
 use tidings_node::handle::reports::Scope;
-use tidings_types::cell::{Cell, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::name::GroupName;
 
 use crate::admin::Admin;
@@ -53,17 +50,6 @@ pub(crate) fn merge_bridges(
         merged.insert(both.name.clone(), both);
     }
     merged.into_values().map(|bridge| with_group(bridge, groups)).collect()
-}
-
-/// A cell with the lags of its merged bridges.
-pub(crate) fn cell_info(cell: Cell, bridges: &[BridgeInfo]) -> CellInfo {
-    let lags = |prefix| {
-        bridges.iter().filter(move |it| bridge_group(&it.name).starts_with(prefix)).map(|it| it.lag)
-    };
-    let Cell { number, n_cells, n_partitions, .. } = cell;
-    let lag = lags(READER_PREFIX).sum();
-    let unsent = lags(SENDER_PREFIX).flatten().sum();
-    CellInfo { number, n_cells, partitions: cell.partitions().collect(), n_partitions, lag, unsent }
 }
 
 /// Whether a group belongs to a bridge that is failing.

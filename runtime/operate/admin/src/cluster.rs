@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
 use crate::backlog::{backlog_info, first_waiting};
+use crate::cells::status::LinkView;
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
 use crate::problems::node::{ReplicaFindings, node_problems};
@@ -294,6 +295,7 @@ impl Admin {
             findings.map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms));
         let uptime_ms = millis(report.uptime);
         Ok(LocalView {
+            link: LinkView::of(&self.node),
             node: NodeInfo {
                 name: self.node.id().to_string(),
                 state: NodeState::Up,

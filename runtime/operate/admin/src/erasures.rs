@@ -15,6 +15,10 @@ mod rows;
 
 mod steps;
 
+mod cells;
+
 mod jobs;
 
 mod pending;
+
+pub(crate) use eraser::Asker;

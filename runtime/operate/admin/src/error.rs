@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_node::error::ReadError;
+use tidings_node::handle::cell_calls::CellError;
 use tidings_replica::RemovalRefused;
-use tidings_types::cell::ForeignKey;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
@@ -14,7 +15,7 @@ use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::retry::RetryClass;
 
 /// A group, topic, event or dead letter cannot be found.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum FindError {
     /// It does not exist.
     #[error("{what} does not exist")]
@@ -46,6 +47,9 @@ pub enum FindError {
     /// A command failed.
     #[error(transparent)]
     Command(#[from] CommandError),
+    /// Another cell did not answer.
+    #[error(transparent)]
+    Cell(#[from] CellError),
 }
 
 impl FindError {
@@ -58,12 +62,14 @@ impl FindError {
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),
             Self::Command(command) => command.retry(),
+            Self::Cell(cell) => cell.retry(),
         }
     }
 }
 
-/// Keys were not erased. Only after [`EraseError::Interrupted`] may a part of their data be gone.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+/// Keys were not erased. Only after [`EraseError::Interrupted`], and in an erasure in several cells, may a part of
+/// their data be gone.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum EraseError {
     #[error("an erasure takes 1 to {ERASURE_KEYS_MAX} keys, not {n_keys}")]
     KeyCount { n_keys: usize },
@@ -72,7 +78,7 @@ pub enum EraseError {
     #[error(
         "the list `{field}` is empty; give at least one name, or leave the field out for its default"
     )]
-    EmptyList { field: &'static str },
+    EmptyList { field: String },
     /// `places` says which groups have how many such events.
     #[error("events of the keys are not handled yet: {places}")]
     Unhandled { places: String },
@@ -80,9 +86,28 @@ pub enum EraseError {
     Busy { n_running: usize },
     #[error("the erasure was interrupted: {reason}")]
     Interrupted { reason: String },
+    /// `failures` names the cells and partitions. The other cells have done their part.
+    #[error("the erasure has not covered all cells: {failures}")]
+    Cells { failures: String },
     /// A topic or a group does not exist, or the search has failed.
     #[error(transparent)]
     Find(#[from] FindError),
+}
+
+impl EraseError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::KeyCount { .. } | Self::BadKey { .. } | Self::EmptyList { .. } => {
+                RetryClass::Never
+            }
+            Self::Unhandled { .. } | Self::Busy { .. } | Self::Cells { .. } => {
+                RetryClass::SameRequest
+            }
+            Self::Interrupted { .. } => RetryClass::Unknown,
+            Self::Find(find) => find.retry(),
+        }
+    }
 }
 
 /// A dead letter could not be edited.
@@ -177,14 +202,11 @@ impl SeekError {
 }
 
 /// The state of a key was not read or not changed.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum StateError {
     /// The group exists, and its service is not stateful.
     #[error("service {group} keeps no state per key")]
     NotStateful { group: String },
-    /// Another cell has the state of the key.
-    #[error(transparent)]
-    ForeignKey(#[from] ForeignKey),
     /// No event can have this key.
     #[error("the key has {n_bytes} bytes; a key has 1 to {KEY_BYTES_MAX}")]
     BadKey { n_bytes: usize },
@@ -209,7 +231,6 @@ impl StateError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotStateful { .. }
-            | Self::ForeignKey(_)
             | Self::BadKey { .. }
             | Self::TooLarge { .. }
             | Self::BadJson { .. } => RetryClass::Never,

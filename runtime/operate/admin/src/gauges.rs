@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_name;
-use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, OverviewInfo};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CellInfo, OverviewInfo};
 use tidings_node::handle::reports::NodeReport;
 use tidings_state_machine::StateMachine;
 use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
-use crate::metrics::{BridgeLabel, CertificateLabel, GroupLabel, PeerLabel};
+use crate::metrics::{BridgeLabel, CellLabel, CertificateLabel, GroupLabel, PeerLabel};
 
 /// The bridges of this node, by group.
 type Bridges = BTreeMap<GroupName, BridgeInfo>;
@@ -105,8 +105,9 @@ impl Admin {
     }
 
     async fn refresh_node(&self) {
-        let Ok(OverviewInfo { nodes, groups, .. }) = self.overview().await else { return };
+        let Ok(OverviewInfo { nodes, groups, cell, .. }) = self.overview().await else { return };
         self.metrics.of_groups.set(groups);
+        cell.iter().for_each(|cell| self.refresh_cell(cell));
         let name = self.node.id().to_string();
         let Some(node) = nodes.iter().find(|node| node.name == name) else {
             return;
@@ -118,6 +119,19 @@ impl Admin {
             metrics.disk_free_bytes.set(gauge(n_bytes));
         }
         metrics.safe_to_stop.set(node.safe_to_stop.into());
+    }
+
+    fn refresh_cell(&self, cell: &CellInfo) {
+        let metrics = &self.metrics;
+        let label = CellLabel { cell: cell.number };
+        let seconds =
+            |age_ms: Option<u64>| Duration::from_millis(age_ms.unwrap_or(0)).as_secs_f64();
+        metrics.cell_partitions.get_or_create(&label).set(gauge(cell.partitions.len() as u64));
+        metrics.cell_moves.get_or_create(&label).set(gauge(cell.moves.len() as u64));
+        metrics.cell_unsent_events.get_or_create(&label).set(gauge(cell.unsent));
+        metrics.cell_oldest_unsent_seconds.get_or_create(&label).set(seconds(cell.unsent_age_ms));
+        metrics.cell_unread_messages.get_or_create(&label).set(gauge(cell.unread.unwrap_or(0)));
+        metrics.cell_oldest_unread_seconds.get_or_create(&label).set(seconds(cell.unread_age_ms));
     }
 
     async fn refresh_groups(&self, bridges: &Bridges) {

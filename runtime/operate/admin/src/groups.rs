@@ -13,6 +13,7 @@ use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{
     GroupView, RequestTotals, StateMachine, StateTotals, SubscriptionView,
 };
+use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
@@ -321,7 +322,8 @@ impl Admin {
         };
         view.add_workers(&mut info);
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
-        let backlog = view.backlog(group.name.as_str());
+        // The link of a cell reads the log itself, so its events wait for no member.
+        let backlog = view.backlog(group.name.as_str()).filter(|_| info.name != SENDER_GROUP);
         info.backlog = backlog.map(|it| BacklogInfo { runnable: runnable(&info, &it), ..it });
         info.is_failing = is_failing(&info) || is_failing_bridge(view.bridges(), &info);
         info
@@ -395,7 +397,8 @@ impl Admin {
     /// Says when a group without members stops keeping its oldest unsettled event, which has this age.
     fn retention_warning(&self, group: &GroupView, oldest: Duration) -> Option<String> {
         let has_events = group.subscriptions.iter().any(|subscription| subscription.lag > 0);
-        let idle_since_ms = group.idle_since_ms.filter(|_| has_events && group.state.is_none())?;
+        let is_kept = group.state.is_some() || group.name.as_str() == SENDER_GROUP;
+        let idle_since_ms = group.idle_since_ms.filter(|_| has_events && !is_kept)?;
         let waited_ms = self.node.cluster_ms().saturating_sub(idle_since_ms).min(millis(oldest));
         let since_ms = self.node.wall_ms().saturating_sub(waited_ms);
         // Whole seconds, so that the text does not change with each request.

@@ -1,15 +1,18 @@
 //! Keyed state: read, list, set and remove the state of keys.
+//!
+//! Among cells, the owner of a key answers for it, and gets the `audit` record of a change. Lists cover one cell.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_actors::error::CallError;
-use tidings_api::{AskInfo, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
+use tidings_actors::error::{CallError, CommandError};
+use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
 use tidings_node_core::StateEdit;
 use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachine};
 use tidings_store::Page;
+use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::{Row, RowTimer, row_bytes};
 use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
@@ -18,6 +21,7 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::admin::{Admin, unreadable};
+use crate::cells::question::CellQuestion;
 use crate::error::{FindError, StateError};
 
 /// How long a read waits until the group has settled an event.
@@ -56,18 +60,31 @@ impl Admin {
         after: Option<(TopicName, Offset)>,
         with_asks: bool,
     ) -> Result<KeyStateInfo, StateError> {
-        let bytes = checked_key(key)?;
-        let group = self.find_owner(name, key).await?;
+        checked_key(key)?;
         if let Some((topic, offset)) = after {
-            self.wait_until_settled(&group, topic, offset).await?;
+            self.wait_until_settled(&self.find_stateful(name).await?, topic, offset).await?;
         }
-        let id = group.id;
+        let here = self.key_state_here(name, key, with_asks).await;
+        let question = CellQuestion::KeyState { group: name.clone(), key: key.into(), with_asks };
+        self.or_ask_owner(here, question, None).await
+    }
+
+    pub(crate) async fn key_state_here(
+        &self,
+        name: &GroupName,
+        key: &str,
+        with_asks: bool,
+    ) -> Result<KeyStateInfo, StateError> {
+        let bytes = checked_key(key)?;
+        let id = self.find_stateful(name).await?.id;
         let row = self.state_row(id, bytes.clone()).await?;
         let asks = if with_asks {
             self.search_asks(move |asks| asks.of_key(id, &bytes)).await?
         } else {
             Vec::new()
         };
+        // After the read, because a partition that leaves takes its rows along.
+        self.check_owner(id, key).await?;
         if row.is_none() && asks.is_empty() {
             return Err(no_state(name, key));
         }
@@ -170,13 +187,29 @@ impl Admin {
         key: &str,
         state: &str,
         version: Option<u32>,
+        audit: Option<AuditRecord>,
+    ) -> Result<StateEditInfo, StateError> {
+        let here = self.set_state_here(name, key, state, version).await;
+        let group = name.clone();
+        let question =
+            CellQuestion::SetState { group, key: key.into(), state: state.into(), version };
+        self.or_ask_owner(here, question, audit).await
+    }
+
+    pub(crate) async fn set_state_here(
+        &self,
+        name: &GroupName,
+        key: &str,
+        state: &str,
+        version: Option<u32>,
     ) -> Result<StateEditInfo, StateError> {
         let bytes = checked_key(key)?;
         if state.len() > STATE_BYTES_MAX {
             return Err(StateError::TooLarge { n_bytes: state.len() });
         }
         json::check(state).map_err(|error| StateError::BadJson { reason: error.to_string() })?;
-        let group = self.find_owner(name, key).await?.id;
+        let group = self.find_stateful(name).await?.id;
+        self.check_owner(group, key).await?;
         let stored = self.state_row(group, bytes.clone()).await?.filter(|it| !it.state.is_empty());
         let version = version.or_else(|| stored.map(|row| row.version)).unwrap_or(1);
         let edit = StateEdit { key: bytes, state: Some((version, state.to_owned().into())) };
@@ -192,22 +225,31 @@ impl Admin {
         &self,
         name: &GroupName,
         key: &str,
+        audit: Option<AuditRecord>,
+    ) -> Result<StateEditInfo, StateError> {
+        let here = self.remove_state_here(name, key).await;
+        let question = CellQuestion::RemoveState { group: name.clone(), key: key.into() };
+        self.or_ask_owner(here, question, audit).await
+    }
+
+    pub(crate) async fn remove_state_here(
+        &self,
+        name: &GroupName,
+        key: &str,
     ) -> Result<StateEditInfo, StateError> {
         let edit = StateEdit { key: checked_key(key)?, state: None };
-        let group = self.find_owner(name, key).await?.id;
+        let group = self.find_stateful(name).await?.id;
+        self.check_owner(group, key).await?;
         let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
         let removed = StateEditInfo { key: key.to_owned(), version: None, existed };
         existed.then_some(removed).ok_or_else(|| no_state(name, key))
     }
 
-    /// The stateful group, unless another cell has its state of this key.
-    async fn find_owner(&self, name: &GroupName, key: &str) -> Result<GroupView, StateError> {
-        let group = self.find_stateful(name).await?;
-        let id = group.id;
+    /// Fails if another cell has the state of the key.
+    async fn check_owner(&self, group: GroupId, key: &str) -> Result<(), FindError> {
         let key = key.to_owned();
-        let checked = self.node.read_state(move |state| state.check_key(id, key.as_bytes()));
-        checked.await.map_err(FindError::from)??;
-        Ok(group)
+        let checked = self.node.read_state(move |state| state.check_key(group, key.as_bytes()));
+        Ok(checked.await?.map_err(|it| CommandError::Refused(Refused::ForeignKey(it)))?)
     }
 
     async fn find_stateful(&self, name: &GroupName) -> Result<GroupView, StateError> {

@@ -13,6 +13,7 @@ pub mod error;
 // The methods of `Admin`.
 mod audit;
 mod bridges;
+mod cells;
 mod cluster;
 mod credentials;
 mod dead_letters;
@@ -40,6 +41,7 @@ mod recorder;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
+pub use cells::question::ScheduledSelection;
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};

@@ -38,6 +38,11 @@ pub(crate) struct PeerLabel {
     pub(crate) peer: String,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct CellLabel {
+    pub(crate) cell: u16,
+}
+
 /// Labels of a group's outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct OutcomeLabel {
@@ -127,6 +132,12 @@ pub(crate) struct Metrics {
     pub(crate) bridge_refused: Family<BridgeLabel, Counter>,
     pub(crate) bridge_lag: Family<BridgeLabel, Gauge>,
     pub(crate) bridges_up: Family<BridgeLabel, Gauge>,
+    pub(crate) cell_partitions: Family<CellLabel, Gauge>,
+    pub(crate) cell_moves: Family<CellLabel, Gauge>,
+    pub(crate) cell_unsent_events: Family<CellLabel, Gauge>,
+    pub(crate) cell_oldest_unsent_seconds: Family<CellLabel, Gauge<f64, AtomicU64>>,
+    pub(crate) cell_unread_messages: Family<CellLabel, Gauge>,
+    pub(crate) cell_oldest_unread_seconds: Family<CellLabel, Gauge<f64, AtomicU64>>,
     pub(crate) links_up: Family<PeerLabel, Gauge>,
     pub(crate) link_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     pub(crate) link_in_flight_bytes: Family<PeerLabel, Gauge>,
@@ -181,6 +192,18 @@ impl Metrics {
         r.register("bridge_lag_events", "Events that are to be copied", self.bridge_lag.clone());
         let text = "0 while the bridge is failing";
         r.register("bridge_up", text, self.bridges_up.clone());
+        let text = "Partitions that the cell owns";
+        r.register("cell_partitions", text, self.cell_partitions.clone());
+        let text = "Unfinished moves of partitions from and to the cell";
+        r.register("cell_moves", text, self.cell_moves.clone());
+        let text = "Events that the broker has not confirmed";
+        r.register("cell_unsent_events", text, self.cell_unsent_events.clone());
+        let text = "Age of the oldest event that the broker has not confirmed";
+        r.register("cell_oldest_unsent_seconds", text, self.cell_oldest_unsent_seconds.clone());
+        let text = "Messages that wait for the cell at the broker, as far as it knows";
+        r.register("cell_unread_messages", text, self.cell_unread_messages.clone());
+        let text = "Age of the oldest message that waits for the cell at the broker";
+        r.register("cell_oldest_unread_seconds", text, self.cell_oldest_unread_seconds.clone());
         let text = "1 while there is a link to the peer";
         r.register("link_up", text, self.links_up.clone());
         let text = "Round-trip time of the newest ping to the peer";

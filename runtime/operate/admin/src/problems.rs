@@ -13,6 +13,7 @@ use tidings_api::{
     BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
     InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
 };
+use tidings_types::cell::SENDER_GROUP;
 
 use crate::problems::advice::Advice;
 use crate::problems::group::GroupProblems;
@@ -66,6 +67,17 @@ pub(crate) fn problems(
         let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();
         problems.extend(of_service(service, &groups, instances));
     }
+    // The link of a cell has no members, so only its task and its pause count as those of a service.
+    problems.retain(|problem| {
+        let is_of_task = matches!(
+            problem.kind,
+            ProblemKind::Paused
+                | ProblemKind::Restarting
+                | ProblemKind::CannotStart
+                | ProblemKind::Stopped
+        );
+        is_of_task || problem.group.as_deref() != Some(SENDER_GROUP)
+    });
     // The problem of a node whose threads are all blocked names the handlers.
     let blocked = problems.iter().filter(|problem| problem.kind == ProblemKind::HandlersBlocked);
     let blocked: Vec<_> = blocked.map(|problem| problem.node.clone()).collect();

@@ -1,5 +1,7 @@
 //! The questions that the admins of two nodes ask each other.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use tidings_node::handle::reports::Scope;
 use tidings_types::id::NodeId;
@@ -7,6 +9,7 @@ use tidings_types::name::GroupName;
 use tracing::warn;
 
 use crate::admin::Admin;
+use crate::cells::question::FromCell;
 
 /// A question that one node asks another node. Questions and answers are sent as JSON, so that different versions
 /// understand each other.
@@ -26,11 +29,13 @@ pub(crate) enum Question {
     ContinueWithout(Vec<NodeId>),
     /// Tells the node that keys were erased. The node answers once it has forgotten them.
     ForgetErased,
+    /// A question of another cell, for the leader.
+    Cell(Box<FromCell>),
 }
 
 impl Admin {
     /// Answers another admin. `None` if the question is unknown, or this node has stopped or is stuck.
-    pub(crate) async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn answer(self: &Arc<Self>, question: &[u8]) -> Option<Vec<u8>> {
         let question = serde_json::from_slice(question);
         let question =
             question.inspect_err(|error| warn!(%error, "cannot decode the question of a node"));
@@ -40,6 +45,7 @@ impl Admin {
             Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
             Question::RestartService(name) => json(&self.control.restart_service(&name)),
             Question::ForgetErased => json(&self.forget_erased().await),
+            Question::Cell(asked) => Box::pin(self.answer_cell(*asked)).await?,
             Question::Drain => {
                 self.control.drain();
                 json(&true)

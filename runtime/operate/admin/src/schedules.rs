@@ -4,7 +4,7 @@ use std::iter::successors;
 
 use serde_json::value::RawValue;
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{ScheduleInfo, ScheduleState, TickInfo, time_text};
+use tidings_api::{AuditRecord, ScheduleInfo, ScheduleState, TickInfo, time_text};
 use tidings_core::cron::Cron;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
@@ -14,6 +14,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
+use crate::cells::question::CellQuestion;
 use crate::error::FindError;
 use crate::problems::schedule::is_late;
 
@@ -91,11 +92,24 @@ impl Admin {
         self.schedule(name).await
     }
 
-    /// Publishes an extra tick now. The next due time stays.
+    /// Publishes an extra tick now. The next due time stays. The schedule of a service ticks in the cell that owns its
+    /// key, which then stores the `audit` record too.
     ///
     /// # Errors
     /// If the schedule does not exist, or the command fails.
-    pub async fn run_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+    pub async fn run_schedule(
+        &self,
+        name: &ScheduleName,
+        audit: Option<AuditRecord>,
+    ) -> Result<ScheduleInfo, FindError> {
+        let here = self.run_schedule_here(name).await;
+        self.or_ask_owner(here, CellQuestion::RunSchedule(name.clone()), audit).await
+    }
+
+    pub(crate) async fn run_schedule_here(
+        &self,
+        name: &ScheduleName,
+    ) -> Result<ScheduleInfo, FindError> {
         self.node.run(ScheduleRequest::Run { name: name.clone() }).await?;
         self.schedule(name).await
     }

@@ -21,10 +21,11 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::admin::Admin;
-use crate::bridges::{bridge_check, cell_info, merge_bridges};
+use crate::bridges::{bridge_check, merge_bridges};
+use crate::cells::status::CellFacts;
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
-use crate::problems::cell::{divided_states, unlisted_topics};
+use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
 use crate::problems::failed_events::with_own_errors;
@@ -172,18 +173,21 @@ impl Admin {
         let loads = self.node.read_state(StateMachine::step_loads).await?;
         problems.extend(loads.iter().filter_map(steps_full));
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
-        let cell = self.node.read_state(|state| state.cell_settings()).await?;
-        if let Some(settings) = &cell
-            && let Some((leader, of_leader)) = view.bridges_of_leader()
-        {
-            problems.extend(unlisted_topics(settings, leader, of_leader));
+        let mut cell = None;
+        if let Some(facts) = self.node.read_state(CellFacts::of).await? {
+            let link = view.leader().and_then(|leader| leader.link.as_ref());
+            let info = cell.insert(facts.info(link, &groups, &bridges));
+            problems.extend(of_cell(&facts, info, &bridges, wall_ms));
+            if let Some((leader, of_leader)) = view.bridges_of_leader() {
+                problems.extend(unlisted_topics(&facts.settings, leader, of_leader));
+            }
             problems.extend(self.node.read_state(divided_states).await?);
         }
         problems.extend(self.check_wipes().await?);
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {
-            cell: cell.map(|settings| cell_info(settings.cell, &bridges)),
+            cell,
             time_ms: self.node.wall_ms(),
             problems,
             nodes,

@@ -20,6 +20,7 @@ use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
 use tidings_types::offset::TopicOffset;
 
+use crate::cells::status::LinkView;
 use crate::recorder::deliveries::DeliverySummary;
 use crate::view::instance::{InstanceView, copy};
 
@@ -59,6 +60,8 @@ pub(crate) struct LocalView {
     /// The open instances. `None` unless the node leads.
     pub(crate) instances: Option<Vec<InstanceView>>,
     pub(crate) bridges: Vec<BridgeInfo>,
+    /// `None` unless the node runs the link of a cell.
+    pub(crate) link: Option<LinkView>,
     /// How each member of the cluster is doing. Only the leader knows that.
     pub(crate) members: Vec<MemberStatus>,
     /// The nodes to which it has a link.
@@ -109,6 +112,7 @@ impl LocalView {
             first_waiting: copy(scope.groups_in(&self.first_waiting)),
             instances: self.instances.as_ref().map(instances),
             bridges: self.bridges.clone(),
+            link: self.link.clone(),
             members: self.members.clone(),
             linked: self.linked.clone(),
         }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::Admin;
 use tidings_api::routes::Route;
-use tidings_api::{Endpoint, HasBody};
+use tidings_api::{AuditRecord, Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::Leases;
 use tidings_types::share::Share;
@@ -32,6 +32,7 @@ pub(crate) mod answers;
 pub(crate) mod backup;
 pub(crate) mod bridges;
 pub(crate) mod cancellations;
+pub(crate) mod cells;
 pub(crate) mod chain;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
@@ -201,6 +202,11 @@ fn take_param(params: &mut Vec<(String, String)>, name: &str) -> String {
 impl<E> Incoming<E> {
     fn identity(&self) -> Identity {
         Identity::of(self.http.extensions())
+    }
+
+    /// The record of an operator's change, for the audit topics of the other cells that carry it out.
+    fn audit(&self) -> Option<AuditRecord> {
+        self.http.extensions().get().cloned()
     }
 
     fn caller(&self) -> Caller {

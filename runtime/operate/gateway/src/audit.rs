@@ -35,8 +35,8 @@ use crate::problem::Problem;
 
 /// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
 const RECORDED: &str = "age all bytes compact consume cron dead_letter_bytes delete_state discard_unhandled dry_run \
-    events expires_in_ms groups keep_newest keep_old_ms keep_state limit name nodes offset overrun own owner partition publish \
-    publish_rate role since state_bytes successor to topic topics type until where zone";
+    events expires_in_ms groups keep_newest keep_old_ms keep_state limit name nodes offset overrun own owner partition \
+    partitions publish publish_rate role since state_bytes successor this_cell to topic topics type until where zone";
 /// The bytes of all arguments in one record.
 const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
 /// The deepest nesting of a recorded argument. Parsers refuse deeply nested JSON, so readers would skip the record.
@@ -129,11 +129,15 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     if has_settings_in_body(route) && demand_json(&head.headers).is_ok() {
         arguments.extend(caller.parse(node, body.bytes.len(), || fields_of(&body.bytes)).await?);
     }
-    let request = Request::from_parts(head, body.bytes.clone().into());
+    let mut request = Request::from_parts(head, body.bytes.clone().into());
     if is_dry_run(route, &arguments) {
         return Ok(answer(request).await);
     }
     let record = describe(node, route, &request, arguments);
+    if let cell @ 1.. = node.cell_number() {
+        let node = format!("{} of cell {cell}", record.node);
+        request.extensions_mut().insert(AuditRecord { node, ..record.clone() });
+    }
     // Administrators have no share, so they can always revoke a credential.
     if let Some(credential) = caller.credential() {
         let n_bytes = 2 * (to_json(&record).len() + RECORD_OVERHEAD_BYTES);
@@ -189,6 +193,7 @@ fn is_dry_run(route: Route, arguments: &Arguments) -> bool {
         | Route::Redrive
         | Route::Discard
         | Route::Erase
+        | Route::MovePartitions
         | Route::RemoveNodes => *flag == true,
         _ => false,
     }

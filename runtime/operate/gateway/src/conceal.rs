@@ -8,10 +8,10 @@
 use serde_json::value::{RawValue, to_raw_value};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
-    BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
-    GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo,
-    ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo, StepInfo,
-    WorkList,
+    BridgeInfo, CellList, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo,
+    EventInfo, GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo,
+    OverviewInfo, ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+    StepInfo, WorkList,
 };
 
 use crate::identity::Identity;
@@ -42,6 +42,8 @@ no_data! {
     EventResultsInfo,
     ForgetInfo,
     HistoryInfo,
+    MoveInfo,
+    MovesInfo,
     NodeChangeInfo,
     ReadinessInfo,
     RedriveInfo,
@@ -99,6 +101,12 @@ impl Conceal for StatusInfo {
         self.problems.conceal(from);
         self.nodes.conceal(from);
         self.instances.conceal(from);
+    }
+}
+
+impl Conceal for CellList {
+    fn conceal(&mut self, from: &Identity) {
+        self.cells.iter_mut().for_each(|cell| cell.problems.conceal(from));
     }
 }
 

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_actors::publish::RawPublisher;
 use tidings_actors::service::asks::{
-    AskingCall, Asks, NewRequest, Replies, Route, check_cell, check_topic, ticket_within,
-    wants_reply,
+    AskingCall, Asks, NewRequest, Replies, Route, check_topic, ticket_within, wants_reply,
 };
 use tidings_actors::service::headers::of_emitted;
 use tidings_actors::telemetry::spans::PublishSpans;
@@ -132,7 +131,7 @@ impl Emitted {
         TicketReplyRequest { ticket, reply }: &TicketReplyRequest,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        let dropped = match own_ticket(ticket, call.node.cell_number()) {
+        let dropped = match Ticket::parse(ticket).map_err(bad_ticket) {
             Ok(None) => return Ok(()),
             Ok(Some(ticket)) if !ticket.is_expired(call.node.wall_ms()) => {
                 return self
@@ -350,13 +349,6 @@ impl<'a> HandlerCall<'a> {
     fn blame(self, problem: Problem, part: &str) -> Problem {
         problem.at_part(&format!("{part} of {}@{}", self.cause.topic, self.cause.delivery.offset))
     }
-}
-
-/// Parses a ticket that the cell with this number can answer; `None` for the void ticket.
-fn own_ticket(text: &str, cell: u16) -> Result<Option<Ticket>, Problem> {
-    let Some(ticket) = Ticket::parse(text).map_err(bad_ticket)? else { return Ok(None) };
-    check_cell(&ticket, cell).map_err(bad_ticket)?;
-    Ok(Some(ticket))
 }
 
 fn read_asked(request: &RawValue) -> Result<AskedEvent, Problem> {

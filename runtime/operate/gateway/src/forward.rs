@@ -15,7 +15,7 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use tidings_actors::instance::Secret;
-use tidings_api::error_codes;
+use tidings_api::{AuditRecord, error_codes};
 use tidings_node::handle::NodeHandle;
 use tidings_types::codec::{decode, encode};
 use tidings_types::id::NodeId;
@@ -112,6 +112,8 @@ struct RequestHead {
     /// The identity of the caller. The node that got the request has checked its role. The other node conceals the data
     /// in the response.
     identity: Identity,
+    /// The audit record of a change, as JSON, for the other cells that carry it out.
+    audit: Option<String>,
 }
 
 impl RequestHead {
@@ -123,17 +125,21 @@ impl RequestHead {
         let text =
             |name: &str| Some((name.to_owned(), headers.get(name)?.to_str().ok()?.to_owned()));
         let headers = FORWARDED_HEADERS.into_iter().filter_map(text).collect();
-        Self { method, uri, headers, credential, identity }
+        let audit = extensions.get::<AuditRecord>().and_then(|it| serde_json::to_string(it).ok());
+        Self { method, uri, headers, credential, identity, audit }
     }
 
     fn request(self, body: Bytes) -> Option<Request> {
-        let Self { method, uri, headers, credential, identity } = self;
+        let Self { method, uri, headers, credential, identity, audit } = self;
         let mut request = Request::builder().method(method.as_str()).uri(uri);
         for (name, value) in headers {
             request = request.header(name, value);
         }
         if let Some(secret) = credential {
             request = request.extension(Caller::Service(secret.parse().ok()?));
+        }
+        if let Some(json) = audit {
+            request = request.extension(serde_json::from_str::<AuditRecord>(&json).ok()?);
         }
         request.extension(identity).extension(IsForwarded).body(Body::from(body)).ok()
     }
@@ -198,6 +204,7 @@ mod tests {
             headers: vec![("content-type".to_owned(), "application/json".to_owned())],
             credential: None,
             identity: Identity::default(),
+            audit: None,
         };
         let response = answer(ours.clone(), join(&head, b"{}")).await;
         let (head, body) = split::<ResponseHead>(response.into()).unwrap();

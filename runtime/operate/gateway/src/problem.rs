@@ -124,7 +124,7 @@ impl From<ReadStateError> for Problem {
         let code = match error {
             ReadStateError::NotStateful => error_codes::COMMAND_REFUSED,
             ReadStateError::Forbidden => error_codes::FORBIDDEN,
-            ReadStateError::ForeignKey(_) => error_codes::FOREIGN_KEY,
+            ReadStateError::OwnerUnavailable { .. } => error_codes::CELL_UNAVAILABLE,
             ReadStateError::StaleRevision => error_codes::STALE_REVISION,
             ReadStateError::AskGone => error_codes::ASK_GONE,
             ReadStateError::BadQuery { .. } => error_codes::WRONG_SHAPE,
@@ -229,7 +229,6 @@ impl From<&StateError> for Problem {
     fn from(error: &StateError) -> Self {
         let code = match error {
             StateError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
-            StateError::ForeignKey(_) => error_codes::FOREIGN_KEY,
             StateError::BadKey { .. } => error_codes::BAD_QUERY,
             StateError::TooLarge { .. } | StateError::BadJson { .. } => error_codes::BAD_STATE,
             StateError::NotSettled { .. } => error_codes::TOO_EARLY,
@@ -272,6 +271,7 @@ impl From<&EraseError> for Problem {
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
             EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,
+            EraseError::Cells { .. } => error_codes::CELLS_NOT_ERASED,
             EraseError::Find(find) => return find.into(),
         };
         Self::new(code, error.to_string())
@@ -316,6 +316,10 @@ impl From<&FindError> for Problem {
             FindError::Call(call) => call.into(),
             FindError::Read(read) => read.into(),
             FindError::Command(command) => command.into(),
+            FindError::Cell(cell) if cell.is_outcome_unknown => {
+                Self::new(error_codes::CELL_OUTCOME_UNKNOWN, cell.to_string())
+            }
+            FindError::Cell(cell) => Self::new(error_codes::CELL_UNAVAILABLE, cell.to_string()),
         }
     }
 }

@@ -16,7 +16,7 @@ use tidings_types::id::NodeId;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
-    Api, Call, Reply, answers, backup, bridges, cancellations, chain, cluster, credentials,
+    Api, Call, Reply, answers, backup, bridges, cancellations, cells, chain, cluster, credentials,
     dead_letters, entries, erasures, events, files, groups, leases, probes, publish, replies,
     reports, scheduled, schedules, schemas, services, socket, state, steps, test_mode, topics,
     work,
@@ -137,6 +137,9 @@ handlers! {
     ListIncidents: AnyNode, cluster::incidents;
     ExplainCode: AnyNode, probes::problem;
     DescribeApi: AnyNode, files::openapi;
+    ListCells: Leader, cells::list;
+    MovePartitions: Leader, cells::move_partitions;
+    AbortMoves: Leader, cells::abort;
     AdvanceTime: AnyNode, test_mode::advance;
     Livez: AnyNode, probes::live;
     Startupz: AnyNode, probes::live;

@@ -52,6 +52,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "answers-view.js",
         "backlog-view.js",
         "bridge-view.js",
+        "cells-view.js",
         "chain-view.js",
         "chart.js",
         "cluster-page.js",

@@ -1,5 +1,6 @@
 // The cluster: can a node be stopped, and what has happened?
 
+import { cellsView } from './cells-view.js';
 import { openDrain, openReplace } from './dialogs.js';
 import { h } from './dom.js';
 import { age, bytes, clock, count, duration, since } from './format.js';
@@ -23,9 +24,8 @@ export function clusterPage() {
     { key: 'cluster' },
     h(
       'div.title',
-      h('h1', cell ? `Cell ${cell.number} of ${cell.n_cells}` : 'Cluster'),
+      h('h1', cell ? `Cell ${cell.number}` : 'Cluster'),
       h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node'),
-      cell ? cellView(cell) : null,
     ),
     h(
       'div',
@@ -35,6 +35,7 @@ export function clusterPage() {
       'div.nodes',
       nodes.map((node) => nodeView(node, nodes.length > 1)),
     ),
+    cell ? cellsView() : null,
     restored ? restoredView(restored) : null,
     instancesView(instances),
     h(
@@ -219,17 +220,5 @@ function restoredView({
       h('dt', 'Revocations known until'),
       h('dd', revocations),
     ),
-  );
-}
-
-function cellView({ partitions, n_partitions, lag, unsent }) {
-  return h(
-    'span.soft',
-    'partitions ',
-    h('b', partitions.join(', ')),
-    ` of ${n_partitions} · lag at the broker `,
-    h('b', lag === null ? 'unknown' : count(lag, 'message')),
-    ' · unsent ',
-    h('b', count(unsent, 'event')),
   );
 }

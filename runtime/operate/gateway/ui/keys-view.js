@@ -69,6 +69,7 @@ function pageView(group, list, headers, row) {
     value[list].length
       ? h('table', h('thead', h('tr', headers)), h('tbody', value[list].map(row)))
       : h('p.soft', value.cursor ? `This page has no ${list}.` : `There are no ${list}.`),
+    value.cell ? h('p.soft', `This list has only the ${list} of cell ${value.cell}.`) : null,
     pagerView(path, value.cursor),
   ];
 }

@@ -10,9 +10,11 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
+use tidings_actors::cluster::CancelScheduled;
 use tidings_actors::error::CommandError;
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::publish;
+use tidings_core::error::PublishError as NodeError;
 use tidings_core::stored::StoredEvent;
 use tidings_types::disk_share::Emission;
 use tidings_types::effect::Refused;
@@ -58,9 +60,6 @@ pub struct Published<T = &'static str> {
     /// belongs to that event. In JSON, this is `"duplicate": true`, or absent.
     #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
-    /// The number of the cell whose services handle the event, if that is not this cell. See `docs/operations/cells.md`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub other_cell: Option<u16>,
 }
 
 /// Id and time of an event that is published later.
@@ -184,9 +183,8 @@ impl Publisher {
         let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.submit(topic, &new, id.duplicate_check()).await?;
-        let other_cell = self.other_cell(E::TOPIC, &new);
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC, other_cell })
+        Ok(Receipt { receipt, id, topic: E::TOPIC })
     }
 
     /// Submits an event, or returns an error instead of waiting if the node is busy.
@@ -201,9 +199,8 @@ impl Publisher {
         let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.try_submit(topic, &new, id.duplicate_check())?;
-        let other_cell = self.other_cell(E::TOPIC, &new);
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC, other_cell })
+        Ok(Receipt { receipt, id, topic: E::TOPIC })
     }
 
     /// Stores an event that is published at `time`, or at once if that has passed.
@@ -240,14 +237,23 @@ impl Publisher {
     /// if no such event waits, for example because it was due.
     ///
     /// In an instance, it finds only the events that its credential has scheduled, and those that its services have
-    /// emitted for later. A program that is a node has no credential, and finds the events of all publishers.
+    /// emitted for later. A program that is a node has no credential, and finds the events of all publishers. If
+    /// cells share the topic, it finds the event in any of them.
     ///
     /// # Errors
     /// [`PublishError::Topic`] if the credential may not publish to the topic, and [`PublishError::Node`] if no leader
     /// answers. The event may still be cancelled if [`PublishError::retry`] returns `Unknown`.
     pub async fn cancel<E: Event>(&self, id: &str) -> Result<bool, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
-        Ok(self.node.cancel_scheduled(topic, id).await? > 0)
+        if self.node.cancel_scheduled(topic, id).await? > 0 {
+            return Ok(true);
+        }
+        let shared =
+            TopicName::new(E::TOPIC).ok().filter(|_| self.handle.is_shared_topic(E::TOPIC));
+        let Some(topic) = shared else { return Ok(false) };
+        let request = CancelScheduled { topic, id: id.to_owned(), by: None };
+        let elsewhere = self.handle.cluster().cancel_scheduled_elsewhere(request).await;
+        Ok(elsewhere.map_err(|_| NodeError::Unknown)? > 0)
     }
 
     /// Publishes all events or none, in order and with consecutive offsets. Duplicates are left out.
@@ -271,9 +277,8 @@ impl Publisher {
         let pairs = encoded_events.iter().zip(&ids);
         let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event::<E>(id, time_ms)).collect();
         let stored = self.node.publish_all(topic, &new, &checks).await?;
-        let cells: Vec<_> = new.iter().map(|event| self.other_cell(E::TOPIC, event)).collect();
-        let published = |((id, stored), cell)| published(id, E::TOPIC, stored, cell);
-        Ok(ids.into_iter().zip(stored).zip(cells).map(published).collect())
+        let published = |(id, stored)| published(id, E::TOPIC, stored);
+        Ok(ids.into_iter().zip(stored).map(published).collect())
     }
 
     /// Publishes an event without a Rust type, such as one from another program, to any topic. It is not
@@ -313,12 +318,7 @@ impl Publisher {
         event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
         let stored = self.node.publish(topic, &event, id.duplicate_check()).await?;
-        let other_cell = self.other_cell(name.as_str(), &event);
-        Ok(published(id, name.to_string(), stored, other_cell))
-    }
-
-    fn other_cell(&self, topic: &str, event: &NewEvent<'_>) -> Option<u16> {
-        self.handle.check_key(topic, event.key, event.id).err().map(|foreign| foreign.owner)
+        Ok(published(id, name.to_string(), stored))
     }
 
     fn id_or_new(&self, chosen: Option<&str>, time_ms: u64) -> EventId {
@@ -409,7 +409,6 @@ pub struct Receipt {
     receipt: publish::RawReceipt,
     id: EventId,
     topic: &'static str,
-    other_cell: Option<u16>,
 }
 
 impl Receipt {
@@ -424,18 +423,13 @@ impl Future for Receipt {
 
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = Pin::new(&mut self.receipt).poll(ctx);
-        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?, self.other_cell)))
+        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?)))
     }
 }
 
-fn published<T>(
-    id: EventId,
-    topic: T,
-    stored: StoredEvent,
-    other_cell: Option<u16>,
-) -> Published<T> {
+fn published<T>(id: EventId, topic: T, stored: StoredEvent) -> Published<T> {
     let StoredEvent { position: EventPosition { partition, offset }, is_duplicate } = stored;
-    Published { id, topic, partition, offset, is_duplicate, other_cell }
+    Published { id, topic, partition, offset, is_duplicate }
 }
 
 /// Encoded key and content of an event. The thread's next event reuses the buffers.

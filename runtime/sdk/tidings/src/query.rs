@@ -17,7 +17,6 @@ use crate::state::{Stateful, UnreadableState, format_of};
 pub use entries::{KeyReader, MapReader};
 pub use keys::StateList;
 pub use tidings_actors::cluster::ReadStateError;
-pub use tidings_types::cell::ForeignKey;
 
 /// Why a query of a [`Publisher`] has no result.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

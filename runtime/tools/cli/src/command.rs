@@ -26,7 +26,13 @@ mod outbox;
 
 mod webhook;
 
+mod retries;
+
+mod cell_text;
+
 mod bridge;
+
+mod cell;
 
 mod chaos;
 
@@ -200,6 +206,9 @@ pub(crate) enum Command {
     /// Nodes: list, add, replace, drain, remove, check, recover, certificates
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
+    /// Cells, which are clusters that share topics: list, move partitions
+    #[command(subcommand)]
+    Cell(cell::Command),
     /// Credentials and roles: create, list, allow, deny, rotate, revoke, audit
     #[command(subcommand)]
     Credential(credential::Command),
@@ -259,6 +268,7 @@ impl Command {
             Self::Schema(command) => wait_for(schema::run(context, command)),
             Self::Service(command) => wait_for(service::run(context, command)),
             Self::Node(command) => wait_for(node::run(context, command)),
+            Self::Cell(command) => wait_for(cell::run(context, command)),
             Self::Credential(command) => wait_for(credential::run(context, command)),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),

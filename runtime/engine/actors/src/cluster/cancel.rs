@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_types::cell::ForeignKey;
+use tidings_api::AuditRecord;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retry::RetryClass;
@@ -19,6 +19,18 @@ pub struct CancelRequest {
     /// Whether the caller operates the group. Other callers reach only the events of cancellable handlers, in the topics
     /// to which they may publish, or which they consume in this group.
     pub is_operator: bool,
+    /// The record of an operator's request, for the audit topic of another cell that cancels events for it.
+    #[serde(skip)]
+    pub audit: Option<Box<AuditRecord>>,
+}
+
+/// A request to delete the scheduled events of a shared topic that have this id. They wait in the cell that got them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CancelScheduled {
+    pub topic: TopicName,
+    pub id: String,
+    /// Only the events of the credential with this name.
+    pub by: Option<CredentialName>,
 }
 
 /// The events that a request cancels.
@@ -122,9 +134,15 @@ pub enum CancelError {
         /// The name of the topic.
         topic: String,
     },
-    /// Another cell handles the key.
-    #[error(transparent)]
-    ForeignKey(ForeignKey),
+    /// Another cell handles the key, and has not answered. It may have cancelled the events. Repeating the request is
+    /// safe.
+    #[error("the owner of partition {partition} does not answer: {reason}")]
+    OwnerUnavailable {
+        /// The partition of the key.
+        partition: u16,
+        /// The cause.
+        reason: String,
+    },
     /// The request has not come to its end. Repeating it is safe.
     #[error("the cancellation may or may not have taken effect: {reason}")]
     Unfinished {
@@ -165,13 +183,12 @@ impl CancelError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Unfinished { .. } => RetryClass::SameRequest,
+            Self::Unfinished { .. } | Self::OwnerUnavailable { .. } => RetryClass::SameRequest,
             Self::NotFound { .. } | Self::OutboxBehind { .. } => RetryClass::AfterRefresh,
             Self::Forbidden { .. }
             | Self::NotCancellable { .. }
             | Self::EmptyKey
-            | Self::AtBroker { .. }
-            | Self::ForeignKey(_) => RetryClass::Never,
+            | Self::AtBroker { .. } => RetryClass::Never,
         }
     }
 }

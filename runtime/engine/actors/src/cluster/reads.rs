@@ -7,7 +7,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::ask::{AnswersPage, AnswersQuery};
-use tidings_types::cell::ForeignKey;
 use tidings_types::layout::entries::{Entry, ExpectedRevision, Revision};
 use tidings_types::limits::{
     ENTRY_NAME_BYTES_MAX, ENVELOPE_BYTES_MAX, EVENT_BYTES_MAX, FRAME_BYTES_MAX, KEY_BYTES_MAX,
@@ -141,9 +140,14 @@ pub enum ReadStateError {
     /// An instance can read only the groups that its credential names.
     #[error("the credential of this instance does not name the service")]
     Forbidden,
-    /// Another cell has the state of the key.
-    #[error(transparent)]
-    ForeignKey(#[from] ForeignKey),
+    /// Another cell has the state of the key, and has not answered.
+    #[error("the owner of partition {partition} does not answer: {reason}")]
+    OwnerUnavailable {
+        /// The partition of the key.
+        partition: u16,
+        /// The cause.
+        reason: String,
+    },
     /// No leader answers, or the store cannot be read.
     #[error("{reason}")]
     Unavailable {

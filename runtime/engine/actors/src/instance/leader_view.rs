@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::cluster::{
-    BoxFuture, CancelError, CancelRequest, Cancelled, Cluster, Goal, GroupPosition, ReadStateError,
-    STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd,
+    BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, Goal,
+    GroupPosition, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
 use crate::instance::question::{ClusterView, Question, ask, request};
@@ -146,6 +146,16 @@ impl Cluster for LeaderView {
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
         Box::pin(async {
             let question = Question::Cancel(Box::new(request));
+            ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?
+        })
+    }
+
+    fn cancel_scheduled_elsewhere(
+        &self,
+        request: CancelScheduled,
+    ) -> BoxFuture<'_, Result<u32, CancelError>> {
+        Box::pin(async {
+            let question = Question::CancelScheduled(request);
             ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?
         })
     }

@@ -17,7 +17,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
-use crate::cluster::{CancelRequest, Wait};
+use crate::cluster::{CancelRequest, CancelScheduled, Wait};
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
@@ -45,6 +45,9 @@ pub enum Question {
     ServedElsewhere(BTreeSet<GroupName>),
     /// The answer is the result of [`Cluster::cancel`](crate::cluster::Cluster::cancel).
     Cancel(Box<CancelRequest>),
+    /// The answer is the result of
+    /// [`Cluster::cancel_scheduled_elsewhere`](crate::cluster::Cluster::cancel_scheduled_elsewhere).
+    CancelScheduled(CancelScheduled),
 }
 
 /// The part of the replicated state that an instance needs.

@@ -96,6 +96,8 @@ pub enum PeerRequest {
     ReadStore(Bytes),
     /// The leader publishes the committed rows of all outboxes. The reply is JSON, and says whether that has ended in time.
     FlushOutboxes,
+    /// A request for the link of the cell, which only the leader runs. Request and reply are binary.
+    Cell(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

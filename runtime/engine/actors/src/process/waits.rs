@@ -22,6 +22,8 @@ pub enum NotSettled {
     Timeout,
     /// No group of this name reads the topic.
     NotSubscribed,
+    /// The group is a read model of this cell, and another cell owns the partition of the event.
+    OtherCell { partition: u16 },
 }
 
 /// A request that is in the log.
@@ -69,7 +71,8 @@ impl ProcessHandle {
     /// Waits until the [group of a service](Self::group_of) has settled an event.
     ///
     /// # Errors
-    /// Only after `wait_max`, because a service that has just started may not have subscribed yet.
+    /// [`NotSettled::OtherCell`] at once. The others come only after `wait_max`, because a service that has just started
+    /// may not have subscribed yet.
     pub async fn wait_until_settled(
         &self,
         service: &GroupName,
@@ -94,7 +97,10 @@ impl ProcessHandle {
                         .await
                     {
                         Ok(WaitEnd::NotSubscribed) => error = NotSettled::NotSubscribed,
-                        Ok(_) => return,
+                        Ok(WaitEnd::OtherCell { partition }) => {
+                            return Err(NotSettled::OtherCell { partition });
+                        }
+                        Ok(_) => return Ok(()),
                         Err(_) => {}
                     }
                 }
@@ -102,7 +108,7 @@ impl ProcessHandle {
             }
         };
         let result = timeout(wait_max, Box::pin(settled)).await;
-        result.map_err(|_| error)
+        result.unwrap_or(Err(error))
     }
 
     /// Waits for the answer to a stored request of the credential `caller`. `None` after `wait_max`, or if this
@@ -118,7 +124,9 @@ impl ProcessHandle {
         let wait = Wait { group, topic, goal };
         match timeout(wait_max, self.cluster().wait(wait)).await.ok()?.ok()? {
             WaitEnd::Answered(answer) => Some(answer),
-            WaitEnd::NotSubscribed | WaitEnd::Reached => Some(Answer::Unavailable),
+            WaitEnd::NotSubscribed | WaitEnd::Reached | WaitEnd::OtherCell { .. } => {
+                Some(Answer::Unavailable)
+            }
         }
     }
 

@@ -85,26 +85,19 @@ pub enum BadAsk {
         "a broker stores the topic {topic}, and asks do not cross brokers yet; a topic in the log of tidings works"
     )]
     AtBroker { topic: TopicName },
-    #[error(
-        "cells share the topic {topic}, and asks do not cross cells yet; a topic of this cell alone works"
-    )]
-    SharedTopic { topic: TopicName },
     #[error("{reason}")]
     Header { reason: String },
     #[error(transparent)]
     Event(#[from] BadEvent),
 }
 
-/// Checks that requests can go to a topic. An instance must have [learned its cell](ProcessHandle::learn_cell).
+/// Checks that requests can go to a topic.
 ///
 /// # Errors
-/// If a broker stores the topic, or cells share it.
+/// If a broker stores the topic.
 pub fn check_topic(process: &ProcessHandle, topic: &TopicName) -> Result<(), BadAsk> {
     if process.topic_store().is_some_and(|store| store.address_of(topic).is_some()) {
         return Err(BadAsk::AtBroker { topic: topic.clone() });
-    }
-    if process.is_shared_topic(topic.as_str()) {
-        return Err(BadAsk::SharedTopic { topic: topic.clone() });
     }
     Ok(())
 }
@@ -331,24 +324,6 @@ pub fn ticket_within(
     request.given_up.is_none().then_some(Ticket { deadline_ms, ..ticket })
 }
 
-/// A ticket that only another cell can answer. The number 0 stands for a cluster that is no cell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error(
-    "the ticket belongs to cell {owner}, and this is cell {own}; tickets do not cross cells yet, so answer it in its cell"
-)]
-pub struct ForeignTicket {
-    pub owner: u16,
-    pub own: u16,
-}
-
-/// Checks that the cell with the number `own` can answer a ticket.
-///
-/// # Errors
-/// If another cell has its request.
-pub const fn check_cell(ticket: &Ticket, own: u16) -> Result<(), ForeignTicket> {
-    if ticket.cell == own { Ok(()) } else { Err(ForeignTicket { owner: ticket.cell, own }) }
-}
-
 /// The replies and the deferral of one handler call.
 #[derive(Debug, Default)]
 pub struct Replies {
@@ -362,8 +337,8 @@ pub struct Replies {
 impl Replies {
     /// Adds a reply of the handler of `cause`. A reply to the handled event, now or later, replaces an earlier one.
     ///
-    /// The handled event must [want](wants_reply) such a reply. The ticket of [`Reply::ToTicket`] must pass
-    /// [`check_cell`], and the caller leaves it out if it [has expired](Ticket::is_expired).
+    /// The handled event must [want](wants_reply) such a reply. The caller leaves a [`Reply::ToTicket`] out if its
+    /// ticket [has expired](Ticket::is_expired).
     ///
     /// # Errors
     /// If the reply breaks a limit.

@@ -3,15 +3,19 @@
 //! Any node can do that, because the log decides between an ack and a cancellation. The events of a key are found by
 //! reading the unsettled events of the group, so it does not matter how many of them the leader has in memory.
 
+pub(super) mod cells;
+
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
 use tidings_actors::error::CommandError;
 use tidings_state_machine::{CancellableHandlers, EventState, StateMachine, SubscriptionView};
-use tidings_types::cell::partition_key;
-use tidings_types::effect::{CellFilter, CommandReply};
+use tidings_types::cell::ownership::CellFilter;
+use tidings_types::effect::CommandReply;
 use tidings_types::erasure::{ErasureScope, KeyDigest};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
@@ -19,7 +23,7 @@ use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::row::RowTimer;
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer, TIMER_TYPE};
 
@@ -38,6 +42,8 @@ const COMMAND_EVENTS_MAX: usize = 2_048;
 const FOUND_EVENTS_MAX: usize = 1 << 18;
 /// The settled events that a search reads, rather than to begin a new read after them.
 const SKIPPED_EVENTS_MAX: u64 = 1_024;
+/// How long a cell looks for a settled event of a shared topic. The other cells may have to look too.
+const SHARED_LOOKUP_MAX: Duration = Duration::from_millis(500);
 /// How often a command is proposed if the leader changes before its reply.
 const PROPOSALS_MAX: usize = 3;
 
@@ -46,7 +52,7 @@ struct Scope {
     group: GroupId,
     /// `None` for an operator.
     handlers: Option<CancellableHandlers>,
-    /// At least one topic.
+    /// At least one topic, until the topics for another cell are taken out.
     topics: Vec<ReadTopic>,
     has_redriven: bool,
 }
@@ -56,7 +62,10 @@ struct ReadTopic {
     name: TopicName,
     span: Span,
     n_unsettled: u64,
+    /// Present if the cells share the topic.
     cell_filter: Option<CellFilter>,
+    /// Whether the owner of a key has its events: those of a shared topic, and the timers that follow from them.
+    is_at_owner: bool,
     /// The offset of the event that the request leaves out.
     spared: Option<Offset>,
 }
@@ -65,6 +74,7 @@ struct ReadTopic {
 struct Unread {
     topic: TopicId,
     ranges: VecDeque<Range<Offset>>,
+    cell_filter: Option<CellFilter>,
 }
 
 impl ServerParts {
@@ -103,20 +113,26 @@ impl ServerParts {
         }
         self.replica.catch_up().await.map_err(CancelError::unfinished)?;
         let asked = request.clone();
-        let scope = self.query(move |state| Scope::of(state, &asked)).await??;
+        let scope = self.query(move |state| Scope::of(state, &asked, None)).await??;
         let first = scope.topics.first().expect("a scope has a topic");
         match &request.target {
-            CancelTarget::Key { key, .. } => self.cancel_key(request, &scope, key).await,
+            CancelTarget::Key { key, .. } if key.is_empty() => Err(CancelError::EmptyKey),
+            CancelTarget::Key { key, .. } => self.cancel_key_at_owner(request, scope, key).await,
             // This comes before the search, whose result would tell which events exist.
             _ if scope.handlers.as_ref().is_some_and(|it| !it.read(first.name.shown())) => {
                 Err(not_cancellable(request))
             }
             CancelTarget::Offset { offset, .. } => {
-                self.cancel_at(request, &scope, first, *offset).await
+                self.cancel_at_owner(request, &scope, first, *offset).await
             }
             CancelTarget::Id { id, .. } => {
-                let offset = self.offset_of_id(scope.group, first, id).await?;
-                self.cancel_at(request, &scope, first, offset).await
+                match self.offset_of(scope.group, first, |event| event.id() == id).await? {
+                    Some(offset) => self.cancel_at_owner(request, &scope, first, offset).await,
+                    None if first.cell_filter.is_some() => {
+                        self.cancel_id_in_other_cells(request, first, id).await
+                    }
+                    None => Err(first.missing(id)),
+                }
             }
         }
     }
@@ -134,9 +150,6 @@ impl ServerParts {
         let event = self.event_of_group(group, at).await?.ok_or_else(missing)?;
         if scope.allows(topic, &event) != Some(true) {
             return Err(not_cancellable(request));
-        }
-        if topic.cell_filter.is_some_and(|filter| !filter.accepts(&event)) {
-            topic.check_cell(partition_key(event.key(), event.id()))?;
         }
         let mut result = Cancelled::default();
         if topic.spared == Some(offset) {
@@ -173,10 +186,6 @@ impl ServerParts {
         scope: &Scope,
         key: &str,
     ) -> Result<Cancelled, CancelError> {
-        if key.is_empty() {
-            return Err(CancelError::EmptyKey);
-        }
-        scope.topics.iter().try_for_each(|topic| topic.check_cell(key.as_bytes()))?;
         let n_unsettled: u64 = scope.topics.iter().map(|topic| topic.n_unsettled).sum();
         let _turn = if n_unsettled < LARGE_BACKLOG_EVENTS {
             None
@@ -274,29 +283,28 @@ impl ServerParts {
         }
     }
 
-    /// The offset of the event with this id. Any unsettled event is found, and a settled event if it is recent.
-    async fn offset_of_id(
+    /// The offset of the newest event that matches. Any unsettled event is found, and a settled event if it is recent.
+    async fn offset_of(
         &self,
         group: GroupId,
         topic: &ReadTopic,
-        id: &str,
-    ) -> Result<Offset, CancelError> {
-        let deadline = self.replica.clock.now() + LOOKUP_MAX;
-        let has_id = |event: &Event| event.id() == id;
-        let page = self.reader().search_back(topic.span, has_id, 1, deadline).await;
+        matches: impl Fn(&Event) -> bool,
+    ) -> Result<Option<Offset>, CancelError> {
+        let lookup_max = if topic.cell_filter.is_some() { SHARED_LOOKUP_MAX } else { LOOKUP_MAX };
+        let deadline = self.replica.clock.now() + lookup_max;
+        let page = self.reader().search_back(topic.span, &matches, 1, deadline).await;
         let page = page.map_err(CancelError::unfinished)?;
         let mut found = page.events.first().map(|(offset, _)| *offset);
         if found.is_none() && page.searched_to > topic.span.start {
             let _turn = self.large_searches.acquire().await.ok();
             let mut unread = self.unread_of(group, topic).await?;
             let visit = |offset: Offset, event: &Event| {
-                found = has_id(event).then_some(offset);
+                found = matches(event).then_some(offset);
                 found.is_none()
             };
             self.read_unsettled(&mut unread, visit).await?;
         }
-        let what = format!("an unsettled or recent event {id} in the topic {}", topic.name);
-        found.ok_or(CancelError::NotFound { what })
+        Ok(found)
     }
 
     /// The redriven events of a key that the group has not settled.
@@ -329,7 +337,8 @@ impl ServerParts {
         }
         let ranges =
             unsettled.into_iter().map(|it| it.start..it.start.plus(it.len.into()).min(end));
-        Ok(Unread { topic: id, ranges: ranges.filter(|it| !it.is_empty()).collect() })
+        let ranges = ranges.filter(|it| !it.is_empty()).collect();
+        Ok(Unread { topic: id, ranges, cell_filter: topic.cell_filter.clone() })
     }
 
     /// Reads unsettled events in their order, until `visit` returns `false` or none is left.
@@ -342,9 +351,11 @@ impl ServerParts {
         let topic = unread.topic;
         while let Some(from) = unread.next_offset() {
             // It ends the read, and says whether the search goes on.
-            let look = |StoredEvent { offset, event, .. }| {
+            let look = |StoredEvent { offset, place, event, .. }| {
                 unread.skip_to(offset);
-                let goes_on = unread.next_offset() != Some(offset) || visit(offset, &event);
+                let is_for_group = unread.next_offset() == Some(offset)
+                    && unread.cell_filter.as_ref().is_none_or(|it| it.accepts(&event, place));
+                let goes_on = !is_for_group || visit(offset, &event);
                 unread.skip_to(offset.next());
                 let is_near = |next: Offset| next < offset.plus(SKIPPED_EVENTS_MAX);
                 (!goes_on || !unread.next_offset().is_some_and(is_near)).then_some(goes_on)
@@ -371,9 +382,14 @@ impl ServerParts {
 }
 
 impl Scope {
-    fn of(state: &StateMachine, request: &CancelRequest) -> Result<Self, CancelError> {
-        let CancelRequest { group: name, target, except, by, is_operator } = request;
-        let credential = by.as_ref().filter(|_| !is_operator);
+    /// `allowed` has the topics that the caller may use, if another cell has checked that.
+    fn of(
+        state: &StateMachine,
+        request: &CancelRequest,
+        allowed: Option<&[TopicName]>,
+    ) -> Result<Self, CancelError> {
+        let CancelRequest { group: name, target, except, by, is_operator, .. } = request;
+        let credential = by.as_ref().filter(|_| !is_operator && allowed.is_none());
         let may_use = |topic: &TopicName| {
             credential.is_none_or(|credential| {
                 state.credential(credential).is_some_and(|it| {
@@ -391,15 +407,13 @@ impl Scope {
         let missing = |what| CancelError::NotFound { what };
         let group = state.group(name).ok_or_else(|| missing(format!("the service {name}")))?;
         let describe = |&SubscriptionView { topic, lag, .. }: &SubscriptionView| {
-            let name = state.topic_name(topic)?.clone();
-            let is_here = |it: &&SparedEvent| it.topic == name.as_str();
-            Some(ReadTopic {
-                span: Span::of(state, topic)?,
-                n_unsettled: lag,
-                cell_filter: state.cell_filter_of(group.id, topic),
-                spared: except.as_ref().filter(is_here).map(|it| it.offset),
-                name,
-            })
+            let is_here = |it: &&SparedEvent| {
+                state.topic_name(topic).is_some_and(|name| it.topic == name.as_str())
+            };
+            let spared = except.as_ref().filter(is_here).map(|it| it.offset);
+            let read = ReadTopic::of(state, name, group.id, topic, lag)?;
+            let is_allowed = allowed.is_none_or(|it| it.contains(&read.name));
+            is_allowed.then_some(ReadTopic { spared, ..read })
         };
         let is_reached = |topic: &ReadTopic| match target.topic() {
             Some(named) => topic.name == *named,
@@ -432,12 +446,33 @@ impl Scope {
 }
 
 impl ReadTopic {
-    /// Checks that no other cell handles the events of this key.
-    fn check_cell(&self, key: &[u8]) -> Result<(), CancelError> {
-        match self.cell_filter {
-            Some(CellFilter::OwnedBy(cell)) => cell.check_key(key).map_err(CancelError::ForeignKey),
-            Some(CellFilter::PublishedHere) | None => Ok(()),
-        }
+    fn of(
+        state: &StateMachine,
+        group_name: &GroupName,
+        group: GroupId,
+        topic: TopicId,
+        n_unsettled: u64,
+    ) -> Option<Self> {
+        let name = state.topic_name(topic)?.clone();
+        let filter = |ownership| CellFilter {
+            ownership: Arc::clone(ownership),
+            is_for_read_model: group_name.owner().is_some(),
+        };
+        let cell_filter = state.ownership().filter(|_| state.is_shared(topic)).map(filter);
+        let follows_shared = group_name.is_own_topic(&name) && state.reads_shared_topic(group);
+        Some(Self {
+            span: Span::of(state, topic)?,
+            n_unsettled,
+            is_at_owner: cell_filter.is_some() || follows_shared,
+            cell_filter,
+            spared: None,
+            name,
+        })
+    }
+
+    fn missing(&self, id: &str) -> CancelError {
+        let what = format!("an unsettled or recent event {id} in the topic {}", self.name);
+        CancelError::NotFound { what }
     }
 
     /// An event of this topic as a part of a command.

@@ -28,7 +28,6 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::cell::CallHandler;
 use crate::error::ReadError;
 use crate::handle::NodeHandle;
 
@@ -48,17 +47,12 @@ impl NodeHandle {
 
     /// The link of this cell. `None` unless this node leads and runs it.
     pub fn cell_link(&self) -> Option<Arc<Link>> {
-        self.parts.cell.link.borrow().upgrade().filter(|_| self.is_leader())
+        self.parts.cell_link()
     }
 
     /// Is notified after each entry that has changed the partitions of this cell, or has events of a shared topic.
     pub fn cell_changes(&self) -> watch::Receiver<()> {
         self.parts.cell.changes.subscribe()
-    }
-
-    /// Sets the function that answers the calls of other cells. Only the first one counts.
-    pub fn set_cell_handler(&self, handler: CallHandler) {
-        _ = self.parts.cell.call_handler.set(handler);
     }
 
     async fn report_link(&self, link: &Link, status: &BridgeStatus) {
@@ -186,7 +180,10 @@ impl Host for Leader {
     }
 
     fn answer(&self, call: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(async { self.0.parts.cell.call_handler.get()?(call).await })
+        // A call can search the log, which must not hold up the task of the link.
+        let node = self.0.clone();
+        let answering = self.0.core().spawn(async move { node.answer_cell(&call).await });
+        Box::pin(async { answering.await.ok()? })
     }
 
     fn wall_ms(&self) -> u64 {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::{
-    BoxFuture, CancelError, CancelRequest, Cancelled, Cluster, GroupPosition, ReadStateError,
-    StoreQuery, StoreReading, Wait, WaitEnd,
+    BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, GroupPosition,
+    ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
@@ -19,11 +19,10 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::TIMER_TYPE;
-use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::handle::parts::ServerParts;
-use crate::replica::{ToReplica, group_position};
+use crate::replica::group_position;
 use crate::storage::keyed_state::Lookup;
 use crate::storage::reader::FORGET_SEARCH_BYTES;
 
@@ -75,11 +74,7 @@ impl Cluster for ServerParts {
     }
 
     fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>> {
-        Box::pin(async {
-            let (port, ended) = oneshot::channel();
-            self.replica.address.send(ToReplica::WaitForGroup(wait, port.into()))?;
-            ended.await.map_err(|_| CallError::Stopped)
-        })
+        Box::pin(self.wait_at_owner(wait))
     }
 
     fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>> {
@@ -89,13 +84,19 @@ impl Cluster for ServerParts {
                 return Ok(reading);
             }
             self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
-            let lookup = self.replica.read_state(|state| Lookup::resolve(query, state)).await;
-            lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?.result
+            self.read_at_owner(query).await
         })
     }
 
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
         Box::pin(self.cancel_events(request))
+    }
+
+    fn cancel_scheduled_elsewhere(
+        &self,
+        request: CancelScheduled,
+    ) -> BoxFuture<'_, Result<u32, CancelError>> {
+        Box::pin(self.cancel_scheduled_in_other_cells(request))
     }
 
     fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tidings_actors::catalog::topics::VisibleTopic;
-use tidings_actors::cluster::{CancelRequest, Goal, ReadStateError, StoreQuery, Wait, WaitEnd};
+use tidings_actors::cluster::{
+    CancelRequest, CancelScheduled, Goal, ReadStateError, StoreQuery, Wait, WaitEnd,
+};
 use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
 use tidings_api::ServiceState;
 use tidings_replica::Replica;
@@ -29,6 +31,8 @@ pub(crate) enum Answer {
     Later(Wait),
     /// It is the result of this cancellation.
     Cancel(Box<CancelRequest>),
+    /// It is the result of this cancellation in the other cells.
+    CancelScheduled(CancelScheduled),
 }
 
 /// The facts beside the replicated state from which the leader answers.
@@ -68,6 +72,13 @@ pub(crate) fn answer(
             request.by = Some(state.instance(instance)?.credential.clone()?);
             request.is_operator = false;
             return Some(Answer::Cancel(request));
+        }
+        Question::CancelScheduled(request) if !permissions.may_publish(&request.topic) => {
+            json!(Ok::<u32, ()>(0))
+        }
+        Question::CancelScheduled(mut request) => {
+            request.by = Some(state.instance(instance)?.credential.clone()?);
+            return Some(Answer::CancelScheduled(request));
         }
         Question::Positions(group) => {
             let position = group_position(state, &group, &sources.bridges.topics_behind_broker());

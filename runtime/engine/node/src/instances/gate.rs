@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tidings_actors::actors::pubsub::clocks::Clocks;
-use tidings_actors::cluster::{CancelRequest, StoreQuery, StoreReading, Wait};
+use tidings_actors::cluster::{BoxFuture, Goal, StoreQuery, StoreReading, Wait, WaitEnd};
 use tidings_actors::instance::question::QUESTION_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use tidings_actors::messages::to_pubsub::CommandPort;
@@ -19,6 +20,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::codec::{decode, decode_shared, encode};
 use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
+use tidings_types::name::CredentialName;
 use tidings_types::share::Share;
 use tidings_types::version::ClusterVersion;
 use tokio::sync::oneshot;
@@ -230,29 +232,45 @@ impl Gate {
             Some(Answer::Later(wait)) => {
                 self.answer_later(from, id, wait, leader.state(), cx.waiters)
             }
-            Some(Answer::Cancel(request)) => self.cancel(from, id, *request),
+            Some(Answer::Cancel(request)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                let by = request.by.clone();
+                self.cancel(from, id, by, async move { json!(cluster.cancel(*request).await) });
+            }
+            Some(Answer::CancelScheduled(request)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                let by = request.by.clone();
+                let result =
+                    async move { json!(cluster.cancel_scheduled_elsewhere(request).await) };
+                self.cancel(from, id, by, result);
+            }
             None => self.transport.decline(from, id),
         }
     }
 
     /// Answers a question with the result of its cancellation. The instance asks again if too many calls of its
     /// credential wait.
-    fn cancel(&self, to: NodeId, id: u64, request: CancelRequest) {
-        let Some((credential, link)) = request.by.as_ref().zip(self.instances.links.get(to)) else {
+    fn cancel(
+        &self,
+        to: NodeId,
+        id: u64,
+        by: Option<CredentialName>,
+        result: impl Future<Output = Value> + Send + 'static,
+    ) {
+        let Some((credential, link)) = by.as_ref().zip(self.instances.links.get(to)) else {
             return;
         };
         let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
         if held.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
-        let cluster = Arc::clone(self.process.cluster());
         let instances = Arc::clone(&self.instances);
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
-            let result = cluster.cancel(request).await;
+            let result = result.await;
             // Another instance may have its id by now.
             if instances.links.is_up(&link) {
-                transport.reply(to, id, serde_json::json!(result).to_string().into());
+                transport.reply(to, id, result.to_string().into());
             }
             drop(held);
         });
@@ -274,15 +292,22 @@ impl Gate {
         if held.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
-        let (port, ended) = oneshot::channel();
-        waiters.add(wait, port.into(), state);
+        let may_be_foreign = state.cell().is_some() && matches!(wait.goal, Goal::Settled(_));
+        let ended: BoxFuture<'static, Option<WaitEnd>> = if may_be_foreign {
+            let cluster = Arc::clone(self.process.cluster());
+            Box::pin(async move { cluster.wait(wait).await.ok() })
+        } else {
+            let (port, ended) = oneshot::channel();
+            waiters.add(wait, port.into(), state);
+            Box::pin(async { ended.await.ok() })
+        };
         let instances = Arc::clone(&self.instances);
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
-            let end = timeout(WAIT_HELD_MAX, ended).await.ok().and_then(Result::ok);
+            let end = timeout(WAIT_HELD_MAX, ended).await.ok().flatten();
             // Another instance may have its id by now.
             if instances.links.is_up(&link) {
-                transport.reply(to, id, serde_json::json!(end).to_string().into());
+                transport.reply(to, id, json!(end).to_string().into());
             }
             drop(held);
         });
@@ -315,16 +340,22 @@ impl Gate {
         if (commit.is_none() && !is_self_checking) || read.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
+        let may_be_foreign = state.cell().is_some() && !is_self_checking;
+        let cluster = Arc::clone(self.process.cluster());
         let storage = Arc::clone(&self.storage);
         let instances = Arc::clone(&self.instances);
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
-            let result = match lookup.read(&storage).await {
-                Ok(Found { applied, result }) => {
-                    let is_current = commit.is_some_and(|commit| applied >= commit);
-                    (is_current || (is_self_checking && result.is_ok())).then_some(result)
+            let result = if may_be_foreign {
+                Some(cluster.read_store(Arc::unwrap_or_clone(lookup.query)).await)
+            } else {
+                match lookup.read(&storage).await {
+                    Ok(Found { applied, result }) => {
+                        let is_current = commit.is_some_and(|commit| applied >= commit);
+                        (is_current || (is_self_checking && result.is_ok())).then_some(result)
+                    }
+                    Err(error) => Some(Err(error)),
                 }
-                Err(error) => Some(Err(error)),
             };
             match result {
                 // Another instance may have its id by now.

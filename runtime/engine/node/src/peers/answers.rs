@@ -15,6 +15,7 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::seam::StepTime;
 
 use crate::bridges::Bridges;
+use crate::handle::NodeHandle;
 use crate::peers::{Peers, RequestHandler};
 
 /// Answers the requests of other nodes, in the PubSub actor.
@@ -64,6 +65,10 @@ impl PeerAnswers {
                     transport.reply(from, id, is_flushed.to_string().into());
                 });
             }
+            PeerRequest::Cell(request) => {
+                let node = NodeHandle::of(&self.process).expect("only a node has peers");
+                self.reply_later(from, id, async move { node.use_link_for_peer(&request).await });
+            }
             PeerRequest::TopicsBehindBroker => {
                 let topics = serde_json::to_vec(&self.bridges.topics_behind_broker());
                 self.transport.reply(from, id, topics.expect("names are strings").into());
@@ -74,7 +79,16 @@ impl PeerAnswers {
     /// Lets a handler answer on the core runtime. Without a handler, the request is declined.
     fn pass_on(&self, from: NodeId, id: u64, request: Bytes, handler: Option<&RequestHandler>) {
         let Some(handler) = handler else { return self.transport.decline(from, id) };
-        let response = handler(request);
+        self.reply_later(from, id, handler(request));
+    }
+
+    /// An empty response declines the request.
+    fn reply_later(
+        &self,
+        from: NodeId,
+        id: u64,
+        response: impl Future<Output = Vec<u8>> + Send + 'static,
+    ) {
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
             let response = response.await;

@@ -37,20 +37,12 @@ pub(crate) struct Found {
 }
 
 impl Lookup {
-    /// Finds the group in the replicated state, and checks that this cell has the key.
+    /// Finds the group in the replicated state.
     pub(crate) fn resolve(
         query: Arc<StoreQuery>,
         state: &StateMachine,
     ) -> Result<Self, ReadStateError> {
         let group = state.stateful_group(query.group()).ok_or(ReadStateError::NotStateful)?;
-        match &*query {
-            StoreQuery::Key(query) => state.check_key(group, query.key.as_bytes())?,
-            // A handler reads the key that was delivered to it, which can come from a topic of this cell alone.
-            StoreQuery::Entries(EntryQuery { key, expected: None, .. }) => {
-                state.check_key(group, key)?
-            }
-            StoreQuery::Entries(_) | StoreQuery::Keys(_) | StoreQuery::Answers(..) => {}
-        }
         Ok(Self { group, query })
     }
 

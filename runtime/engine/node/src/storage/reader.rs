@@ -18,6 +18,7 @@ use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state_machine::TopicView;
 use tidings_store::Store;
+use tidings_types::cell::LogPlace;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
@@ -52,6 +53,7 @@ pub struct StoredEvent {
     pub offset: Offset,
     /// Wall time in milliseconds since 1970. Unlike the event's `time`, no publisher chooses it.
     pub stored_ms: u64,
+    pub place: LogPlace,
     pub event: Event,
 }
 
@@ -179,7 +181,8 @@ impl EventReader {
         let blocks = self.blocks(topic, offset, 1).await?;
         Ok(blocks.iter().find_map(|block| {
             let event = block.event(offset)?;
-            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, event })
+            let place = LogPlace { index: block.index, at: block.at };
+            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
         }))
     }
 
@@ -350,7 +353,8 @@ fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEve
         let topic = block.offset_range.topic;
         let stored_ms = block.stored_ms;
         let events = block.events().filter(move |(offset, _)| *offset >= from);
-        events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, event })
+        let place = LogPlace { index: block.index, at: block.at };
+        events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, place, event })
     })
 }
 

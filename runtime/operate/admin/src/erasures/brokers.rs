@@ -4,15 +4,20 @@ use std::collections::BTreeSet;
 
 use tidings_api::{BridgeDirection, BridgeInfo, BrokerCopyInfo};
 
+use crate::cells::status::is_link;
+
 /// The places at brokers that these bridges connect with the topics.
 ///
-/// Shared topics of cells, topics at a broker and their dead letters all have bridges, too.
+/// The entrances of cells, topics at a broker and their dead letters all have bridges, too. The channels of cells are
+/// named apart.
 pub(super) fn copies_at_brokers(
     bridges: impl Iterator<Item = BridgeInfo>,
     topics: &BTreeSet<String>,
 ) -> Vec<BrokerCopyInfo> {
     let mut copies = Vec::<BrokerCopyInfo>::new();
-    for bridge in bridges.filter(|bridge| has_broker(bridge) && topics.contains(&bridge.topic)) {
+    let is_selected =
+        |it: &BridgeInfo| has_broker(it) && !is_link(it) && topics.contains(&it.topic);
+    for bridge in bridges.filter(is_selected) {
         let BridgeInfo { topic, url, remote, direction, .. } = bridge;
         let is_source = direction == BridgeDirection::In;
         let is_same = |copy: &&mut BrokerCopyInfo| {
@@ -20,7 +25,9 @@ pub(super) fn copies_at_brokers(
         };
         match copies.iter_mut().find(is_same) {
             Some(copy) => copy.is_source |= is_source,
-            None => copies.push(BrokerCopyInfo { topic, url, remote, is_source }),
+            None => {
+                copies.push(BrokerCopyInfo { topic, url, remote, is_source, ..Default::default() })
+            }
         }
     }
     copies.sort_unstable();
@@ -37,7 +44,7 @@ fn has_broker(bridge: &BridgeInfo) -> bool {
 mod tests {
     use super::*;
 
-    /// A cell has two bridges for one place. Webhooks, and the bridges of other topics, have no copies at a broker.
+    /// Two bridges can have one place. Webhooks, and the bridges of other topics, have no copies at a broker.
     #[test]
     fn each_place_of_the_selected_topics_is_named_once() {
         let bridge =

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tidings_actors::error::CommandError;
-use tidings_api::EraseRequest;
+use tidings_api::{AuditRecord, EraseRequest};
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureScope;
@@ -14,7 +14,7 @@ use tidings_types::offset::Term;
 use tokio::time::sleep;
 
 use crate::admin::Admin;
-use crate::erasures::selection::scope_of;
+use crate::erasures::selection::{UnknownNames, scope_of};
 use crate::erasures::tally::{Found, Tally};
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
@@ -23,11 +23,29 @@ use crate::lock::lock;
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Who has asked for an erasure.
+pub(crate) enum Asker {
+    /// With the record of the request, for the audit topics of other cells.
+    Operator(Option<Box<AuditRecord>>),
+    /// The cell that an operator has asked. It has checked the names, some of which may exist only there.
+    OtherCell,
+}
+
+impl Asker {
+    pub(super) fn audit(&self) -> Option<AuditRecord> {
+        match self {
+            Self::Operator(record) => record.as_deref().cloned(),
+            Self::OtherCell => None,
+        }
+    }
+}
+
 /// One erasure or dry run on the leader.
 pub(super) struct Eraser {
     pub(super) admin: Arc<Admin>,
     /// The request, without repeated keys.
     pub(super) request: Arc<EraseRequest>,
+    pub(super) asker: Asker,
     pub(super) scope: ErasureScope,
     pub(super) tally: Mutex<Tally>,
     term: Term,
@@ -39,13 +57,22 @@ impl Eraser {
     ///
     /// # Errors
     /// If the request is invalid, or this node does not lead.
-    pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
+    pub(super) async fn new(
+        admin: Arc<Admin>,
+        request: EraseRequest,
+        asker: Asker,
+    ) -> Result<Self, EraseError> {
         let (term, state) = leader_state(&admin).await?;
         let bridges = admin.reports.node().bridges;
-        let scope = scope_of(&request, &state, &bridges)?;
+        let unknown = match asker {
+            Asker::Operator(_) => UnknownNames::Refused,
+            Asker::OtherCell => UnknownNames::Ignored,
+        };
+        let scope = scope_of(&request, &state, &bridges, unknown)?;
         Ok(Self {
             admin,
             request: Arc::new(request),
+            asker,
             scope,
             tally: Mutex::default(),
             term,

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tidings_actors::error::CallError;
-use tidings_api::{EraseInfo, EraseRequest};
+use tidings_api::{AuditRecord, EraseInfo, EraseRequest};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
 use crate::erasure_jobs::Job;
-use crate::erasures::eraser::Eraser;
+use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
 
@@ -25,20 +25,29 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
 impl Admin {
     /// Erases keys, or counts their data. Only the leader can do this. If the result has a cursor, the work goes on:
-    /// repeat the request with that cursor.
+    /// repeat the request with that cursor. Other cells store the `audit` record too.
     ///
     /// # Errors
     /// See [`EraseError`]. After any error, the request can be repeated.
     pub async fn erase(
         self: &Arc<Self>,
+        request: EraseRequest,
+        audit: Option<AuditRecord>,
+    ) -> Result<EraseInfo, EraseError> {
+        self.erase_for(request, Asker::Operator(audit.map(Box::new))).await
+    }
+
+    pub(crate) async fn erase_for(
+        self: &Arc<Self>,
         mut request: EraseRequest,
+        asker: Asker,
     ) -> Result<EraseInfo, EraseError> {
         request.keys.sort_unstable();
         request.keys.dedup();
         let known = request.cursor.take().and_then(|cursor| self.resume_job(cursor, &request));
         let (cursor, Job { request, n_searched, mut result, .. }) = match known {
             Some(known) => known,
-            None => self.start_job(Eraser::new(Arc::clone(self), request).await?)?,
+            None => self.start_job(Eraser::new(Arc::clone(self), request, asker).await?)?,
         };
         let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
             let searched = n_searched.load(Ordering::Relaxed);
@@ -79,7 +88,7 @@ impl Admin {
         self.node.core().spawn(async move {
             // An erasure that has begun is finished also without its caller.
             tokio::select! {
-                result = Box::pin(eraser.run_steps()) => drop(sender.send_replace(Some(result))),
+                result = Box::pin(eraser.run_job()) => drop(sender.send_replace(Some(result))),
                 () = admin.await_abandonment(&own), if eraser.request.dry_run => {}
             }
             tokio::select! {
@@ -95,5 +104,22 @@ impl Admin {
         while asked_at().is_some_and(|at| self.node.now() < at + ABANDONED_AFTER) {
             sleep(ANSWER_WITHIN).await;
         }
+    }
+}
+
+impl Eraser {
+    async fn run_job(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
+        let cell = self.state().await?.cell();
+        let Some(cell) = cell.filter(|_| matches!(self.asker, Asker::Operator(_))) else {
+            return self.run_steps().await;
+        };
+        let mut info = if self.request.this_cell {
+            self.run_steps().await?
+        } else {
+            self.run_in_cells(cell).await?
+        };
+        let copies = self.copies_in_channels(cell, &info.topics).await;
+        info.at_broker.extend(copies);
+        Ok(info)
     }
 }

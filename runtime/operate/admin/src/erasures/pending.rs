@@ -4,9 +4,12 @@ use tidings_actors::error::CallError;
 use tidings_api::{ErasureList, PendingErasureInfo, ProblemInfo};
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
+use tidings_types::cell::Channel;
 use tidings_types::seam::millis;
 
 use crate::admin::{Admin, first_and_count};
+use crate::cells::question::CellQuestion;
+use crate::error::FindError;
 use crate::problems::erasures::wipe_overdue;
 
 const LISTED_MAX: usize = 100;
@@ -40,6 +43,26 @@ impl Admin {
             more: (n_all - listed.len()) as u64,
             nodes_down: down.map(|link| link.peer.to_string()).collect(),
         })
+    }
+
+    /// As [`Self::pending_erasures`], in the cell with this number.
+    ///
+    /// # Errors
+    /// If that cell does not answer.
+    pub async fn pending_erasures_in(
+        &self,
+        cell: u16,
+        id: Option<u64>,
+    ) -> Result<ErasureList, FindError> {
+        if cell == self.node.cell_number() {
+            return Ok(self.pending_erasures(id).await?);
+        }
+        self.own_cell().await?;
+        // A question to a cell creates its channel, and so would add that cell to the list of cells.
+        if !self.node.other_cells().await?.contains(&cell) {
+            return Err(FindError::NotFound { what: format!("cell {cell}") });
+        }
+        Ok(self.ask_cell(Channel::Cell(cell), CellQuestion::PendingErasures(id), None).await?)
     }
 
     /// Updates the gauges of erasures, and returns the problem if a wipe is overdue.

@@ -14,6 +14,13 @@ use tidings_types::name::{GroupName, service_of};
 
 use crate::error::{EraseError, FindError};
 
+/// What happens to a name or a pattern that matches nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnknownNames {
+    Refused,
+    Ignored,
+}
+
 /// The keys, topics and groups that a request selects.
 ///
 /// # Errors
@@ -22,6 +29,7 @@ pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
     bridges: &BTreeMap<GroupName, BridgeInfo>,
+    unknown: UnknownNames,
 ) -> Result<ErasureScope, EraseError> {
     if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
         return Err(EraseError::KeyCount { n_keys: request.keys.len() });
@@ -33,13 +41,13 @@ pub(super) fn scope_of(
     // A list that a program has computed can be empty by mistake, and must not select everything then.
     for (field, list) in [("topics", &request.topics), ("groups", &request.groups)] {
         if list.as_ref().is_some_and(Vec::is_empty) {
-            return Err(EraseError::EmptyList { field });
+            return Err(EraseError::EmptyList { field: field.to_owned() });
         }
     }
     if request.topics.is_none() && request.groups.is_none() {
         return Ok(ErasureScope { keys, topics: None });
     }
-    let mut topics = topics_of(request, state)?;
+    let mut topics = topics_of(request, state, unknown)?;
     // A dead letter reaches the broker as an event in another topic.
     let dead_letter_topic =
         |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);
@@ -71,16 +79,21 @@ pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec
     state.groups().filter(is_selected).collect()
 }
 
-fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<TopicId>, FindError> {
+fn topics_of(
+    request: &EraseRequest,
+    state: &StateMachine,
+    unknown: UnknownNames,
+) -> Result<BTreeSet<TopicId>, FindError> {
     let [topic_patterns, group_patterns] =
         [&request.topics, &request.groups].map(|list| list.as_deref().unwrap_or_default());
-    let topics = select("topic", topic_patterns, state.topics(), |pattern, topic| {
+    let topics = select("topic", topic_patterns, unknown, state.topics(), |pattern, topic| {
         matches(pattern, topic.name.shown())
     })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
-    let mut groups = select("service", group_patterns, state.groups(), |pattern, group| {
-        matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
-    })?;
+    let mut groups =
+        select("service", group_patterns, unknown, state.groups(), |pattern, group| {
+            matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
+        })?;
     if request.topics.is_none() {
         topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
     } else if request.groups.is_none() {
@@ -95,14 +108,17 @@ fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<To
 fn select<T>(
     kind: &str,
     patterns: &[String],
+    unknown: UnknownNames,
     items: impl Iterator<Item = T>,
     is_match: impl Fn(&str, &T) -> bool,
 ) -> Result<Vec<T>, FindError> {
     let selected: Vec<_> =
         items.filter(|item| patterns.iter().any(|it| is_match(it, item))).collect();
     match patterns.iter().find(|pattern| !selected.iter().any(|item| is_match(pattern, item))) {
-        Some(pattern) => Err(FindError::NotFound { what: format!("{kind} {pattern:.200}") }),
-        None => Ok(selected),
+        Some(pattern) if unknown == UnknownNames::Refused => {
+            Err(FindError::NotFound { what: format!("{kind} {pattern:.200}") })
+        }
+        _ => Ok(selected),
     }
 }
 

@@ -40,6 +40,8 @@ use crate::view::VIEW_TIMEOUT;
 /// How long an erasure waits for unhandled events. A healthy group handles an event within this time, so such an event
 /// refuses no erasure.
 const HANDLING_WAIT: Duration = Duration::from_secs(1);
+/// The same in a cell, which records only after a pause that it has sent an event to its owner.
+const CELL_HANDLING_WAIT: Duration = Duration::from_secs(3);
 /// The events of one [`Command::SkipEvents`], which looks for each of them in every group.
 const SKIPPED_EVENTS_MAX: usize = 1_000;
 /// Subscriptions that an error names.
@@ -92,7 +94,9 @@ impl Eraser {
     /// Makes the cut once all events of the keys are handled, and refuses the erasure if that takes too long. It
     /// removes nothing.
     async fn cut_when_handled(&self, search: &mut BacklogSearch) -> Result<Cut, EraseError> {
-        let deadline = self.admin.node.now() + HANDLING_WAIT;
+        let is_cell = self.admin.node.cell_number() > 0;
+        let deadline =
+            self.admin.node.now() + if is_cell { CELL_HANDLING_WAIT } else { HANDLING_WAIT };
         loop {
             let (_, mut unhandled) = self.search(search).await?;
             if unhandled.is_empty() {
@@ -260,6 +264,7 @@ impl Eraser {
             topics: Vec::from_iter(topics),
             groups: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
             at_broker,
+            cells: Vec::new(),
             events_counted: self.counts_events(),
             found: lock(&self.tally).counts(admin),
             wipe_by: index.map(|_| admin.time_text_of(wipe_by_ms)),

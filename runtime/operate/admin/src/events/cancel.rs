@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use tidings_actors::error::CommandError;
+use tidings_api::AuditRecord;
 use tidings_node::error::ReadError;
+use tidings_node::handle::cell_calls::CELL_CALL_TIMEOUT;
 use tidings_node_core::task::scheduled::{EventOwner, ScheduledId};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
@@ -17,6 +19,7 @@ use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
 use crate::admin::{Admin, unreadable};
+use crate::cells::question::{CellQuestion, ScheduledSelection};
 use crate::error::FindError;
 
 /// Events with the same id that are read for one request.
@@ -37,20 +40,46 @@ impl Admin {
         topic: Option<&TopicName>,
         source: Option<&str>,
     ) -> Result<u32, FindError> {
-        self.cancel_scheduled_of(None, id, topic, source).await
+        let selection = ScheduledSelection {
+            id: id.to_owned(),
+            topic: topic.cloned(),
+            source: source.map(str::to_owned),
+            credential: None,
+        };
+        self.cancel_selected(selection, None).await
     }
 
-    /// As [`Self::cancel_scheduled`]. With a `credential`, it finds only the events that this credential has scheduled
-    /// or its groups have emitted, in the topics to which it may publish.
+    /// As [`Self::cancel_scheduled`]. An event waits in the cell that has got it, so if this cell has none, the other
+    /// cells are asked, and store the `audit` record too.
     ///
     /// # Errors
-    /// As [`Self::cancel_scheduled`].
-    pub async fn cancel_scheduled_of(
+    /// As [`Self::cancel_scheduled`]. Also if no event is found, and a cell does not answer.
+    pub async fn cancel_selected(
         &self,
-        credential: Option<&CredentialName>,
-        id: &str,
-        topic: Option<&TopicName>,
-        source: Option<&str>,
+        selection: ScheduledSelection,
+        audit: Option<AuditRecord>,
+    ) -> Result<u32, FindError> {
+        let n_here = self.cancel_scheduled_here(&selection).await?;
+        let may_be_elsewhere = match &selection.topic {
+            Some(topic) => self.node.is_shared_topic(topic.as_str()),
+            None => self.node.cell_number() > 0,
+        };
+        if n_here > 0 || !may_be_elsewhere {
+            return Ok(n_here);
+        }
+        let question = CellQuestion::CancelScheduled(selection).with(audit);
+        let cells = self.node.other_cells().await?;
+        let answers = self.node.ask_cell_admins(&cells, &question, CELL_CALL_TIMEOUT).await;
+        let results: Vec<Result<u32, FindError>> = answers.into_values().map(|it| it?).collect();
+        match results.iter().flatten().sum() {
+            0 => results.into_iter().sum(),
+            n_events => Ok(n_events),
+        }
+    }
+
+    pub(crate) async fn cancel_scheduled_here(
+        &self,
+        ScheduledSelection { id, topic, source, credential }: &ScheduledSelection,
     ) -> Result<u32, FindError> {
         // The caller may have committed the event to an outbox a moment ago.
         self.node.flush_outboxes().await;
@@ -59,12 +88,12 @@ impl Admin {
             Some(name) => Some(self.find_topic(name).await?.id),
             None => None,
         };
-        let name = credential.cloned();
-        let wanted = id.to_owned();
+        let name = credential.clone();
+        let wanted = id.clone();
         let searches =
             self.node.read_state(move |state| plan(state, name.as_ref(), only, &wanted)).await?;
         let mut found = self.reader.read_store(move |store| find(store, &searches)).await?;
-        found.retain(|(_, of), _| source.is_none_or(|source| source == of));
+        found.retain(|(_, of), _| source.as_ref().is_none_or(|source| source == of));
         if found.len() > 1 {
             let text = |(topic, source): &(TopicId, String)| {
                 format!("topic {} with source {source:?}", self.reader.topic_text(*topic))
@@ -77,9 +106,8 @@ impl Admin {
         let keys = if source.is_some() { keys.into_iter().map(Some).collect() } else { vec![None] };
         let mut n_cancelled = 0;
         for key in keys {
-            let credential = credential.cloned();
-            let cancel =
-                LeaderRequest::CancelScheduled { topic, id: id.to_owned(), key, credential };
+            let credential = credential.clone();
+            let cancel = LeaderRequest::CancelScheduled { topic, id: id.clone(), key, credential };
             match self.node.run(cancel).await {
                 Ok(CommandReply::Discarded(n_events)) => n_cancelled += n_events,
                 Err(error) if n_cancelled == 0 => return Err(error.into()),

@@ -1,11 +1,132 @@
-//! The problems of a cell whose list of shared topics lacks a topic.
+//! The problems of a cell: old backlogs at the broker, its recovery, its moves, and its list of shared topics.
+
+use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_group;
-use tidings_api::{BridgeInfo, ProblemInfo, ProblemKind};
+use tidings_api::{
+    BridgeInfo, CellInfo, CellState, MoveInfo, ProblemInfo, ProblemKind, printable, ranges_text,
+    time_text,
+};
+use tidings_config::quantity::show_duration;
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::{CellSettings, READER_PREFIX};
+use tidings_types::cell::command::RecoveryReport;
+use tidings_types::cell::{CellSettings, ENTRANCE_PREFIX};
+use tidings_types::seam::millis;
 
-use crate::problems::text::problem;
+use crate::cells::status::{CellFacts, is_entrance, link_bridge};
+use crate::problems::text::{count, problem};
+
+/// The age from which a backlog between a cell and its broker is a problem.
+const LAG_OLD_MS: u64 = 60_000;
+/// How long it is a problem that a recovery has found other events than before.
+const RECOVERY_SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// The problems of the link between a cell and the others. Its errors and warnings are those of the bridge `cell`.
+pub(crate) fn of_cell(
+    facts: &CellFacts,
+    cell: &CellInfo,
+    bridges: &[BridgeInfo],
+    wall_ms: u64,
+) -> Vec<ProblemInfo> {
+    let is_recent =
+        |it: &&RecoveryReport| wall_ms < it.ended_ms.saturating_add(millis(RECOVERY_SHOWN_FOR));
+    let report = facts.last_recovery.as_deref().filter(is_recent);
+    let mut problems = old_lags(cell, bridges, wall_ms);
+    problems.extend(recovering(cell.number, &facts.state));
+    problems.extend(report.and_then(|report| recovery_differs(cell.number, report)));
+    problems.extend(cell.moves.iter().filter_map(waiting_move));
+    problems
+}
+
+fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<ProblemInfo> {
+    let lag = |title: &str, detail: String, bridge: &str| ProblemInfo {
+        detail,
+        command: format!("tidings bridge show {bridge}"),
+        ..problem(3, ProblemKind::CellLag, format!("Cell {} {title}", cell.number))
+    };
+    let old = |age_ms: Option<u64>| {
+        let age_ms = age_ms.filter(|&it| it > LAG_OLD_MS)?;
+        Some(show_duration(Duration::from_secs(age_ms / 60_000 * 60)))
+    };
+    let mut problems = Vec::new();
+    if let Some(age) = old(cell.unsent_age_ms) {
+        let detail = format!(
+            "{} for the broker, the oldest for more than {age}. They are safe, but other cells cannot handle them.",
+            count(cell.unsent, "event waits", "events wait")
+        );
+        problems.push(lag("has unsent events", detail, "cell"));
+    }
+    if let Some(age) = old(cell.unread_age_ms) {
+        let is_oldest = |it: &&BridgeInfo| is_entrance(it) && it.lag_age_ms == cell.unread_age_ms;
+        let bridge = bridges.iter().find(is_oldest).map_or("cell", |it| &it.name);
+        let detail = format!(
+            "The oldest has waited for more than {age}. The broker deletes messages at the end of its retention."
+        );
+        problems.push(lag("has unread messages at the broker", detail, bridge));
+    }
+    // A paused link cannot tell what waits for it. A new leader does not know when the pause began.
+    let paused_since = link_bridge(bridges).and_then(|it| it.state_since.as_ref());
+    let old_since = time_text(wall_ms.saturating_sub(LAG_OLD_MS));
+    if cell.state == CellState::Paused && paused_since.is_none_or(|since| *since < old_since) {
+        let detail = "Its link is paused, so all that other cells send to it waits at the broker, which deletes \
+                      messages at the end of its retention.";
+        problems.push(lag("does not read from the broker", detail.to_owned(), "cell"));
+    }
+    problems
+}
+
+fn recovering(number: u16, state: &CellState) -> Option<ProblemInfo> {
+    let (severity, detail) = match state {
+        CellState::Searching => (
+            4,
+            "It was restored, and searches the broker for what it has sent since its backup. The services of the \
+             shared topics wait until then.",
+        ),
+        CellState::Recovering => (
+            2,
+            "It was restored, and its services handle the lost events again. That ends when all services of the \
+             shared topics have caught up, so start those that do not run.",
+        ),
+        _ => return None,
+    };
+    Some(ProblemInfo {
+        detail: detail.to_owned(),
+        command: "tidings service ls".to_owned(),
+        ..problem(severity, ProblemKind::CellRecovering, format!("Cell {number} is recovering"))
+    })
+}
+
+fn recovery_differs(number: u16, report: &RecoveryReport) -> Option<ProblemInfo> {
+    let RecoveryReport { ended_ms, n_changed, n_missing, examples, .. } = report;
+    let examples: Vec<_> = examples.iter().map(|it| printable(it).replace('`', "'")).collect();
+    let title = format!("Cell {number} has emitted other events after its restore");
+    (n_changed + n_missing > 0).then(|| ProblemInfo {
+        detail: format!(
+            "{} with other content, and {} at all. Their receivers keep what they got before the restore, so compare \
+             that with the state of this cell. Examples: {}.",
+            count(*n_changed, "event has come", "events have come"),
+            count(*n_missing, "event has not come", "events have not come"),
+            examples.join(", ")
+        ),
+        since: Some(time_text(*ended_ms)),
+        command: "tidings cell ls".to_owned(),
+        ..problem(2, ProblemKind::RecoveryDiffers, title)
+    })
+}
+
+fn waiting_move(info: &MoveInfo) -> Option<ProblemInfo> {
+    let MoveInfo { from, to, partitions, waits_for, .. } = info;
+    let title = format!("The move from cell {from} to cell {to} waits");
+    Some(ProblemInfo {
+        detail: format!(
+            "It has the partitions {}, and goes on by itself. `tidings cell move --abort` gives it up.",
+            ranges_text(partitions)
+        ),
+        error: Some(waits_for.clone()?),
+        command: "tidings cell ls".to_owned(),
+        ..problem(2, ProblemKind::MoveWaiting, title)
+    })
+}
 
 /// Shared topics that the settings of the leader no longer list.
 pub(crate) fn unlisted_topics(
@@ -14,7 +135,7 @@ pub(crate) fn unlisted_topics(
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let is_read = |topic: &str| {
-        bridges.iter().any(|it| bridge_group(&it.name).strip_prefix(READER_PREFIX) == Some(topic))
+        bridges.iter().any(|it| bridge_group(&it.name).strip_prefix(ENTRANCE_PREFIX) == Some(topic))
     };
     let describe = |topic| ProblemInfo {
         detail: format!(
@@ -35,7 +156,7 @@ pub(crate) fn unlisted_topics(
 pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
     let describe = |id| {
         let (group, topics) = state.group_topics(id)?;
-        let unshared = topics.filter(|&it| state.lineage(it).is_none());
+        let unshared = topics.filter(|&it| !state.is_shared(it));
         let unshared: Vec<_> = unshared.filter_map(|it| state.topic_name(it)).collect();
         let topic = unshared.iter().find(|it| !group.is_own_topic(it))?;
         unshared.iter().any(|it| group.is_timer_topic(it)).then(|| ProblemInfo {

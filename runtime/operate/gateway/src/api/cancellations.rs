@@ -22,6 +22,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     let name = group(call.path.group)?;
     let caller = call.request.caller();
     let identity = call.request.identity();
+    let audit = call.request.audit().map(Box::new);
     let mut body: CancellationRequest = api.read_json(call.request).await?;
     let except = body
         .except
@@ -41,7 +42,8 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     if let Some(held) = &mut held {
         held.grow(1)?;
     }
-    let request = CancelRequest { group: name, target, except, by: identity.name, is_operator };
+    let request =
+        CancelRequest { group: name, target, except, by: identity.name, is_operator, audit };
     let node = api.handle().clone();
     // The work goes on if the client disconnects, and so must its part of the caller's share.
     let cancelling = api.handle().core().spawn(async move {
@@ -82,7 +84,7 @@ fn problem(error: CancelError) -> Problem {
         CancelError::NotCancellable { .. } => error_codes::NOT_CANCELLABLE,
         CancelError::EmptyKey => error_codes::WRONG_SHAPE,
         CancelError::AtBroker { .. } => error_codes::COMMAND_REFUSED,
-        CancelError::ForeignKey(_) => error_codes::FOREIGN_KEY,
+        CancelError::OwnerUnavailable { .. } => error_codes::CELL_OUTCOME_UNKNOWN,
         _ => error_codes::COMMAND_UNKNOWN,
     };
     Problem::new(code, error.to_string())

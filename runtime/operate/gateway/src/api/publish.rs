@@ -96,7 +96,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     }
     let mut published = if is_one {
         let event = events.into_iter().next().expect("only a batch can be empty");
-        publish_one(&api, &caller, name, id, event, wait.is_some(), arrival).await?
+        publish_one(&api, &caller, name, id, event, arrival).await?
     } else {
         publish_all(&api, &caller, name, id, events, arrival).await?
     };
@@ -132,7 +132,6 @@ async fn publish_one(
     name: TopicName,
     topic: TopicId,
     request: EventRequest<'_>,
-    wants_reply: bool,
     arrival: Arrival,
 ) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
@@ -143,9 +142,6 @@ async fn publish_one(
     event.check()?;
     let checked = check_events(api.handle(), caller, topic, &[event], |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut event));
-    if wants_reply && let Err(foreign) = api.handle().check_key(name.as_str(), event.key, id) {
-        return Err(Problem::new(error_codes::FOREIGN_KEY, foreign.to_string()));
-    }
     caller.count_published(api.handle(), 1).await?;
     let check = request.duplicate_check();
     arrival.admit(api.handle(), topic, &[check]).await?;

@@ -1,5 +1,6 @@
 //! `/v1/scheduled`: list and cancel events that are appended to their topic later.
 
+use tidings_admin::ScheduledSelection;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
 use tidings_api::routes::{CancelScheduled, ListScheduled};
@@ -36,8 +37,14 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<C
     // The owner of a topic may cancel the events of all its publishers.
     let is_owner = name.as_ref().is_some_and(|name| identity.can_operate_topic(name));
     let credential = caller.credential().filter(|_| !is_owner);
-    let source = call.query.source.as_deref();
-    let cancelled = api.admin().cancel_scheduled_of(credential, &id, name.as_ref(), source).await?;
+    let audit = call.request.audit();
+    let selection = ScheduledSelection {
+        id: id.clone(),
+        topic: name,
+        source: call.query.source,
+        credential: credential.cloned(),
+    };
+    let cancelled = api.admin().cancel_selected(selection, audit).await?;
     if cancelled == 0 {
         let of = credential.map(|name| format!(" of the credential {name}")).unwrap_or_default();
         return Err(FindError::NotFound { what: format!("scheduled event {id}{of}") }.into());

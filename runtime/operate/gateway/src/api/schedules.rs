@@ -68,8 +68,9 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
 pub(crate) async fn run(api: Api, call: Call<RunSchedule>) -> ApiResult<ScheduleInfo> {
     let name = schedule(call.path.name)?;
     let identity = call.request.identity();
+    let audit = call.request.audit();
     let Empty {} = api.read_json(call.request).await?;
-    ok_for(&identity, api.admin().run_schedule(&name).await?)
+    ok_for(&identity, api.admin().run_schedule(&name, audit).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveSchedule>) -> ApiResult<ScheduleInfo> {

@@ -42,12 +42,15 @@ fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
 
 pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {
     let name = group(call.path.group)?;
+    let audit = call.request.audit();
     let NewState { state, version } = api.read_json(call.request).await?;
-    ok(&api.admin().set_state(&name, &call.query.key, state.get(), version).await?)
+    ok(&api.admin().set_state(&name, &call.query.key, state.get(), version, audit).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<StateEditInfo> {
-    ok(&api.admin().remove_state(&group(call.path.group)?, &call.query.key).await?)
+    let name = group(call.path.group)?;
+    let audit = call.request.audit();
+    ok(&api.admin().remove_state(&name, &call.query.key, audit).await?)
 }
 
 fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
@@ -65,6 +68,10 @@ fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
     })
 }
 
+fn own_cell(api: &Api) -> Option<u16> {
+    Some(api.handle().cell_number()).filter(|&number| number > 0)
+}
+
 fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
     cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor))
 }
@@ -73,14 +80,14 @@ pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyState
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let (keys, cursor) = api.admin().key_states(&name, checked(call.query)?).await?;
-    ok_cleared(clearance, &KeyStatePage { keys, cursor: cursor_text(cursor) })
+    ok_cleared(clearance, &KeyStatePage { keys, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let (timers, cursor) = api.admin().timers(&name, checked(call.query)?).await?;
-    ok_cleared(clearance, &TimerPage { timers, cursor: cursor_text(cursor) })
+    ok_cleared(clearance, &TimerPage { timers, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {

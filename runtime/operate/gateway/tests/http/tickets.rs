@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidings_types::limits::{REPLY_BYTES_MAX, TICKET_GROUPS_MAX};
-use tidings_types::ticket::{Ticket, VOID_TICKET};
+use tidings_types::ticket::VOID_TICKET;
 
 use crate::common::Served;
 use crate::leases::{publish, wait_for_group};
@@ -76,7 +76,6 @@ fn a_wrong_ticket_is_refused_and_changes_nothing() {
     request(&node);
     let leased = mail.lease();
     let text = leased.event["ticket"].as_str().unwrap();
-    let foreign = Ticket { cell: 2, ..text.parse().unwrap() }.to_string();
     let reply_to =
         |ticket: &str, reply: &str| json!({"ticket_replies": [{"ticket": ticket, "reply": reply}]});
     let later_for =
@@ -84,7 +83,6 @@ fn a_wrong_ticket_is_refused_and_changes_nothing() {
     let too_many = (0..=TICKET_GROUPS_MAX).map(|number| format!("g{number}")).collect();
     for (fields, code, detail) in [
         (reply_to(&text[..text.len() - 1], ""), "T0321", "is not a ticket"),
-        (reply_to(&foreign, ""), "T0321", "belongs to cell 2"),
         (reply_to(text, &"a".repeat(REPLY_BYTES_MAX)), "T0205", "ticket reply 1 of users@0"),
         (later_for(too_many), "T0321", "names 9 services"),
         (later_for(vec!["No Name".to_owned()]), "T0321", "reply_later of users@0"),

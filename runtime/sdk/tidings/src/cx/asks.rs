@@ -31,7 +31,7 @@ impl StateCx {
     /// The handled event becomes a dead letter in the cases of `emit`, and in these:
     /// - No handler in the plan takes the answers to all types of the ask, or one call makes more than 1,000 asks.
     /// - A request [has an id](crate::event::Event::with_id).
-    /// - A broker stores the topic of a request, or cells share it.
+    /// - A broker stores the topic of a request.
     pub fn ask<R: Request>(&mut self, group: &str, request: R, timeout: Duration) -> Ask<'_> {
         self.ask_all(group, [request], timeout)
     }

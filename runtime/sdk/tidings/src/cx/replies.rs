@@ -36,7 +36,7 @@ impl Cx {
     /// with the ack, or with the dead letter in a reaction. The first answer counts, and later ones do nothing.
     ///
     /// If the ticket does not name this service, each attempt fails until the request has ended. The handled event becomes a dead letter if the
-    /// reply cannot be encoded as JSON or exceeds 64 KiB, or if the ticket belongs to another cell.
+    /// reply cannot be encoded as JSON or exceeds 64 KiB.
     pub fn reply_to<T: Serialize>(&mut self, ticket: Ticket<T>, reply: T) -> ReplyStatus {
         self.emitted.reply_to(ticket.request, || to_json(&reply), &self.metadata, &self.context)
     }

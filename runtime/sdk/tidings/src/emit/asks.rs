@@ -138,7 +138,6 @@ impl Emitted {
         for request_type in request_types {
             ids.insert(request_type.topic, publisher.topic_of(request_type).await?);
         }
-        // The process has learned its cell with the first topic.
         for topic in asks.topics() {
             check_topic(&publisher.handle, topic)
                 .map_err(|refused| Failure::unstorable(format!("asking: {refused}")))?;

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::service::asks::{check_cell, ticket_within, wants_reply};
+use tidings_actors::service::asks::{ticket_within, wants_reply};
 use tidings_types::layout::reply::{BadReply, Reply};
 use tidings_types::limits::TICKET_GROUPS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
-use tracing::warn;
 
 use super::Emitted;
 use crate::codec::EncodeError;
@@ -73,18 +72,10 @@ impl Emitted {
         context: &ServiceContext,
     ) -> ReplyStatus {
         let Some(ticket) = ticket else { return ReplyStatus::Sent };
-        let reply = match check_cell(&ticket, self.cell(context)) {
-            // A reaction to a dead letter is not repeated, so its other effects would be lost.
-            Err(foreign) if self.is_for_dead_letter => {
-                warn!(group = context.group(), reason = %foreign, "a reply to a ticket is dropped");
-                return ReplyStatus::Sent;
-            }
-            Err(foreign) => Err(foreign.to_string()),
-            Ok(()) if ticket.is_expired(context.publisher().wall_ms()) => {
-                return ReplyStatus::Expired;
-            }
-            Ok(()) => text_of(encode()).map(|json| Reply::ToTicket { ticket, json }),
-        };
+        if ticket.is_expired(context.publisher().wall_ms()) {
+            return ReplyStatus::Expired;
+        }
+        let reply = text_of(encode()).map(|json| Reply::ToTicket { ticket, json });
         self.push_reply(reply, cause);
         ReplyStatus::Sent
     }

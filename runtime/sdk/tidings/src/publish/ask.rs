@@ -8,7 +8,6 @@ use tidings_actors::process::waits::StoredRequest;
 use tidings_core::Leader;
 use tidings_core::error::PublishError as NodeError;
 use tidings_types::answer::Answer;
-use tidings_types::cell::ForeignKey;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
 use tidings_types::layout::headers::ReplyAddress;
@@ -89,9 +88,6 @@ pub enum AskError {
         /// Topic of the event.
         topic: &'static str,
     },
-    /// Another cell owns the key of the event, and only that cell can reply. Nothing was published.
-    #[error(transparent)]
-    ForeignKey(#[from] ForeignKey),
     /// Until the timeout, the open requests of this credential have filled its share of the cluster's memory for
     /// requests. Nothing was published, and a later try can succeed.
     #[error("{group} cannot be asked: {}", Refused::TooManyOpenRequests)]
@@ -241,7 +237,6 @@ impl Publisher {
         encoded.headers = address.before(&encoded.headers);
         let id = self.id_or_new(request.chosen_id(), time_ms);
         let event = encoded.event::<R>(&id, time_ms);
-        self.handle.check_key(R::TOPIC, event.key, event.id)?;
         // A new id is remembered too, because the caller may repeat the request with it.
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();

@@ -77,7 +77,8 @@ impl Publisher {
     ) -> Result<Cancelled, CancelError> {
         let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
         let group = GroupName::new(service).map_err(missing)?;
-        let request = CancelRequest { group, target, except, by: None, is_operator: false };
+        let request =
+            CancelRequest { group, target, except, by: None, is_operator: false, audit: None };
         self.handle.cancel(request).await
     }
 }

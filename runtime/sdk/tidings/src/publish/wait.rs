@@ -18,13 +18,11 @@ pub struct Position<'a> {
     pub topic: &'a str,
     /// Offset of the event in its topic.
     pub offset: Offset,
-    /// As in [`Published::other_cell`].
-    pub other_cell: Option<u16>,
 }
 
 impl From<&Published> for Position<'static> {
     fn from(published: &Published) -> Self {
-        Self { topic: published.topic, offset: published.offset, other_cell: published.other_cell }
+        Self { topic: published.topic, offset: published.offset }
     }
 }
 
@@ -32,13 +30,16 @@ impl From<&Published> for Position<'static> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WaitError {
-    /// The event is on its way to another cell, and this cell does not learn when it is handled.
+    /// The service is a [broadcast](crate::plan::Plan::broadcast) service, and another cell owns the key. The projection
+    /// of this process never gets the event.
     #[error(
-        "the event is stored, but its key belongs to cell {owner}, so this cell cannot wait for it"
+        "{group} in this process does not get the event, because another cell owns its partition {partition}"
     )]
     OtherCell {
-        /// The number of that cell.
-        owner: u16,
+        /// The group of the service.
+        group: String,
+        /// The partition of the event's key.
+        partition: u16,
     },
     /// The service is behind, or it is retrying the event.
     #[error("{group} has not handled {topic}@{offset} within {timeout:?}")]
@@ -70,7 +71,7 @@ impl Publisher {
     }
 
     /// Waits until the service with this [`GROUP`](crate::service::Service::GROUP) has settled an event:
-    /// it has handled or skipped the event, or made it a dead letter.
+    /// it has handled or skipped the event, or made it a dead letter. Among cells, it waits for the cell that owns the key.
     ///
     /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this
     /// process. So afterwards the projection of this process contains the event, unless its handler has
@@ -97,10 +98,7 @@ impl Publisher {
         event: impl Into<Position<'_>>,
         timeout: Duration,
     ) -> Result<(), WaitError> {
-        let Position { topic, offset, other_cell } = event.into();
-        if let Some(owner) = other_cell {
-            return Err(WaitError::OtherCell { owner });
-        }
+        let Position { topic, offset } = event.into();
         let not_subscribed =
             || WaitError::NotSubscribed { group: group.into(), topic: topic.into() };
         let (Ok(group_name), Ok(topic_name)) = (GroupName::new(group), TopicName::new(topic))
@@ -113,6 +111,9 @@ impl Publisher {
                 WaitError::Timeout { group: group.into(), topic: topic.into(), offset, timeout }
             }
             NotSettled::NotSubscribed => not_subscribed(),
+            NotSettled::OtherCell { partition } => {
+                WaitError::OtherCell { group: group.into(), partition }
+            }
         })
     }
 }

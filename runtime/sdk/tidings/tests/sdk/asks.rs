@@ -349,7 +349,7 @@ async fn erase(node: &TestNode, key: &str) {
     let keys = vec![key.to_owned()];
     let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
     while let EraseInfo { cursor: cursor @ Some(_), .. } =
-        node.admin().erase(request.clone()).await.expect("the node leads")
+        node.admin().erase(request.clone(), None).await.expect("the node leads")
     {
         request.cursor = cursor;
     }

@@ -19,7 +19,7 @@ use tidings::config::{
 use tidings::error::ServiceFailure;
 use tidings::failure::{DeadReason, FinalError};
 use tidings::plan::{OnMaxAttempts, Priority, Restart, Strategy};
-use tidings::query::{ForeignKey, ReadStateError};
+use tidings::query::ReadStateError;
 use tidings::testkit::{DeadLetterReason, TestNode};
 use tidings::{Offset, RetryClass};
 
@@ -57,7 +57,7 @@ fn numbers(node: NodeId) -> Option<u64> {
     Offset::ZERO.checked_plus(1).map(Offset::get)
 }
 
-fn errors(key: ForeignKey, limit: Duration) {
+fn errors(limit: Duration) {
     let text = String::new;
     is_error(ServiceFailure::Escalated { group: text(), limit, reason: text() });
     is_error(ServiceFailure::GroupDeleted { group: text() });
@@ -65,7 +65,7 @@ fn errors(key: ForeignKey, limit: Duration) {
     is_error(ServiceFailure::Hangs { group: text() });
     is_error(ReadStateError::NotStateful);
     is_error(ReadStateError::Forbidden);
-    is_error(ReadStateError::ForeignKey(key));
+    is_error(ReadStateError::OwnerUnavailable { partition: 0, reason: text() });
     is_error(ReadStateError::Unavailable { reason: text() });
     is_error(key);
     let _: [u16; 2] = [key.owner, key.asked];

@@ -216,10 +216,9 @@ async fn a_forged_ticket_is_a_dead_letter_and_leaves_the_request_open() {
     };
     assert_eq!(join!(checkout(node.publisher(), "ann", Script::Wait, WITHIN), forge).0, Ok(7));
     let dead = node.dead_letters().await;
-    assert_eq!(dead.len(), 2, "{dead:?}");
+    assert_eq!(dead.len(), 1, "{dead:?}");
     assert_eq!(dead[0].reason, DeadLetterReason::Undecodable);
     assert!(dead[0].message.contains("is not a ticket"), "{dead:?}");
-    assert!(dead[1].message.contains("tickets do not cross cells"), "{dead:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,13 +1,13 @@
 //! `tidings erase`: erases all data of some keys, and waits until the nodes have wiped it from their files.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
-use tidings::api::routes::{Erase, ListErasures};
+use tidings::api::routes::{Erase, ListCells, ListErasures, ShowStatus};
 use tidings::api::{
-    BrokerCopyInfo, EraseInfo, EraseRequest, ErasedCount, ErasedKind, ErasureList, ErasureQuery,
-    PendingErasureInfo, Request,
+    BrokerCopyInfo, EraseInfo, EraseRequest, ErasedKind, ErasureList, ErasureQuery,
+    PendingErasureInfo, ranges_text,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -15,12 +15,11 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_command::progress;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::command::confirmation::{can_ask, confirm};
+use crate::command::retries::Retries;
 
-/// The time for which a request is repeated, so that an erasure outlasts an election or the restart of a node.
-const RETRY_FOR: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most topics or groups that are named. More topics or groups are only counted.
 const NAMED_MAX: usize = 10;
@@ -33,7 +32,7 @@ const EXPORT: &str = "tidings backup export DIR";
 /// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
 /// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data;
 /// after `tidings backup export`, their restore leaves it out.
-/// Without --topic and --service, the keys are erased everywhere.
+/// Without --topic and --service, the keys are erased everywhere, and among cells in all of them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// A key to erase; can be repeated
@@ -57,6 +56,9 @@ pub(crate) struct Args {
     /// Let the nodes wipe their files now, and wait until all of them have done so
     #[arg(long)]
     wait: bool,
+    /// Only in the asked cell, although other cells can have the keys too
+    #[arg(long)]
+    this_cell: bool,
     /// Do not ask for confirmation; without a terminal, the command never asks
     #[arg(short, long)]
     yes: bool,
@@ -66,11 +68,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let client = &context.client()?;
+    let client = &if args.this_cell { context.client()? } else { context.client_of_any_cell()? };
     let output = &context.output;
     if args.pending {
-        let list = client.call(ListErasures::request(&ErasureQuery::default())).await?;
-        return output.one(&list, pending_text);
+        return list_pending(client, output, args.this_cell).await;
     }
     let Args { mut keys, topics, groups, discard_unhandled, dry_run, wait: wipe_now, .. } = args;
     if let Some(path) = args.keys_from {
@@ -88,6 +89,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         discard_unhandled,
         wipe_now,
         dry_run,
+        this_cell: args.this_cell,
         ..EraseRequest::default()
     };
     if !dry_run && !args.yes && can_ask(output) {
@@ -99,7 +101,13 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     output.one(&erased, describe)?;
     warn_of_brokers(output, &erased.at_broker);
     if wipe_now {
-        await_wipe(client, output, erased.id).await?;
+        for cell in &erased.cells {
+            await_wipe(client, output, ErasureQuery { id: Some(cell.id), cell: Some(cell.cell) })
+                .await?;
+        }
+        if erased.cells.is_empty() {
+            await_wipe(client, output, ErasureQuery { id: erased.id, cell: None }).await?;
+        }
         output
             .hint("all nodes have wiped the bytes from their files; older backups still have them");
         output.next(&[EXPORT]);
@@ -124,14 +132,30 @@ fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
         return;
     }
     let mut text = "a broker keeps its own copies of events, which are not erased:".to_owned();
-    for BrokerCopyInfo { topic, url, remote, is_source } in copies {
-        let risk = if *is_source { "; events that wait there can still arrive" } else { "" };
-        text += &format!("\n  {remote} at {url} (topic {topic}){risk}");
+    for BrokerCopyInfo { topic, url, remote, is_source, contents, kept_until } in copies {
+        text += &match (contents, kept_until) {
+            (Some(contents), Some(time)) => {
+                format!("\n  {remote} at {url}, until {time}: {contents}")
+            }
+            (Some(contents), None) => {
+                format!("\n  {remote} at {url}, without a known limit of age: {contents}")
+            }
+            (None, _) => {
+                let risk =
+                    if *is_source { "; events that wait there can still arrive" } else { "" };
+                format!("\n  {remote} at {url} (topic {topic}), until it is deleted there{risk}")
+            }
+        };
     }
-    text += "\nDelete the keys there with the tools of the broker.";
+    if copies.iter().any(|copy| copy.contents.is_some()) {
+        text += "\nThe broker deletes the messages of the channels after cell.retention. Do not delete them earlier.";
+    }
+    if copies.iter().any(|copy| copy.contents.is_none()) {
+        text += "\nDelete the keys from its topics with the tools of the broker.";
+    }
     if copies.iter().any(|copy| copy.is_source) {
         text += " Wait until `tidings bridge ls` shows no lag, and then repeat this command in each \
-                 cluster, cell or process that reads these places.";
+                 cluster or process that reads these places.";
     }
     output.warn(&text);
 }
@@ -170,29 +194,32 @@ async fn erase(
                 count_noun(sum.keys, "key")
             ));
         }
-        sum = add(sum, result?);
+        sum.add(result?);
         if keys.len() == 0 {
             return Ok(sum);
         }
     }
 }
 
-fn add(mut sum: EraseInfo, part: EraseInfo) -> EraseInfo {
-    for found in part.found {
-        let is_same = |it: &&mut ErasedCount| {
-            (&it.kind, &it.topic, &it.group) == (&found.kind, &found.topic, &found.group)
-        };
-        match sum.found.iter_mut().find(is_same) {
-            Some(known) => known.count += found.count,
-            None => sum.found.push(found),
-        }
+/// Lists the pending erasures of the cluster, or of each cell.
+async fn list_pending(
+    client: &NodeClient,
+    output: &Output,
+    this_cell: bool,
+) -> Result<(), CliError> {
+    if this_cell || client.call(ShowStatus::request()).await?.cell.is_none() {
+        let list = client.call(ListErasures::request(&ErasureQuery::default())).await?;
+        return output.one(&list, pending_text);
     }
-    EraseInfo {
-        keys: sum.keys + part.keys,
-        searched: sum.searched + part.searched,
-        found: sum.found,
-        ..part
+    let mut lists = BTreeMap::new();
+    for cell in client.call(ListCells::request()).await?.cells {
+        let query = ErasureQuery { id: None, cell: Some(cell.number) };
+        lists.insert(cell.number, client.call(ListErasures::request(&query)).await?);
     }
+    output.one(&lists, |lists| {
+        let text = |(cell, list)| format!("cell {cell}:\n{}", pending_text(list));
+        lists.iter().map(text).collect::<Vec<_>>().join("\n")
+    })
 }
 
 /// Repeats the request until it has a result.
@@ -223,55 +250,19 @@ async fn erase_part(
 async fn await_wipe(
     client: &NodeClient,
     output: &Output,
-    id: Option<u64>,
+    query: ErasureQuery,
 ) -> Result<(), ClientError> {
     let mut shown = String::new();
     loop {
-        let mut retries = Retries { has_reached_node: true, ..Retries::default() };
-        let list = retries.call(client, || ListErasures::request(&ErasureQuery { id })).await?;
+        let list = Retries::after_contact().call(client, || ListErasures::request(&query)).await?;
         let Some(erasure) = list.erasures.first() else { return Ok(()) };
         let nodes = waiting_for(erasure, &list);
         if nodes != shown && !nodes.is_empty() {
-            output.hint(&format!("waiting for {nodes}; the wipe goes on after Ctrl-C"));
+            let cell = query.cell.map(|cell| format!(" in cell {cell}")).unwrap_or_default();
+            output.hint(&format!("waiting for {nodes}{cell}; the wipe goes on after Ctrl-C"));
             shown = nodes;
         }
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Repeats requests after failures of the cluster, which is harmless for all requests of this command.
-#[derive(Default)]
-struct Retries {
-    /// Whether a node has answered. Before that, a node that cannot be reached is more likely a wrong address.
-    has_reached_node: bool,
-    may_have_changed: bool,
-    /// A search that fails at its end each time must not be repeated for ever, so progress does not reset it.
-    spent: Duration,
-}
-
-impl Retries {
-    async fn call<T: DeserializeOwned>(
-        &mut self,
-        client: &NodeClient,
-        request: impl Fn() -> Request<T>,
-    ) -> Result<T, ClientError> {
-        loop {
-            let started = Instant::now();
-            let result = client.call(request()).await;
-            self.has_reached_node |= !matches!(result, Err(ClientError::Unreachable { .. }));
-            let Err(error) = result else { return result };
-            self.may_have_changed |= error.is_outcome_unknown();
-            self.spent += started.elapsed() + POLL_INTERVAL;
-            let is_temporary = match &error {
-                ClientError::Refused(problem) => matches!(problem.status, 429 | 502..=504),
-                ClientError::NotUnderstood { .. } => false,
-                _ => self.has_reached_node,
-            };
-            if !is_temporary || self.spent > RETRY_FOR {
-                return Err(error);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
     }
 }
 
@@ -281,6 +272,10 @@ fn describe(erased: &EraseInfo) -> String {
         format!("{verb} {} in {}", count_noun(erased.keys, "key"), names(&erased.topics, "topic"));
     if !erased.groups.is_empty() {
         text += &format!(", and in the state of {}", names(&erased.groups, "service"));
+    }
+    if erased.cells.len() > 1 {
+        let cells: Vec<_> = erased.cells.iter().map(|it| it.cell).collect();
+        text += &format!(", in the cells {}", ranges_text(&cells));
     }
     if erased.events_counted && erased.found.is_empty() {
         return text + "\nnothing was found";

@@ -88,7 +88,11 @@ const TIMER_HEADER: [&str; 3] = ["DUE-AT", "TIMER", "KEY"];
 const PAGE_ITEMS_MAX: usize = 1_000;
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let client = context.client()?;
+    // Any cell answers for a key.
+    let client = match command {
+        Command::Ls(_) | Command::Answers(_) => context.client()?,
+        _ => context.client_of_any_cell()?,
+    };
     let output = &context.output;
     match command {
         Command::Get { key, after } => {
@@ -165,6 +169,7 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
     let prefix = args.prefix.clone().unwrap_or_default();
     let mut keys = Vec::new();
     let mut timers = Vec::new();
+    let mut cell = None;
     let mut cursor = Some(args.cursor.clone().unwrap_or_default());
     while let (Some(from), n_left @ 1..) =
         (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
@@ -179,10 +184,12 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
         cursor = if args.timers {
             let page = client.call(ListTimers::request(group, &query)).await?;
             timers.extend(page.timers);
+            cell = page.cell;
             page.cursor
         } else {
             let page = client.call(ListStates::request(group, &query)).await?;
             keys.extend(page.keys.into_iter().map(with_state_on_one_line));
+            cell = page.cell;
             page.cursor
         };
     }
@@ -190,6 +197,9 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
         output.list(&timers, &TIMER_HEADER, timer_cells)?
     } else {
         output.list(&keys, &KEY_HEADER, key_cells)?
+    }
+    if let Some(cell) = cell {
+        output.hint(&format!("this list has only the {noun} of cell {cell}"));
     }
     if let Some(cursor) = cursor {
         output.hint(&format!("the list goes on: raise --limit, or add --cursor {cursor}"));

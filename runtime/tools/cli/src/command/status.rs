@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tidings::api::routes::ShowStatus;
-use tidings::api::{CellInfo, CheckInfo, ProblemInfo, StatusInfo, printable};
+use tidings::api::routes::{ListCells, ShowStatus};
+use tidings::api::{CellList, CheckInfo, ProblemInfo, StatusInfo, printable};
 use tidings_actors::status::bridge::bridge_name;
 use tidings_client::ClientError;
 use tidings_command::context::Context;
@@ -12,6 +12,7 @@ use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
 
 use crate::command::backup_text::known_until_text;
+use crate::command::cell_text::{cell_lines, cells_text};
 use crate::command::instance::instances_table;
 use crate::command::node::nodes_table;
 
@@ -35,9 +36,15 @@ pub(crate) struct Args {
     /// Also show the data directory, the positions in the log, and the checks that pass
     #[arg(long)]
     details: bool,
+    /// Show the problems of all cells, and their partitions and backlogs
+    #[arg(long, conflicts_with_all = ["until_healthy", "details"])]
+    all_cells: bool,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    if args.all_cells {
+        return of_all_cells(context, args.watch).await;
+    }
     if args.watch {
         return watch(context, args.details).await;
     }
@@ -87,6 +94,41 @@ async fn watch(context: &Context, with_details: bool) -> Result<(), CliError> {
     }
 }
 
+async fn of_all_cells(context: &Context, is_watching: bool) -> Result<(), CliError> {
+    let server = context.client_of_any_cell()?;
+    let output = &context.output;
+    if !is_watching {
+        return output.one(&server.call(ListCells::request()).await?, show_cells);
+    }
+    loop {
+        match server.call(ListCells::request()).await {
+            Ok(list) => output.one(&list, |it| CLEAR_SCREEN.to_owned() + &show_cells(it))?,
+            Err(error) => output.hint(&error.to_string()),
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+fn show_cells(list: &CellList) -> String {
+    let mut lines = Vec::new();
+    for status in &list.cells {
+        let number = status.number;
+        if status.cell.is_none() {
+            lines.push(format!(
+                "PROBLEM  cell {number} does not answer. Ask its nodes with `tidings status`."
+            ));
+        } else if status.problems.is_empty() {
+            lines.push(format!("cell {number}: no problems"));
+        }
+        for problem in &status.problems {
+            let title = format!("cell {number}: {}", problem.title);
+            lines.extend(problem_lines(&ProblemInfo { title, ..problem.clone() }));
+        }
+    }
+    lines.extend([String::new(), cells_text(list)]);
+    lines.join("\n")
+}
+
 fn unready(status: &StatusInfo) -> Option<&CheckInfo> {
     status.checks.iter().find(|check| !check.ok)
 }
@@ -113,7 +155,7 @@ fn show(status: &StatusInfo, with_details: bool) -> String {
         ),
         format!("  cluster  {cluster}   version {cluster_version}"),
     ]);
-    lines.extend(status.cell.as_ref().map(cell_line));
+    lines.extend(status.cell.iter().flat_map(cell_lines));
     if let Some(restored) = &status.restored {
         let known =
             known_until_text(&restored.erasures_known_until, &restored.revocations_known_until);
@@ -159,16 +201,6 @@ fn detail_lines(status: &StatusInfo) -> Vec<String> {
 
 fn check_line(mark: &str, check: &CheckInfo) -> String {
     format!("{mark}     {}: {}", check.check, check.detail)
-}
-
-fn cell_line(cell: &CellInfo) -> String {
-    let CellInfo { number, n_cells, partitions, n_partitions, lag, unsent } = cell;
-    let partitions = partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
-    let lag = lag.map_or_else(|| "unknown".to_owned(), count);
-    let unsent = count(*unsent);
-    format!(
-        "  cell {number}/{n_cells} partitions {partitions} of {n_partitions}   lag at the broker {lag}   unsent {unsent}"
-    )
 }
 
 /// The problem in one line, and the error behind it in a second line.

@@ -31,7 +31,8 @@ impl TestNode {
 
     async fn cancel_as_operator(&self, service: &str, target: CancelTarget) -> Cancelled {
         let group = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
-        let request = CancelRequest { group, target, except: None, by: None, is_operator: true };
+        let request =
+            CancelRequest { group, target, except: None, by: None, is_operator: true, audit: None };
         self.handle().cancel(request).await.unwrap_or_else(|error| panic!("{error}"))
     }
 }

@@ -45,10 +45,7 @@ async fn each_node_waits_for_its_own_read_model() {
     let Published { topic, offset, .. } = cluster.node(1).publish(placed("a")).await;
     let has_event_after_wait = async |node: u16| {
         let publisher = cluster.node(node).publisher();
-        publisher
-            .wait_for("directory", Position { topic, offset, other_cell: None }, 10.secs())
-            .await
-            .unwrap();
+        publisher.wait_for("directory", Position { topic, offset }, 10.secs()).await.unwrap();
         notes.all().last() == Some(&format!("n{node}"))
     };
     let found =

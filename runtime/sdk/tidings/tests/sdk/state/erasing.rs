@@ -29,7 +29,7 @@ fn scope() -> ErasureScope {
 
 async fn erase(admin: &Arc<Admin>, mut request: EraseRequest) -> Result<EraseInfo, EraseError> {
     loop {
-        match admin.erase(request.clone()).await? {
+        match admin.erase(request.clone(), None).await? {
             EraseInfo { cursor: cursor @ Some(_), .. } => request.cursor = cursor,
             erased => return Ok(erased),
         }
@@ -116,7 +116,7 @@ async fn an_empty_list_of_places_is_refused() {
         (r#"{"keys": ["ann"], "topics": ["commands"], "groups": []}"#, "groups"),
     ] {
         let refused = erase(node.admin(), serde_json::from_str(body).unwrap()).await;
-        assert_eq!(refused.unwrap_err(), EraseError::EmptyList { field });
+        assert_eq!(refused.unwrap_err(), EraseError::EmptyList { field: field.to_owned() });
     }
     assert_eq!(found(&node, "ann").await, FILLED);
 }

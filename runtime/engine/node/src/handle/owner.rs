@@ -1,0 +1,215 @@
+//! Reads of state and waits for events, at whichever cell owns their key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_actors::cluster::{
+    EntryQuery, Goal, ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
+};
+use tidings_actors::error::CallError;
+use tidings_state_machine::StateMachine;
+use tidings_types::cell::ownership::{CellFilter, Role};
+use tidings_types::cell::{Channel, Serial};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::handle::cell_calls::{CellCall, CellQuestion};
+use crate::handle::parts::ServerParts;
+use crate::replica::ToReplica;
+use crate::storage::keyed_state::Lookup;
+use crate::storage::reader::StoredEvent;
+
+/// How long the owner holds the wait of another cell. That cell does not tell it when a caller gives up.
+const WAIT_HELD_MAX: Duration = Duration::from_secs(1);
+/// The pause before the owner is asked again.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// An event that another cell handles, where it has another offset.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct NamedEvent {
+    pub(super) partition: u16,
+    pub(super) topic: TopicName,
+    pub(super) key: Bytes,
+    pub(super) id: String,
+    /// The asking cell, if that has to send the event.
+    sender: Option<u16>,
+    serial: Serial,
+}
+
+impl NamedEvent {
+    /// Names an event, unless its position is the one at which the groups of this cell handle it.
+    fn unless_handled_here(state: &StateMachine, stored: &StoredEvent) -> Option<Self> {
+        let StoredEvent { topic, offset, place, event, .. } = stored;
+        let ownership = state.ownership().filter(|_| state.is_shared(*topic))?;
+        let tenure = ownership.tenure_of(event);
+        let filter = CellFilter { ownership: Arc::clone(ownership), is_for_read_model: false };
+        if tenure.role == Role::Owned && filter.accepts(event, *place) {
+            return None;
+        }
+        let is_sent = !event.is_from_broker() && !tenure.was_direct(*place);
+        Some(Self {
+            partition: ownership.partition_of(event),
+            topic: state.topic_name(*topic)?.clone(),
+            key: Bytes::copy_from_slice(event.key()),
+            id: event.id().to_owned(),
+            sender: is_sent.then_some(ownership.cell.number),
+            serial: state.link().eras.serial(*place, *offset),
+        })
+    }
+
+    /// Whether the owner has got the event. A question overtakes an event whose pack the broker has lost.
+    pub(super) fn has_arrived(&self, state: &StateMachine) -> bool {
+        let marks = state.link().cursor(Channel::Partition(self.partition)).marks;
+        self.sender.is_none_or(|cell| marks.get(&cell).is_some_and(|mark| *mark >= self.serial))
+    }
+}
+
+impl ServerParts {
+    /// Whether the cells divide the keys of a topic. It only reads memory.
+    pub(super) fn is_shared(&self, topic: &TopicName) -> bool {
+        self.catalog.cell.borrow().as_ref().is_some_and(|it| it.topics.contains(topic))
+    }
+
+    /// The name of an event, unless the groups of this cell handle it at this position.
+    pub(super) async fn name_if_foreign(
+        &self,
+        stored: StoredEvent,
+    ) -> Result<Option<NamedEvent>, CallError> {
+        self.replica.read_state(move |state| NamedEvent::unless_handled_here(state, &stored)).await
+    }
+
+    /// Reads the store of the cell that owns the key of a query. This node must be up to date.
+    pub(super) async fn read_at_owner(
+        &self,
+        query: Arc<StoreQuery>,
+    ) -> Result<StoreReading, ReadStateError> {
+        let partition = match self.foreign_partition(&query).await? {
+            Some(partition) => partition,
+            None => {
+                let reading = self.read_here(Arc::clone(&query)).await;
+                // A partition that has left meanwhile has taken its rows along.
+                let Some(partition) = self.foreign_partition(&query).await? else { return reading };
+                partition
+            }
+        };
+        let question = CellQuestion::Read(Arc::unwrap_or_clone(query));
+        let call = CellCall::repeatable(Channel::Partition(partition));
+        self.ask_cell(call, &question).await.unwrap_or_else(|error| {
+            Err(ReadStateError::OwnerUnavailable { partition, reason: error.reason })
+        })
+    }
+
+    pub(super) async fn read_here(
+        &self,
+        query: Arc<StoreQuery>,
+    ) -> Result<StoreReading, ReadStateError> {
+        let lookup = self.replica.read_state(|state| Lookup::resolve(query, state)).await;
+        lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?.result
+    }
+
+    /// The partition of the key of a query, if another cell has its state.
+    async fn foreign_partition(
+        &self,
+        query: &Arc<StoreQuery>,
+    ) -> Result<Option<u16>, ReadStateError> {
+        if self.catalog.cell.borrow().is_none() {
+            return Ok(None);
+        }
+        let query = Arc::clone(query);
+        let find = move |state: &StateMachine| {
+            let key = match &*query {
+                StoreQuery::Key(query) => query.key.as_bytes(),
+                StoreQuery::Entries(EntryQuery { key, expected: None, .. }) => key,
+                // A handler reads the key that was delivered to it, which can come from a topic of this cell alone.
+                StoreQuery::Entries(_) | StoreQuery::Keys(_) | StoreQuery::Answers(..) => {
+                    return None;
+                }
+            };
+            Some(state.check_key(state.stateful_group(query.group())?, key).err()?.partition)
+        };
+        self.replica.read_state(find).await.map_err(ReadStateError::unavailable)
+    }
+
+    /// See [`Cluster::wait`](tidings_actors::cluster::Cluster::wait).
+    pub(super) async fn wait_at_owner(&self, wait: Wait) -> Result<WaitEnd, CallError> {
+        // The answer to a request comes back by itself.
+        let offset = match wait.goal {
+            Goal::Settled(offset) if self.is_shared(&wait.topic) => offset,
+            _ => return self.wait_here(wait).await,
+        };
+        let event = match self.foreign_event(&wait.topic, offset).await? {
+            Some(event) => event,
+            None => {
+                let end = self.wait_here(wait.clone()).await?;
+                // An event is also settled here when it moves away with its partition.
+                let Some(event) = self.foreign_event(&wait.topic, offset).await? else {
+                    return Ok(end);
+                };
+                event
+            }
+        };
+        let partition = event.partition;
+        if wait.group.owner().is_some() && !self.owns(partition).await {
+            return Ok(WaitEnd::OtherCell { partition });
+        }
+        let call = CellCall::repeatable(Channel::Partition(partition));
+        let question = CellQuestion::Settled(wait.group, event);
+        loop {
+            if let Ok(Some(end)) = self.ask_cell(call, &question).await {
+                return Ok(end);
+            }
+            sleep(ASK_AGAIN_AFTER).await;
+        }
+    }
+
+    async fn wait_here(&self, wait: Wait) -> Result<WaitEnd, CallError> {
+        let (port, ended) = oneshot::channel();
+        self.replica.address.send(ToReplica::WaitForGroup(wait, port.into()))?;
+        ended.await.map_err(|_| CallError::Stopped)
+    }
+
+    /// The event at a position, unless it is handled there or the log does not have it.
+    async fn foreign_event(
+        &self,
+        topic: &TopicName,
+        offset: Offset,
+    ) -> Result<Option<NamedEvent>, CallError> {
+        let mut stored = self.stored_event(topic, offset).await;
+        if stored.is_none() && self.replica.catch_up().await.is_ok() {
+            stored = self.stored_event(topic, offset).await;
+        }
+        let Some(stored) = stored else { return Ok(None) };
+        self.name_if_foreign(stored).await
+    }
+
+    async fn stored_event(&self, topic: &TopicName, offset: Offset) -> Option<StoredEvent> {
+        let name = topic.clone();
+        let topic = self.replica.read_state(move |state| state.topic_id(&name)).await.ok()??;
+        self.reader().stored_event_at(topic, offset).await.ok()?
+    }
+
+    /// Waits a short time until a group has settled the event of another cell. `None` if it has not.
+    pub(super) async fn wait_for_cell(
+        &self,
+        group: GroupName,
+        event: NamedEvent,
+    ) -> Option<WaitEnd> {
+        let topic = event.topic.clone();
+        let mut wait = Wait { group, topic, goal: Goal::Subscribed };
+        if self.wait_here(wait.clone()).await.ok()? == WaitEnd::NotSubscribed {
+            return Some(WaitEnd::NotSubscribed);
+        }
+        // The search finds every unsettled event.
+        let Some(offset) = self.offset_of_named(&wait.group, event).await.ok()? else {
+            return Some(WaitEnd::Reached);
+        };
+        wait.goal = Goal::Settled(offset);
+        let turn = self.cell.held_waits.try_acquire();
+        let held_max = if turn.is_ok() { WAIT_HELD_MAX } else { ASK_AGAIN_AFTER };
+        timeout(held_max, self.wait_here(wait)).await.ok()?.ok()
+    }
+}

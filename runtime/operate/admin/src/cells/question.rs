@@ -1,0 +1,152 @@
+//! The questions that the admins of two cells ask each other, and the way to the owner of a key.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidings_actors::error::CommandError;
+use tidings_api::{AuditRecord, EraseRequest};
+use tidings_node::handle::cell_calls::{CellCall, CellError};
+use tidings_types::cell::{Channel, ForeignKey};
+use tidings_types::effect::Refused;
+use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
+use tidings_types::retry::RetryClass;
+
+use crate::admin::Admin;
+use crate::error::{FindError, StateError};
+
+/// A question for the leader of a cell. The answer is the result of the method with a similar name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum CellQuestion {
+    /// The answer is the number of the cell. Sent to a partition, it comes after all that the broker has confirmed.
+    Number,
+    Status,
+    KeyState {
+        group: GroupName,
+        key: String,
+        with_asks: bool,
+    },
+    SetState {
+        group: GroupName,
+        key: String,
+        state: String,
+        version: Option<u32>,
+    },
+    RemoveState {
+        group: GroupName,
+        key: String,
+    },
+    RunSchedule(ScheduleName),
+    CancelScheduled(ScheduledSelection),
+    /// Begins an erasure in that cell alone, or asks how far it is.
+    Erase(Box<EraseRequest>),
+    /// The answer is `true` once the broker has all events that the cell has stored.
+    Flush,
+    PendingErasures(Option<u64>),
+}
+
+/// A question, with the record of the operator's request if it is a change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FromCell {
+    pub(crate) question: CellQuestion,
+    pub(crate) audit: Option<AuditRecord>,
+}
+
+/// The question of the node's admin that carries the question of a cell.
+#[derive(Serialize)]
+pub(crate) enum ToAdmin {
+    Cell(FromCell),
+}
+
+/// The scheduled events to cancel.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ScheduledSelection {
+    pub id: String,
+    /// Selects among equal ids.
+    pub topic: Option<TopicName>,
+    /// Selects among equal ids. The source of an event without that header is empty.
+    pub source: Option<String>,
+    /// Only the events that this credential has scheduled or its groups have emitted, in the topics to which it may
+    /// publish.
+    pub credential: Option<CredentialName>,
+}
+
+/// The error of a request that only the owner of its key can carry out.
+pub(crate) trait KeyError: From<FindError> + Serialize + DeserializeOwned {
+    fn cause(&self) -> Option<&FindError>;
+
+    fn retry_class(&self) -> RetryClass;
+
+    /// The partition of the key, if the request has failed because this cell does not own it.
+    fn foreign_partition(&self) -> Option<u16> {
+        match self.cause()? {
+            FindError::Command(CommandError::Refused(Refused::ForeignKey(ForeignKey {
+                partition,
+                ..
+            }))) => Some(*partition),
+            _ => None,
+        }
+    }
+}
+
+impl KeyError for FindError {
+    fn cause(&self) -> Option<&FindError> {
+        Some(self)
+    }
+
+    fn retry_class(&self) -> RetryClass {
+        self.retry()
+    }
+}
+
+impl KeyError for StateError {
+    fn cause(&self) -> Option<&FindError> {
+        match self {
+            Self::Find(find) => Some(find),
+            _ => None,
+        }
+    }
+
+    fn retry_class(&self) -> RetryClass {
+        self.retry()
+    }
+}
+
+impl CellQuestion {
+    pub(crate) const fn with(self, audit: Option<AuditRecord>) -> ToAdmin {
+        ToAdmin::Cell(FromCell { question: self, audit })
+    }
+
+    const fn call(&self, channel: Channel) -> CellCall {
+        match self {
+            // A late repeat of an edit would undo what handlers have done since.
+            Self::SetState { .. } | Self::RemoveState { .. } | Self::RunSchedule(_) => {
+                CellCall::once(channel)
+            }
+            _ => CellCall::repeatable(channel),
+        }
+    }
+}
+
+impl Admin {
+    pub(crate) async fn ask_cell<T: DeserializeOwned>(
+        &self,
+        channel: Channel,
+        question: CellQuestion,
+        audit: Option<AuditRecord>,
+    ) -> Result<T, CellError> {
+        self.node.ask_cell_admin(question.call(channel), &question.with(audit)).await
+    }
+
+    /// Returns the result of this cell, unless that says that another cell owns the key. Then that cell is asked.
+    pub(crate) async fn or_ask_owner<T: DeserializeOwned, E: KeyError>(
+        &self,
+        here: Result<T, E>,
+        question: CellQuestion,
+        audit: Option<AuditRecord>,
+    ) -> Result<T, E> {
+        let Some(partition) = here.as_ref().err().and_then(E::foreign_partition) else {
+            return here;
+        };
+        let answer = self.ask_cell(Channel::Partition(partition), question, audit).await;
+        answer.map_err(FindError::Cell)?
+    }
+}

@@ -1,0 +1,250 @@
+//! An erasure in all cells, in the order that lets no event on its way bring a key back.
+//!
+//! ```text
+//!   find the owners ─▶ erase in all other cells ─▶ flush all cells ─▶ ask the owners again ─▶ erase in the owners
+//! ```
+//!
+//! The second question to a partition comes after all flushed events, so its owner has them when it erases. Each cell
+//! erases each key once. A cell that fails keeps no other cell from erasing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use tidings_api::{
+    AuditRecord, BrokerCopyInfo, CellErasureInfo, EraseInfo, EraseRequest, ranges_text, time_text,
+};
+use tidings_node::handle::cell_calls::CellError;
+use tidings_types::cell::{Cell, Channel};
+use tidings_types::seam::millis;
+
+use crate::cells::question::CellQuestion;
+use crate::cells::status::is_link;
+use crate::erasures::eraser::{Asker, Eraser};
+use crate::error::EraseError;
+
+/// The cell that owns each partition, as far as it has answered.
+type Owners = BTreeMap<u16, u16>;
+
+/// What the cells have done so far.
+#[derive(Default)]
+struct Progress {
+    sum: EraseInfo,
+    /// A sentence for each cell or partition that has failed.
+    failures: BTreeSet<String>,
+    /// The unhandled events for which cells have refused the erasure.
+    unhandled: Vec<String>,
+    failed_cells: BTreeSet<u16>,
+}
+
+impl Eraser {
+    pub(super) async fn run_in_cells(&self, cell: Cell) -> Result<EraseInfo, EraseError> {
+        let mut progress = Progress::default();
+        let mut cells = self.admin.node.other_cells().await.unwrap_or_else(|error| {
+            progress.failures.insert(error.to_string());
+            Vec::new()
+        });
+        cells.push(cell.number);
+        let owners = self.find_owners(self.partitions(cell), &mut progress).await;
+        let keys_of = |number: u16, is_owner: bool| -> Vec<String> {
+            let owns = |key: &str| owners.get(&cell.partition_of(key.as_bytes())) == Some(&number);
+            self.request.keys.iter().filter(|key| owns(key) == is_owner).cloned().collect()
+        };
+        self.erase_in(cells.iter().map(|&it| (it, keys_of(it, false))).collect(), &mut progress)
+            .await;
+        if !self.request.dry_run {
+            self.flush(&cells, &mut progress).await;
+            self.check_owners(&owners, &mut progress).await;
+        }
+        self.erase_in(owners.values().map(|&it| (it, keys_of(it, true))).collect(), &mut progress)
+            .await;
+        if !self.request.dry_run {
+            self.check_owners(&owners, &mut progress).await;
+        }
+        progress.finish(&self.request)
+    }
+
+    fn partitions(&self, cell: Cell) -> BTreeSet<u16> {
+        self.request.keys.iter().map(|key| cell.partition_of(key.as_bytes())).collect()
+    }
+
+    async fn find_owners(&self, partitions: BTreeSet<u16>, progress: &mut Progress) -> Owners {
+        let ask = |&it: &u16| self.ask(Channel::Partition(it), CellQuestion::Number, None);
+        let answers = join_all(partitions.iter().map(ask).collect::<Vec<_>>()).await;
+        let mut owners = Owners::new();
+        let mut silent = Vec::new();
+        for (partition, answer) in partitions.into_iter().zip(answers) {
+            match answer {
+                Ok(owner) => drop(owners.insert(partition, owner)),
+                Err(_) => silent.push(partition),
+            }
+        }
+        if !silent.is_empty() {
+            let silent = ranges_text(&silent);
+            progress.failures.insert(format!("no owner answers for the partitions {silent}"));
+        }
+        owners
+    }
+
+    /// A partition that moves during the erasure can take a key to a cell that has finished.
+    async fn check_owners(&self, before: &Owners, progress: &mut Progress) {
+        for (partition, owner) in self.find_owners(before.keys().copied().collect(), progress).await
+        {
+            if before.get(&partition) != Some(&owner) {
+                progress.failures.insert(format!("partition {partition} has moved meanwhile"));
+            }
+        }
+    }
+
+    async fn flush(&self, cells: &[u16], progress: &mut Progress) {
+        let cells: Vec<_> =
+            cells.iter().copied().filter(|it| !progress.failed_cells.contains(it)).collect();
+        let flushes: Vec<_> = cells.iter().map(|&cell| self.flush_cell(cell)).collect();
+        for (cell, result) in cells.into_iter().zip(join_all(flushes).await) {
+            progress.failures.extend(match result {
+                Ok(true) => None,
+                Ok(false) => Some(format!("the broker has not taken the events of cell {cell}")),
+                Err(error) => Some(error.to_string()),
+            });
+        }
+    }
+
+    async fn flush_cell(&self, cell: u16) -> Result<bool, CellError> {
+        if cell == self.admin.node.cell_number() {
+            return Ok(self.admin.flush_link().await);
+        }
+        self.ask(Channel::Cell(cell), CellQuestion::Flush, None).await
+    }
+
+    /// Lets each cell erase its keys, all cells at once.
+    async fn erase_in(&self, mut keys: BTreeMap<u16, Vec<String>>, progress: &mut Progress) {
+        keys.retain(|_, keys| !keys.is_empty());
+        let cells: Vec<_> = keys.keys().copied().collect();
+        let erasures: Vec<_> =
+            keys.into_iter().map(|(cell, keys)| self.erase_in_cell(cell, keys)).collect();
+        for (cell, result) in cells.into_iter().zip(join_all(erasures).await) {
+            match result {
+                Ok(info) => progress.add(cell, info),
+                Err(EraseError::Unhandled { places }) => {
+                    progress.unhandled.push(format!("{places} in cell {cell}"));
+                }
+                Err(error) => {
+                    progress.failed_cells.insert(cell);
+                    progress.failures.insert(match error {
+                        EraseError::Cells { failures } => failures,
+                        error => format!("cell {cell}: {error}"),
+                    });
+                }
+            }
+        }
+    }
+
+    async fn erase_in_cell(&self, cell: u16, keys: Vec<String>) -> Result<EraseInfo, EraseError> {
+        let mut request =
+            EraseRequest { keys, this_cell: true, ..EraseRequest::clone(&self.request) };
+        if cell == self.admin.node.cell_number() {
+            let mut own = Self::new(Arc::clone(&self.admin), request, Asker::OtherCell).await?;
+            own.n_searched = Arc::clone(&self.n_searched);
+            return Arc::new(own).run_steps().await;
+        }
+        let mut audit = self.asker.audit();
+        let mut n_counted = 0;
+        loop {
+            let question = CellQuestion::Erase(Box::new(request.clone()));
+            let answer = self.ask(Channel::Cell(cell), question, audit.take()).await;
+            let answer: Result<EraseInfo, EraseError> =
+                answer.map_err(|error| EraseError::Cells { failures: error.to_string() })?;
+            let info = answer?;
+            self.count_searched(info.searched.saturating_sub(n_counted) as usize);
+            n_counted = info.searched;
+            if info.cursor.is_none() {
+                return Ok(info);
+            }
+            request.cursor = info.cursor;
+        }
+    }
+
+    /// Asks twice, because a question is lost if its cell elects a leader meanwhile.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        channel: Channel,
+        question: CellQuestion,
+        audit: Option<AuditRecord>,
+    ) -> Result<T, CellError> {
+        if let Ok(answer) = self.admin.ask_cell(channel, question.clone(), audit.clone()).await {
+            return Ok(answer);
+        }
+        self.admin.ask_cell(channel, question, audit).await
+    }
+
+    /// What the channels of the cells still have of the keys, and until when.
+    pub(super) async fn copies_in_channels(
+        &self,
+        cell: Cell,
+        topics: &[String],
+    ) -> Vec<BrokerCopyInfo> {
+        let Some(bridge) = self.admin.reports.node().bridges.into_values().find(is_link) else {
+            return Vec::new();
+        };
+        let shared = topics.iter().filter(|topic| self.admin.node.is_shared_topic(topic));
+        let topic = shared.map(String::as_str).collect::<Vec<_>>().join(", ");
+        let partitions = Vec::from_iter(self.partitions(cell));
+        let mut places = vec![(
+            vec![Channel::Cell(cell.number)],
+            "the channels of the cells".to_owned(),
+            "replies, states that another cell has read, and the keys of erasures in all cells",
+        )];
+        if !topic.is_empty() {
+            places.push((
+                partitions.iter().copied().map(Channel::Partition).collect(),
+                format!("the channels of the partitions {}", ranges_text(&partitions)),
+                "packs with the events of the keys, and reads and edits of their states",
+            ));
+            places.push((
+                vec![Channel::Moves(cell.number)],
+                "the channels of moves".to_owned(),
+                "the states and events of the keys, if their partitions have moved",
+            ));
+        }
+        let mut copies = Vec::new();
+        for (channels, place, contents) in places {
+            copies.push(BrokerCopyInfo {
+                topic: topic.clone(),
+                url: bridge.url.clone(),
+                remote: format!("{place} of {}", bridge.remote),
+                is_source: false,
+                contents: Some(contents.to_owned()),
+                kept_until: self.kept_until(&channels).await,
+            });
+        }
+        copies
+    }
+
+    /// When the broker may delete all that these channels have now. `None` if it has no limit, or does not tell.
+    async fn kept_until(&self, channels: &[Channel]) -> Option<String> {
+        let link = self.admin.node.cell_link()?;
+        let extents: Vec<_> = channels.iter().map(|&it| link.broker().extent(it)).collect();
+        let retentions = join_all(extents).await.into_iter().map(|it| it.ok()?.retention);
+        let longest = retentions.collect::<Option<Vec<_>>>()?.into_iter().max()?;
+        Some(time_text(self.admin.node.wall_ms().saturating_add(millis(longest))))
+    }
+}
+
+impl Progress {
+    fn add(&mut self, cell: u16, mut info: EraseInfo) {
+        info.cells.extend(info.id.map(|id| CellErasureInfo { cell, id }));
+        self.sum.add(info);
+    }
+
+    fn finish(self, request: &EraseRequest) -> Result<EraseInfo, EraseError> {
+        let Self { sum, mut failures, unhandled, .. } = self;
+        let refusal =
+            (!unhandled.is_empty()).then(|| EraseError::Unhandled { places: unhandled.join(", ") });
+        if failures.is_empty() {
+            return refusal.map_or(Ok(EraseInfo { keys: request.keys.len() as u64, ..sum }), Err);
+        }
+        failures.extend(refusal.map(|it| it.to_string()));
+        Err(EraseError::Cells { failures: Vec::from_iter(failures).join("; ") })
+    }
+}

@@ -1,0 +1,24 @@
+//! `/v1/cells`: list all cells, and move partitions between them.
+
+use axum::http::StatusCode;
+use tidings_api::routes::{AbortMoves, ListCells, MovePartitions};
+use tidings_api::{CellList, Empty, MoveInfo, MovesInfo};
+
+use crate::api::{Api, ApiResult, Call, json, ok, ok_for};
+
+pub(crate) async fn list(api: Api, call: Call<ListCells>) -> ApiResult<CellList> {
+    ok_for(&call.request.identity(), api.admin().cells().await?)
+}
+
+pub(crate) async fn move_partitions(api: Api, call: Call<MovePartitions>) -> ApiResult<MovesInfo> {
+    let audit = call.request.audit();
+    let info = api.admin().move_partitions(api.read_json(call.request).await?, audit).await?;
+    let goes_on = !info.dry_run && !info.moves.is_empty();
+    json(if goes_on { StatusCode::ACCEPTED } else { StatusCode::OK }, &info)
+}
+
+pub(crate) async fn abort(api: Api, call: Call<AbortMoves>) -> ApiResult<Vec<MoveInfo>> {
+    let audit = call.request.audit();
+    let Empty {} = api.read_json(call.request).await?;
+    ok(&api.admin().abort_moves(audit).await?)
+}

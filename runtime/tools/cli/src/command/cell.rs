@@ -1,0 +1,237 @@
+//! `tidings cell`: lists all cells, and moves partitions between them.
+
+use std::time::Duration;
+
+use tidings::api::routes::{AbortMoves, ListCells, MovePartitions};
+use tidings::api::{Empty, MoveInfo, MovePhase, MoveRequest, MovesInfo, ranges_text};
+use tidings_client::NodeClient;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::Output;
+use tidings_command::progress;
+use tidings_types::cell::PARTITIONS_MAX;
+use tokio::time::sleep;
+
+use crate::command::cell_text::{cells_text, move_line, moves_of};
+use crate::command::retries::Retries;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The one way in which cells differ from one cluster.
+const ORDER: &str = "Services and clients stay as they are, with one exception: cells keep the order in which one \
+                     cell has sent the events of one key, also across topics, but no order between senders.";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// List all cells with their partitions, backlogs and moves
+    ///
+    /// LAG counts the events that the services of a cell have yet to handle. UNSENT counts its events that the broker
+    /// has not confirmed, and UNREAD the messages that wait for it at the broker.
+    Ls,
+    Move(MoveArgs),
+}
+
+/// Move partitions to another cell, with all that belongs to their keys
+///
+/// The services go on meanwhile, and the moving keys pause only at the end. The cells finish a move also without this
+/// command. After any failure, repeat it with --partitions: it goes on, or finds the move done.
+#[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("what").required(true).args(["partitions", "count", "abort"])))]
+pub(crate) struct MoveArgs {
+    /// The number of the cell that gets the partitions
+    #[arg(long, value_name = "CELL", required_unless_present = "abort")]
+    to: Option<u16>,
+    /// These partitions, such as 3,5-8, whichever cells own them
+    #[arg(long, value_name = "LIST", value_parser = parse_partitions)]
+    partitions: Option<Partitions>,
+    /// This many partitions of the asked cell
+    #[arg(long, value_name = "N")]
+    count: Option<u16>,
+    /// Only check the move, and show what would move
+    #[arg(long)]
+    dry_run: bool,
+    /// Give up the running moves; their partitions stay where they are
+    #[arg(long, conflicts_with_all = ["to", "dry_run"])]
+    abort: bool,
+}
+
+/// Partitions in ascending order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Partitions(Vec<u16>);
+
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let output = &context.output;
+    match command {
+        Command::Ls => {
+            let list = context.client_of_any_cell()?.call(ListCells::request()).await?;
+            output.one(&list, cells_text)?;
+            if list.cells.iter().any(|cell| !cell.problems.is_empty()) {
+                output.next(&["tidings status --all-cells"]);
+            }
+            Ok(())
+        }
+        Command::Move(MoveArgs { to: None, .. }) => {
+            abort(&context.client_of_any_cell()?, output).await
+        }
+        Command::Move(MoveArgs { to: Some(to), partitions, count, dry_run, .. }) => {
+            let client = &context.client_of_any_cell()?;
+            let partitions = partitions.map(|it| it.0);
+            let mut request = MoveRequest { to, partitions, count, dry_run: true };
+            if dry_run || count.is_some() {
+                let plan = client.call(MovePartitions::request(&request)).await?;
+                let command = format!(
+                    "tidings cell move --to {to} --partitions {}",
+                    ranges_text(&plan.partitions)
+                );
+                if dry_run {
+                    output.one(&plan, plan_text)?;
+                    output.next(&[&command]);
+                    return Ok(());
+                }
+                output.hint(&format!("if this is interrupted, go on with `{command}`"));
+                request.partitions = Some(plan.partitions);
+            }
+            move_all(client, output, &MoveRequest { count: None, dry_run: false, ..request }).await
+        }
+    }
+}
+
+/// Moves the partitions of one cell after the other.
+async fn move_all(
+    client: &NodeClient,
+    output: &Output,
+    request: &MoveRequest,
+) -> Result<(), CliError> {
+    loop {
+        let info = Retries::default().call(client, || MovePartitions::request(request)).await?;
+        let Some(running) = info.moves.first() else {
+            output.one(&info, plan_text)?;
+            output.next(&["tidings cell ls"]);
+            return Ok(());
+        };
+        follow(client, output, running).await?;
+    }
+}
+
+/// Shows the progress of a move until both of its cells have ended it.
+///
+/// # Errors
+/// If the partitions have stayed where they were.
+async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Result<(), CliError> {
+    let &MoveInfo { from, to, .. } = begun;
+    let mut bar = None;
+    let mut shown = String::new();
+    let mut last_obstacle = None;
+    let owned = loop {
+        let list = Retries::after_contact().call(client, ListCells::request).await?;
+        let cell = |number| list.cells.iter().find(|it| it.number == number)?.cell.as_ref();
+        let mut reports = moves_of(&list, from).chain(moves_of(&list, to));
+        let running = reports.find(|it| it.from == from && it.to == to);
+        let line = match (running, cell(from), cell(to)) {
+            (Some(info), ..) => {
+                let bar = bar.get_or_insert_with(|| progress::bytes(output, info.estimated_bytes));
+                bar.set_position(info.copied_bytes);
+                if info.phase != MovePhase::Aborting {
+                    last_obstacle.clone_from(&info.waits_for);
+                }
+                move_line(&MoveInfo { copied_bytes: 0, ..info.clone() })
+            }
+            (None, Some(sender), Some(_)) => break sender.partitions.clone(),
+            (None, None, _) => {
+                format!("cell {from} does not answer; the move goes on when it is back")
+            }
+            (None, _, None) => {
+                format!("cell {to} does not answer; the move goes on when it is back")
+            }
+        };
+        if line != shown {
+            match &bar {
+                Some(bar) => bar.suspend(|| output.hint(&line)),
+                None => output.hint(&line),
+            }
+            shown = line;
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    bar.iter().for_each(|bar| bar.finish_and_clear());
+    if !begun.partitions.iter().any(|partition| owned.contains(partition)) {
+        return Ok(());
+    }
+    let reason = last_obstacle.map(|it| format!(" after it had waited: {it}")).unwrap_or_default();
+    Err(CliError::Node {
+        exit: 1,
+        code: "T0623",
+        what: format!("the move from cell {from} to cell {to} was aborted{reason}"),
+        help: format!("cell {from} still has the partitions; repeat the command to begin again"),
+    })
+}
+
+async fn abort(client: &NodeClient, output: &Output) -> Result<(), CliError> {
+    let aborted = client.call(AbortMoves::request(&Empty {})).await?;
+    output.one(&aborted, |aborted| {
+        let line = |MoveInfo { from, to, partitions, .. }: &MoveInfo| {
+            let partitions = ranges_text(partitions);
+            format!(
+                "the move to cell {to} is aborted; cell {from} keeps the partitions {partitions}"
+            )
+        };
+        let lines: Vec<_> = aborted.iter().map(line).collect();
+        if lines.is_empty() { "no partitions are moving".to_owned() } else { lines.join("\n") }
+    })?;
+    output.next(&["tidings cell ls"]);
+    Ok(())
+}
+
+fn plan_text(MovesInfo { to, arrived, moves, .. }: &MovesInfo) -> String {
+    let mut lines = Vec::new();
+    if !arrived.is_empty() {
+        lines.push(format!("cell {to} owns the partitions {}", ranges_text(arrived)));
+    }
+    for info in moves {
+        lines.push(match info.phase {
+            MovePhase::Planned => {
+                let partitions = ranges_text(&info.partitions);
+                format!(
+                    "would move the partitions {partitions} from cell {} to cell {to}",
+                    info.from
+                )
+            }
+            _ => move_line(info),
+        });
+        lines.extend(info.notes.iter().map(|note| format!("  {note}")));
+    }
+    lines.extend((!moves.is_empty()).then(|| ORDER.to_owned()));
+    lines.join("\n")
+}
+
+fn parse_partitions(text: &str) -> Result<Partitions, String> {
+    let number = |text: &str| {
+        let number = text.trim().parse().ok().filter(|&it: &u16| it < PARTITIONS_MAX);
+        number.ok_or_else(|| format!("{text:?} is no partition; write a list such as 3,5-8"))
+    };
+    let mut partitions = Vec::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let range = number(first)?..=number(last)?;
+        if range.is_empty() {
+            return Err(format!("the range {part} is empty; write its lower end first"));
+        }
+        partitions.extend(range);
+    }
+    partitions.sort_unstable();
+    partitions.dedup();
+    Ok(Partitions(partitions))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_has_numbers_and_ranges() {
+        assert_eq!(parse_partitions("5-8,3,6"), Ok(Partitions(vec![3, 5, 6, 7, 8])));
+        for wrong in ["", "3,", "8-5", "1-2-3", "256", "-1"] {
+            assert!(parse_partitions(wrong).is_err(), "{wrong}");
+        }
+    }
+}
