@@ -14,6 +14,7 @@ mod audit;
 pub(crate) mod cancel;
 mod cell;
 pub mod cell_calls;
+mod cell_question;
 pub mod control;
 mod credentials;
 mod owner;

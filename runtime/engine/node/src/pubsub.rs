@@ -133,7 +133,12 @@ impl NodeRole {
             Arc::clone(bridges),
             shares.clone(),
         );
+        let handle = node.clone();
         let answers = PeerAnswers {
+            use_cell_link: Box::new(move |request| {
+                let node = handle.clone();
+                Box::pin(async move { node.use_link_for_peer(&request).await })
+            }),
             process: node.process().clone(),
             peers: Arc::clone(peers),
             bridges: Arc::clone(bridges),

@@ -1,9 +1,7 @@
-//! Cells: the status of this cell and of all cells, the moves of partitions, and the questions between their admins.
+//! Cells: the status of all of them, the moves of partitions, and the answers to the admins of other cells.
 
 // In reading order; each module uses only the modules above it.
-pub(crate) mod question;
-
-pub(crate) mod status;
+mod status;
 
 mod moves;
 

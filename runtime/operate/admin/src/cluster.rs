@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
 use crate::backlog::{backlog_info, first_waiting};
-use crate::cells::status::LinkView;
+use crate::cell_facts::LinkView;
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
 use crate::problems::node::{ReplicaFindings, node_problems};

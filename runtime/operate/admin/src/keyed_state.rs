@@ -21,7 +21,7 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::admin::{Admin, unreadable};
-use crate::cells::question::CellQuestion;
+use crate::cell_question::CellQuestion;
 use crate::error::{FindError, StateError};
 
 /// How long a read waits until the group has settled an event.

@@ -31,6 +31,8 @@ mod work;
 
 // The parts that these methods share.
 mod backlog;
+mod cell_facts;
+mod cell_question;
 mod erasure_jobs;
 mod history;
 mod lock;
@@ -41,7 +43,7 @@ mod recorder;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
-pub use cells::question::ScheduledSelection;
+pub use cell_question::ScheduledSelection;
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};

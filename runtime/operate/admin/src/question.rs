@@ -9,7 +9,7 @@ use tidings_types::name::GroupName;
 use tracing::warn;
 
 use crate::admin::Admin;
-use crate::cells::question::FromCell;
+use crate::cell_question::FromCell;
 
 /// A question that one node asks another node. Questions and answers are sent as JSON, so that different versions
 /// understand each other.

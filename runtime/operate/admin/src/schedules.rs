@@ -14,7 +14,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
-use crate::cells::question::CellQuestion;
+use crate::cell_question::CellQuestion;
 use crate::error::FindError;
 use crate::problems::schedule::is_late;
 

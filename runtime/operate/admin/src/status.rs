@@ -22,7 +22,7 @@ use tracing::warn;
 
 use crate::admin::Admin;
 use crate::bridges::{bridge_check, merge_bridges};
-use crate::cells::status::CellFacts;
+use crate::cell_facts::CellFacts;
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};

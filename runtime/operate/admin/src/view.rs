@@ -20,7 +20,7 @@ use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
 use tidings_types::offset::TopicOffset;
 
-use crate::cells::status::LinkView;
+use crate::cell_facts::LinkView;
 use crate::recorder::deliveries::DeliverySummary;
 use crate::view::instance::{InstanceView, copy};
 

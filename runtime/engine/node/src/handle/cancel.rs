@@ -3,7 +3,7 @@
 //! Any node can do that, because the log decides between an ack and a cancellation. The events of a key are found by
 //! reading the unsettled events of the group, so it does not matter how many of them the leader has in memory.
 
-pub(super) mod cells;
+mod cells;
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -15,7 +15,6 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_actors::cluster::{CancelScheduled, StoreQuery};
 use tidings_actors::error::CommandError;
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
@@ -25,14 +24,12 @@ use tidings_cells::wire::CallKind;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::codec::{decode, encode};
-use tidings_types::name::GroupName;
 use tidings_types::retry::RetryClass;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::handle::NodeHandle;
-use crate::handle::cancel::cells::ForwardedCancel;
-use crate::handle::owner::NamedEvent;
+use crate::handle::cell_question::CellQuestion;
 use crate::handle::parts::ServerParts;
 
 /// The time for a question to another cell. It outlasts the pause of a move, and ends before an instance gives up.
@@ -57,18 +54,6 @@ pub struct CellCall {
     pub channel: Channel,
     pub kind: CallKind,
     pub within: Duration,
-}
-
-/// A question for the leader of a cell. Questions and answers are binary.
-#[derive(Serialize, Deserialize)]
-pub(crate) enum CellQuestion {
-    Read(StoreQuery),
-    /// The answer is the end of the wait for the event, or `None` if the caller has to ask again.
-    Settled(GroupName, NamedEvent),
-    Cancel(Box<ForwardedCancel>),
-    CancelScheduled(CancelScheduled),
-    /// A question for the admin. It and its answer are JSON.
-    Admin(Bytes),
 }
 
 /// What a node needs of the link, which only its leader has.
@@ -146,7 +131,9 @@ impl LinkRequest {
         let reply = link.call(call.channel, call.kind, body.clone(), within).await;
         reply.map_err(|error| match error {
             LinkError::NoReply(_) => self.unanswered(late()),
-            LinkError::TooLarge | LinkError::TooManyCalls => self.unsent(error),
+            LinkError::TooLarge | LinkError::TooManyCalls | LinkError::NoSuchCell(_) => {
+                self.unsent(error)
+            }
             error => self.unanswered(error),
         })
     }

@@ -3,21 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{
     EntryQuery, Goal, ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::CallError;
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::ownership::{CellFilter, Role};
-use tidings_types::cell::{Channel, Serial};
+use tidings_types::cell::Channel;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::handle::cell_calls::{CellCall, CellQuestion};
+use crate::handle::cell_calls::CellCall;
+use crate::handle::cell_question::{CellQuestion, NamedEvent};
 use crate::handle::parts::ServerParts;
 use crate::replica::ToReplica;
 use crate::storage::keyed_state::Lookup;
@@ -27,46 +25,6 @@ use crate::storage::reader::StoredEvent;
 const WAIT_HELD_MAX: Duration = Duration::from_secs(1);
 /// The pause before the owner is asked again.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
-
-/// An event that another cell handles, where it has another offset.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct NamedEvent {
-    pub(super) partition: u16,
-    pub(super) topic: TopicName,
-    pub(super) key: Bytes,
-    pub(super) id: String,
-    /// The asking cell, if that has to send the event.
-    sender: Option<u16>,
-    serial: Serial,
-}
-
-impl NamedEvent {
-    /// Names an event, unless its position is the one at which the groups of this cell handle it.
-    fn unless_handled_here(state: &StateMachine, stored: &StoredEvent) -> Option<Self> {
-        let StoredEvent { topic, offset, place, event, .. } = stored;
-        let ownership = state.ownership().filter(|_| state.is_shared(*topic))?;
-        let tenure = ownership.tenure_of(event);
-        let filter = CellFilter { ownership: Arc::clone(ownership), is_for_read_model: false };
-        if tenure.role == Role::Owned && filter.accepts(event, *place) {
-            return None;
-        }
-        let is_sent = !event.is_from_broker() && !tenure.was_direct(*place);
-        Some(Self {
-            partition: ownership.partition_of(event),
-            topic: state.topic_name(*topic)?.clone(),
-            key: Bytes::copy_from_slice(event.key()),
-            id: event.id().to_owned(),
-            sender: is_sent.then_some(ownership.cell.number),
-            serial: state.link().eras.serial(*place, *offset),
-        })
-    }
-
-    /// Whether the owner has got the event. A question overtakes an event whose pack the broker has lost.
-    pub(super) fn has_arrived(&self, state: &StateMachine) -> bool {
-        let marks = state.link().cursor(Channel::Partition(self.partition)).marks;
-        self.sender.is_none_or(|cell| marks.get(&cell).is_some_and(|mark| *mark >= self.serial))
-    }
-}
 
 impl ServerParts {
     /// Whether the cells divide the keys of a topic. It only reads memory.

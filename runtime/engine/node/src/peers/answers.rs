@@ -15,7 +15,6 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::seam::StepTime;
 
 use crate::bridges::Bridges;
-use crate::handle::NodeHandle;
 use crate::peers::{Peers, RequestHandler};
 
 /// Answers the requests of other nodes, in the PubSub actor.
@@ -24,6 +23,8 @@ pub(crate) struct PeerAnswers {
     pub(crate) peers: Arc<Peers>,
     pub(crate) bridges: Arc<Bridges>,
     pub(crate) transport: Arc<dyn Transport>,
+    /// Runs the request of a follower on the link of the cell.
+    pub(crate) use_cell_link: RequestHandler,
 }
 
 impl PeerAnswers {
@@ -66,8 +67,7 @@ impl PeerAnswers {
                 });
             }
             PeerRequest::Cell(request) => {
-                let node = NodeHandle::of(&self.process).expect("only a node has peers");
-                self.reply_later(from, id, async move { node.use_link_for_peer(&request).await });
+                self.pass_on(from, id, request, Some(&self.use_cell_link))
             }
             PeerRequest::TopicsBehindBroker => {
                 let topics = serde_json::to_vec(&self.bridges.topics_behind_broker());
@@ -79,16 +79,7 @@ impl PeerAnswers {
     /// Lets a handler answer on the core runtime. Without a handler, the request is declined.
     fn pass_on(&self, from: NodeId, id: u64, request: Bytes, handler: Option<&RequestHandler>) {
         let Some(handler) = handler else { return self.transport.decline(from, id) };
-        self.reply_later(from, id, handler(request));
-    }
-
-    /// An empty response declines the request.
-    fn reply_later(
-        &self,
-        from: NodeId,
-        id: u64,
-        response: impl Future<Output = Vec<u8>> + Send + 'static,
-    ) {
+        let response = handler(request);
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
             let response = response.await;

@@ -8,7 +8,7 @@ use tidings_api::AuditRecord;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
-use crate::cells::question::{CellQuestion, FromCell, KeyError};
+use crate::cell_question::{CellQuestion, FromCell, KeyError};
 use crate::erasures::Asker;
 use crate::error::{EraseError, FindError};
 

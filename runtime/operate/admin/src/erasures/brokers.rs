@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidings_api::{BridgeDirection, BridgeInfo, BrokerCopyInfo};
 
-use crate::cells::status::is_link;
+use crate::cell_facts::is_link;
 
 /// The places at brokers that these bridges connect with the topics.
 ///

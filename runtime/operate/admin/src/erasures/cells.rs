@@ -19,8 +19,8 @@ use tidings_node::handle::cell_calls::CellError;
 use tidings_types::cell::{Cell, Channel};
 use tidings_types::seam::millis;
 
-use crate::cells::question::CellQuestion;
-use crate::cells::status::is_link;
+use crate::cell_facts::is_link;
+use crate::cell_question::CellQuestion;
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::EraseError;
 

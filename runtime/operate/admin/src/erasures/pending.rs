@@ -8,7 +8,7 @@ use tidings_types::cell::Channel;
 use tidings_types::seam::millis;
 
 use crate::admin::{Admin, first_and_count};
-use crate::cells::question::CellQuestion;
+use crate::cell_question::CellQuestion;
 use crate::error::FindError;
 use crate::problems::erasures::wipe_overdue;
 
@@ -58,10 +58,6 @@ impl Admin {
             return Ok(self.pending_erasures(id).await?);
         }
         self.own_cell().await?;
-        // A question to a cell creates its channel, and so would add that cell to the list of cells.
-        if !self.node.other_cells().await?.contains(&cell) {
-            return Err(FindError::NotFound { what: format!("cell {cell}") });
-        }
         Ok(self.ask_cell(Channel::Cell(cell), CellQuestion::PendingErasures(id), None).await?)
     }
 

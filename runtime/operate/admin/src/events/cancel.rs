@@ -19,7 +19,7 @@ use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
 use crate::admin::{Admin, unreadable};
-use crate::cells::question::{CellQuestion, ScheduledSelection};
+use crate::cell_question::{CellQuestion, ScheduledSelection};
 use crate::error::FindError;
 
 /// Events with the same id that are read for one request.

@@ -13,7 +13,7 @@ use tidings_types::cell::command::RecoveryReport;
 use tidings_types::cell::{CellSettings, ENTRANCE_PREFIX};
 use tidings_types::seam::millis;
 
-use crate::cells::status::{CellFacts, is_entrance, link_bridge};
+use crate::cell_facts::{CellFacts, is_entrance, link_bridge};
 use crate::problems::text::{count, problem};
 
 /// The age from which a backlog between a cell and its broker is a problem.

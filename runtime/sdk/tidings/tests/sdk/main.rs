@@ -3,6 +3,7 @@
 mod asks;
 mod authoring;
 mod cancellations;
+mod cells;
 mod cluster;
 mod examples;
 mod faults;

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{
     CancelError, CancelOutcome, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
 };
@@ -20,23 +19,9 @@ use tidings_types::offset::Offset;
 use super::{ReadTopic, Scope};
 use crate::error::ReadError;
 use crate::handle::NodeHandle;
-use crate::handle::cell_calls::{CellCall, CellQuestion};
-use crate::handle::owner::NamedEvent;
+use crate::handle::cell_calls::CellCall;
+use crate::handle::cell_question::{CellQuestion, ForwardedCancel, NamedEvent};
 use crate::handle::parts::ServerParts;
-
-/// A cancellation that one cell asks of another.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ForwardedCancel {
-    request: CancelRequest,
-    /// The asking cell. The positions in the request count only there.
-    asker: u16,
-    /// The topics that the caller may use.
-    topics: Vec<TopicName>,
-    /// The event that the asking cell has found.
-    event: Option<NamedEvent>,
-    /// The audit record of the request, as JSON.
-    audit: Option<String>,
-}
 
 impl ServerParts {
     /// Cancels the events of a key: those of this cell's own topics here, and the others at the owner of the key.

@@ -1,0 +1,252 @@
+//! Any node of any cell answers for any key, and operators see and erase all cells through one of them.
+#![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
+
+mod broker;
+
+use std::future::pending;
+use std::sync::Arc;
+
+use tidings::api::{
+    AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, ProblemKind,
+};
+use tidings::prelude::*;
+use tidings::testkit::{TestCluster, TestNode};
+use tidings_actors::cluster::{CancelError, CancelOutcome};
+use tidings_actors::status::bridge::BridgeStatus;
+use tidings_admin::NodeInternals;
+use tidings_admin::error::{EraseError, FindError, StateError};
+use tidings_types::cell::command::CellCommand;
+use tidings_types::cell::{Cell, CellSettings, Partitioner};
+use tidings_types::layout::command::Command;
+use tidings_types::name::{GroupName, TopicName};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use self::broker::MemoryBroker;
+
+const JOBS: &str = "jobs";
+/// Keys of cell 1 and of cell 2. With two partitions, the lowest bit of FNV-1a decides.
+const OWN: &str = "a";
+const FOREIGN: &str = "b";
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "job.requested.v1", key = key, reply = u32)]
+struct Job {
+    key: String,
+    /// The handler takes this many seconds, and never ends for 99.
+    seconds: u32,
+}
+
+struct Jobs;
+
+impl Service for Jobs {
+    const GROUP: &'static str = JOBS;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::job.cancellable().timeout(2.hours()))
+    }
+}
+
+impl Stateful for Jobs {
+    type State = Vec<u32>;
+}
+
+impl Jobs {
+    async fn job(&mut self, done: &mut Vec<u32>, job: Job, _: &mut StateCx) -> Handled<u32> {
+        if job.seconds == 99 {
+            pending::<()>().await;
+        }
+        sleep(std::time::Duration::from_secs(job.seconds.into())).await;
+        done.push(job.seconds);
+        Ok(job.seconds)
+    }
+}
+
+fn job(key: &str, seconds: u32) -> Job {
+    Job { key: key.to_owned(), seconds }
+}
+
+/// Cell 1 has three nodes, and cell 2 has one.
+struct Cells {
+    one: TestCluster,
+    two: TestNode,
+    leader: u16,
+    broker: Arc<MemoryBroker>,
+    links: Vec<JoinHandle<()>>,
+}
+
+impl Cells {
+    async fn start() -> Self {
+        let one = TestNode::builder().service(|| Jobs).start_cluster(3).await;
+        let two = TestNode::start(|| Jobs).await;
+        let leader = one.leader().await;
+        let clock = two.handle().clone();
+        let broker = Arc::new(MemoryBroker::new(move || clock.wall_ms()));
+        one.running()
+            .for_each(|node| drop(node.handle().catalog().cell.send_replace(Some(settings(1)))));
+        two.handle().catalog().cell.send_replace(Some(settings(2)));
+        let mut cells = Self { one, two, leader, broker, links: Vec::new() };
+        for (number, node) in [(1, cells.leader()), (2, &cells.two)] {
+            let join = CellCommand::Join { settings: settings(number), seed: number.into() };
+            node.core().command(Command::Cell(join)).await.unwrap();
+        }
+        cells.links = vec![cells.link(cells.leader()), cells.link(&cells.two)];
+        assert_eq!([OWN, FOREIGN].map(|key| settings(1).cell.partition_of(key.as_bytes())), [0, 1]);
+        // The replies show that both cells run.
+        assert_eq!(cells.follower().ask(JOBS, job(FOREIGN, 0)).await, 0);
+        assert_eq!(cells.two.ask(JOBS, job(OWN, 0)).await, 0);
+        cells
+    }
+
+    fn link(&self, leader: &TestNode) -> JoinHandle<()> {
+        let node = leader.handle().clone();
+        let broker = Arc::clone(&self.broker);
+        let status = Arc::new(BridgeStatus::new(BridgeInfo::default()));
+        tokio::spawn(async move { node.run_cell_link(broker, status).await })
+    }
+
+    fn cut_off_second(&mut self) {
+        self.links.pop().unwrap().abort();
+    }
+
+    fn leader(&self) -> &TestNode {
+        self.one.node(self.leader)
+    }
+
+    fn follower(&self) -> &TestNode {
+        self.one.node(self.leader % 3 + 1)
+    }
+
+    async fn erase(&self, key: &str) -> Result<EraseInfo, EraseError> {
+        let keys = vec![key.to_owned()];
+        let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
+        loop {
+            match self.leader().admin().erase(request.clone(), None).await? {
+                EraseInfo { cursor: cursor @ Some(_), .. } => request.cursor = cursor,
+                erased => return Ok(erased),
+            }
+        }
+    }
+}
+
+fn settings(number: u16) -> CellSettings {
+    let cell = Cell { number, n_founders: 2, n_partitions: 2, partitioner: Partitioner::Fnv1a };
+    CellSettings { cell, topics: [TopicName::new(JOBS).unwrap()].into() }
+}
+
+fn group() -> GroupName {
+    GroupName::new(JOBS).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_waits_for_the_owner_and_reads_its_state() {
+    let cells = Cells::start().await;
+    let node = cells.follower();
+    let began = Instant::now();
+    let published = node.publish(job(FOREIGN, 7)).await;
+    node.publisher().wait_for(JOBS, &published, 1.mins()).await.unwrap();
+    assert!(began.elapsed() >= 7.secs(), "the wait has ended before the handler");
+    assert_eq!(node.state::<Jobs>(FOREIGN).await, Some(vec![0, 7]));
+    assert_eq!(cells.two.state::<Jobs>(OWN).await, Some(vec![0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_comes_after_its_event_by_key_position_or_id() {
+    let cells = Cells::start().await;
+    let publisher = cells.follower().publisher();
+    for _ in 0..2 {
+        cells.follower().publish(job(FOREIGN, 99)).await;
+    }
+    assert_eq!(publisher.cancel_key(JOBS, FOREIGN).await.unwrap().count, 2);
+
+    let published = cells.follower().publish(job(FOREIGN, 99)).await;
+    assert_eq!(publisher.cancel_event(JOBS, &published).await.unwrap().count, 1);
+
+    // Cell 1 has never seen this event.
+    let id = cells.two.publish(job(FOREIGN, 99)).await.id.to_string();
+    let done = publisher.cancel_event_by_id(JOBS, JOBS, &id).await.unwrap();
+    assert_eq!(done.outcome, CancelOutcome::Cancelled);
+    let unknown = publisher.cancel_event_by_id(JOBS, JOBS, "unknown").await;
+    assert!(matches!(unknown, Err(CancelError::NotFound { .. })), "{unknown:?}");
+
+    assert_eq!(cells.follower().ask(JOBS, job(FOREIGN, 1)).await, 1);
+    assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scheduled_event_is_cancelled_through_another_cell() {
+    let cells = Cells::start().await;
+    let scheduled = cells.two.publisher().publish_in(1.hours(), &job(OWN, 1)).await.unwrap();
+    let id = scheduled.id.to_string();
+    assert!(cells.follower().publisher().cancel::<Job>(&id).await.unwrap());
+    assert!(!cells.two.publisher().cancel::<Job>(&id).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_owner_carries_out_an_edit_and_records_its_operator() {
+    let cells = Cells::start().await;
+    let admin = cells.leader().admin();
+    let record = AuditRecord {
+        request: "1".to_owned(),
+        time: tidings::api::time_text(cells.two.handle().wall_ms()),
+        by: Some("ann".to_owned()),
+        role: CredentialRole::Admin,
+        node: "n1 of cell 1".to_owned(),
+        action: "set state".to_owned(),
+        target: JOBS.to_owned(),
+        arguments: [].into(),
+        status: None,
+    };
+    assert!(admin.set_state(&group(), FOREIGN, "[5]", None, Some(record)).await.unwrap().existed);
+    assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![5]));
+    let incidents = cells.two.admin().incidents().await;
+    let change = incidents.iter().find(|it| it.kind == IncidentKind::Change).unwrap();
+    assert_eq!(change.message, "ann: set state jobs");
+
+    admin.remove_state(&group(), FOREIGN, None).await.unwrap();
+    let missing = admin.key_state(&group(), FOREIGN, None, true).await;
+    assert!(matches!(missing, Err(StateError::Find(FindError::NotFound { .. }))), "{missing:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cell_that_does_not_answer_is_named_and_its_unsent_events_become_a_problem() {
+    let mut cells = Cells::start().await;
+    let list = cells.leader().admin().cells().await.unwrap();
+    let owned: Vec<_> = list.cells.iter().map(|it| it.cell.clone().unwrap().partitions).collect();
+    assert_eq!((owned, list.unowned), (vec![vec![0], vec![1]], Vec::new()));
+
+    cells.cut_off_second();
+    let error = cells.follower().publisher().state::<Jobs>(FOREIGN).await.unwrap_err();
+    assert!(format!("{error:?}").contains("OwnerUnavailable { partition: 1"), "{error:?}");
+    let list = cells.leader().admin().cells().await.unwrap();
+    assert_eq!(list.unowned, [1]);
+    assert!(list.cells[1].error.as_ref().unwrap().starts_with("cell 2 does not answer"));
+
+    cells.two.publish(job(OWN, 1)).await;
+    sleep(2.mins()).await;
+    let problems = cells.two.admin().status().await.unwrap().problems;
+    let kinds: Vec<_> = problems.iter().map(|it| &it.kind).collect();
+    assert!(kinds.contains(&&ProblemKind::CellLag), "{problems:?}");
+    assert!(problems.iter().all(|it| it.group.as_deref() != Some("bridge.cell")), "{problems:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erasure_names_a_silent_cell_and_its_repeat_leaves_nothing_of_events_on_their_way() {
+    let mut cells = Cells::start().await;
+    cells.cut_off_second();
+    cells.follower().publish(job(FOREIGN, 1)).await;
+    let error = cells.erase(FOREIGN).await.unwrap_err().to_string();
+    assert!(error.contains("cell 2 does not answer"), "{error}");
+
+    cells.follower().publish(job(FOREIGN, 2)).await;
+    let link = cells.link(&cells.two);
+    cells.links.push(link);
+    let erased = cells.erase(FOREIGN).await.unwrap();
+    assert_eq!(erased.cells.iter().map(|it| it.cell).collect::<Vec<_>>(), [1, 2]);
+    sleep(1.mins()).await;
+    assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, None);
+    assert_eq!(cells.two.state::<Jobs>(OWN).await, Some(vec![0]));
+    for node in [cells.leader(), &cells.two] {
+        assert!(node.published::<Job>().await.iter().all(|it| it.key == OWN));
+    }
+}
