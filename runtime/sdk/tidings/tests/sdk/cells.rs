@@ -5,6 +5,7 @@ mod broker;
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tidings::api::{
     AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, ProblemKind,
@@ -56,7 +57,7 @@ impl Jobs {
         if job.seconds == 99 {
             pending::<()>().await;
         }
-        sleep(std::time::Duration::from_secs(job.seconds.into())).await;
+        sleep(Duration::from_secs(job.seconds.into())).await;
         done.push(job.seconds);
         Ok(job.seconds)
     }
@@ -176,7 +177,8 @@ async fn a_cancellation_comes_after_its_event_by_key_position_or_id() {
 #[tokio::test(start_paused = true)]
 async fn a_scheduled_event_is_cancelled_through_another_cell() {
     let cells = Cells::start().await;
-    let scheduled = cells.two.publisher().publish_in(1.hours(), &job(OWN, 1)).await.unwrap();
+    let due = UNIX_EPOCH + Duration::from_millis(cells.two.handle().wall_ms()) + 1.hours();
+    let scheduled = cells.two.publisher().publish_at(due, &job(OWN, 1)).await.unwrap();
     let id = scheduled.id.to_string();
     assert!(cells.follower().publisher().cancel::<Job>(&id).await.unwrap());
     assert!(!cells.two.publisher().cancel::<Job>(&id).await.unwrap());
