@@ -5,7 +5,9 @@
 //! explains the design.
 
 pub mod command;
+pub mod moves;
 pub mod ownership;
+pub mod transfer;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,6 +29,8 @@ pub const ENTRANCE_PREFIX: &str = "bridge.cell.";
 /// Begins the publisher of an event that a cell has read from the broker, before the name of the original publisher.
 /// No client can have such a name.
 pub const FROM_BROKER: &str = "(broker)";
+/// The type of an event that only gives an offset to a dead letter that has moved to this cell. No group gets it.
+pub const PLACEHOLDER_TYPE: &str = "tidings.moved-dead-letter.v1";
 
 /// The place of a cluster among the cells. It never changes; only the owners of partitions do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,6 +192,12 @@ fn murmur2(key: &[u8]) -> u32 {
 #[non_exhaustive]
 pub struct ForeignKey {
     pub partition: u16,
+}
+
+impl ForeignKey {
+    pub const fn new(partition: u16) -> Self {
+        Self { partition }
+    }
 }
 
 /// The settings of a node contradict the data of its cluster. Nothing was changed.

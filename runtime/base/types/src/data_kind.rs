@@ -7,7 +7,7 @@
 use std::fmt;
 
 use crate::name::TopicName;
-use crate::store::Table;
+use crate::store::{MoveTable, Table};
 
 /// Declares the enum together with its list, which thus cannot lack a variant.
 macro_rules! data_kinds {
@@ -84,7 +84,8 @@ impl DataKind {
     /// The kind of the rows in a table of the store.
     pub const fn of_table(table: Table) -> Self {
         match table {
-            Table::State(_) => Self::States,
+            Table::State(_) | Table::Move(MoveTable::Journal) => Self::States,
+            Table::Move(MoveTable::Taken | MoveTable::Staged) => Self::UnhandledEvents,
             Table::Entries(_) => Self::Entries,
             Table::Asks(_) => Self::Asks,
             Table::Timers(_) => Self::Timers,

@@ -159,6 +159,8 @@ pub enum Effect {
     StepsEnded { group: GroupId, event: TopicOffset, steps: Arc<[Step]> },
     /// Events were cancelled, and these timers must leave their rows. [`Effect::Settled`] follows for the same events.
     Cancelled { group: GroupId, events: Vec<TopicOffset>, timers: Vec<CancelledTimer> },
+    /// Another cell will handle these events, so their handlers must end. [`Effect::Settled`] follows for the same events.
+    MovedAway { group: GroupId, events: Vec<TopicOffset> },
     /// These events and their keys are kept for the clients that run them.
     HandedOver { group: GroupId, events: Vec<HandedOverEvent> },
     /// The hand-overs of these events have ended.

@@ -5,11 +5,12 @@
 //! the log a second time leads to the same rows.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::id::{GroupId, TopicId};
 
 /// A map from bytes to bytes, in the order of its keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Table {
     /// The state and the timers of each key of a stateful group.
     State(GroupId),
@@ -25,6 +26,19 @@ pub enum Table {
     Entries(GroupId),
     /// The requests and the answers of the [asks](crate::ask) of a stateful group.
     Asks(GroupId),
+    /// Data of partitions that are [moving](crate::cell::transfer) between cells.
+    Move(MoveTable),
+}
+
+/// The tables of a move. They are empty at other times, and no erasure runs while they have rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum MoveTable {
+    /// The writes for the keys that move away, by their order.
+    Journal,
+    /// The [records](crate::cell::transfer::Record) that this cell has taken out of its state.
+    Taken,
+    /// The records that this cell has got, and has not applied yet.
+    Staged,
 }
 
 impl Table {
@@ -38,6 +52,7 @@ impl Table {
             Self::ScheduledIds(topic) => (5, topic.get()),
             Self::Entries(group) => (6, group.get()),
             Self::Asks(group) => (7, group.get()),
+            Self::Move(table) => (8, table as u32),
         };
         let [a, b, c, d] = owner.to_be_bytes();
         [kind, a, b, c, d]
@@ -45,7 +60,7 @@ impl Table {
 }
 
 /// The keys from `start` up to, but not including, `end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
     pub start: Bytes,
     /// The first key after the range; `None` if the range goes up to the end of the table.
@@ -75,9 +90,19 @@ pub fn successor(key: &[u8]) -> Bytes {
 }
 
 /// A change to a table. Its bytes may share the memory of a whole log entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreWrite {
     Put { table: Table, key: Bytes, value: Bytes },
     Delete { table: Table, key: Bytes },
     DeleteRange { table: Table, keys: KeyRange },
+}
+
+impl StoreWrite {
+    /// Its table, and the first key that it changes.
+    pub const fn target(&self) -> (Table, &Bytes) {
+        match self {
+            Self::Put { table, key, .. } | Self::Delete { table, key } => (*table, key),
+            Self::DeleteRange { table, keys } => (*table, &keys.start),
+        }
+    }
 }

@@ -59,6 +59,16 @@ pub trait Host: Send + Sync + 'static {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Read<Page>, HostError>>;
 
+    /// The values of some keys, as [`Store::get`](tidings_store::Store::get) returns them.
+    fn get_rows(
+        &self,
+        table: Table,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<Vec<Option<Bytes>>, HostError>>;
+
+    /// The free bytes of the disk beyond its reserve.
+    fn spare_bytes(&self) -> u64;
+
     /// Is notified after each applied entry that has added events to a shared topic, or has the effect `CellChanged` or
     /// `Erased`.
     fn changes(&self) -> watch::Receiver<()>;

@@ -15,6 +15,12 @@ pub enum Part {
     Partitions,
     /// The receiver of the cell's own channel.
     Inbox,
+    /// The move of partitions away from this cell.
+    Export,
+    /// The move of partitions to this cell.
+    Import,
+    /// The deletion of the data of partitions that are no longer here.
+    Cleanup,
 }
 
 /// The state of a link since its leader has begun to run it.

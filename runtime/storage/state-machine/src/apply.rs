@@ -30,6 +30,8 @@ mod late_data;
 
 mod losses;
 
+mod moves;
+
 mod new_cluster;
 
 mod patterns;
@@ -71,10 +73,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
+use crate::id_table::Share;
+use crate::instances::Credentials;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{IdOrigin, Run, runs};
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
+use crate::topics::Topics;
 
 /// The dead letters that a group may have on a full disk. One bad event would otherwise hold back the retention that
 /// frees the disk.
@@ -150,6 +155,7 @@ impl StateMachine {
                 }
             };
             self.follow_effects(n_earlier, effects);
+            moves::journal(self, n_earlier, effects);
             effects.extend(reply.map(|reply| Effect::CommandApplied { section: number, reply }));
             if let Some(body) = watched {
                 late_data::find(self, section.kind, body, effects.split_at(n_earlier).1);
@@ -230,15 +236,40 @@ fn append_records(
     emitter: Option<GroupId>,
     effects: &mut Vec<Effect>,
 ) -> (OffsetRange, Vec<Duplicate>) {
-    let topic = records.topic;
     let first = state.topics.end(records.topic);
     let duplicates = admit_ids(state, records, emitter, first);
     cells::note_indirect(state, records);
+    (assign_offsets(state, at, records, &duplicates, effects), duplicates)
+}
+
+/// Appends events that have moved here with their partitions, and returns their first offset. Their ids are remembered,
+/// but none of them is a duplicate.
+fn append_moved(
+    state: &mut StateMachine,
+    at: u32,
+    records: &Records,
+    effects: &mut Vec<Effect>,
+) -> Offset {
+    let first = state.topics.end(records.topic);
+    let share = || id_share(&state.topics, &state.credentials, records.topic);
+    state.recent_ids.remember(records, first, state.ts_ms, share);
+    assign_offsets(state, at, records, &[], effects).first
+}
+
+fn assign_offsets(
+    state: &mut StateMachine,
+    at: u32,
+    records: &Records,
+    duplicates: &[Duplicate],
+    effects: &mut Vec<Effect>,
+) -> OffsetRange {
+    let topic = records.topic;
+    let first = state.topics.end(topic);
     let index = state.applied;
     let stored = records.stored();
     let mut all = OffsetRange { topic, first, n_events: 0 };
     let mut uncompressed_bytes = 0;
-    for Run { n_skipped_bytes, records } in runs(records, &duplicates) {
+    for Run { n_skipped_bytes, records } in runs(records, duplicates) {
         let n_events = records.n_events;
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
         all.n_events += n_events;
@@ -265,7 +296,14 @@ fn append_records(
         };
         state.topics.assign_offsets(topic, size, state.ts_ms);
     }
-    (all, duplicates)
+    all
+}
+
+/// The share of the recent ids towards which those of a topic count: that of its publishers.
+fn id_share(topics: &Topics, credentials: &Credentials, topic: TopicId) -> Share {
+    let topic = &topics.get(topic).expect("the section was checked").name;
+    let publishers = credentials.iter().filter(|(_, it)| it.permissions.may_publish(topic));
+    publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
 }
 
 /// Remembers the chosen ids of a section whose events are numbered from `first` on, and returns its duplicates.
@@ -275,12 +313,7 @@ fn admit_ids(
     emitter: Option<GroupId>,
     first: Offset,
 ) -> Vec<Duplicate> {
-    let share = || {
-        let topic = &state.topics.get(records.topic).expect("the section was checked").name;
-        let publishers =
-            state.credentials.iter().filter(|(_, it)| it.permissions.may_publish(topic));
-        publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
-    };
+    let share = || id_share(&state.topics, &state.credentials, records.topic);
     // An event from another cell names its emitter only in its source, which is compared anyway.
     let ownership = state.topics.ownership_of(records.topic).map(Arc::as_ref);
     let emitter = emitter.filter(|_| ownership.is_none());

@@ -19,6 +19,9 @@ use crate::tally::Tally;
 
 /// The size from which the table takes no further ask. Unit tests reach a lower limit in less time.
 pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_ASKS_BYTES_MAX };
+/// The bits of an id below the number of its cell, and those of them for the asks of one second before a restore.
+const CELL_ID_BITS: u32 = 47;
+const ID_BITS_PER_SECOND: u32 = 15;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AskTable {
@@ -85,7 +88,7 @@ impl AskTable {
         self.asks.get(id).map(Arc::as_ref)
     }
 
-    /// All asks, the oldest first.
+    /// All asks, by their ids.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &KeptAsk> {
         self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
     }
@@ -116,6 +119,19 @@ impl AskTable {
     pub(crate) fn insert(&mut self, ask: KeptAsk) {
         assert_eq!(ask.id, self.next_id(), "no id is used twice");
         self.last_id = ask.id;
+        self.adopt(ask);
+    }
+
+    /// Gives the next asks ids that no other cell uses. After a restore at a wall time, it also skips the ids that the
+    /// lost cell may have used. All ids stay below 2^53, so that JSON keeps them exact.
+    pub(crate) fn begin_era(&mut self, cell: u16, restored_ms: Option<u64>) {
+        let of_time = restored_ms.map_or(0, |wall_ms| (wall_ms / 1_000) << ID_BITS_PER_SECOND);
+        let of_cell = u64::from(cell.saturating_sub(1)) << CELL_ID_BITS;
+        self.last_id = self.last_id.max(AskId::new(of_cell + of_time % (1 << CELL_ID_BITS)));
+    }
+
+    /// Adds an ask that may have got its id in another cell.
+    pub(crate) fn adopt(&mut self, ask: KeptAsk) {
         self.reindex(ask.id, ask.group, Indexed::default(), Indexed::of(&ask));
         self.asks.insert(ask.id, Arc::new(ask));
     }
@@ -140,7 +156,7 @@ impl AskTable {
     pub(crate) fn restore(&mut self) -> bool {
         let asks = self.asks.clone();
         for (id, ask) in asks.iter() {
-            if id != ask.id || id > self.last_id || !ask.is_sound() {
+            if id != ask.id || !ask.is_sound() {
                 return false;
             }
             self.reindex(id, ask.group, Indexed::default(), Indexed::of(ask));

@@ -197,12 +197,14 @@ impl StateMachine {
 
     /// The asks whose next event is due at this wall time: first those with new answers, then those at their deadline.
     pub fn due_asks(&self, wall_ms: u64) -> impl Iterator<Item = AskView<'_>> {
-        self.asks.agenda.due(wall_ms).filter_map(|id| self.asks.get(id).map(view_of))
+        let due = self.asks.agenda.due(wall_ms).filter_map(|id| self.asks.get(id));
+        due.filter(|ask| !self.is_key_suspended(ask.group, &ask.event.key)).map(view_of)
     }
 
     /// The asks with queued requests, the oldest first.
     pub fn asks_with_queue(&self) -> impl Iterator<Item = AskView<'_>> {
-        self.asks.with_queue.iter().filter_map(|(id, ())| self.asks.get(id).map(view_of))
+        let queues = self.asks.with_queue.iter().take_while(|_| !self.topics.is_ownership_in_doubt);
+        queues.filter_map(|(id, ())| self.asks.get(id).map(view_of))
     }
 
     /// The queued requests of an ask, in their order.
@@ -270,7 +272,7 @@ impl StateMachine {
     ) -> usize {
         let mut of_keys = Vec::new();
         let mut to_keys = Vec::new();
-        for ask in self.asks.iter().take_while(|ask| ask.made_at <= through) {
+        for ask in self.asks.iter().filter(|ask| ask.made_at <= through) {
             let places = places_in(scope, ask);
             if is_asker(scope, ask) {
                 of_keys.push(ask.id);

@@ -78,6 +78,15 @@ impl CronTable {
         }
     }
 
+    /// Goes on with a schedule, if it exists, where another cell has stopped.
+    pub(crate) fn set_next(&mut self, name: &ScheduleName, next_ms: u64) {
+        if let Some(schedule) = Arc::make_mut(&mut self.schedules).get_mut(name) {
+            self.last_revision = self.last_revision.wrapping_add(1);
+            schedule.revision = self.last_revision;
+            schedule.next_ms = next_ms;
+        }
+    }
+
     pub(crate) fn remove(&mut self, name: &ScheduleName) -> Option<CronSchedule> {
         Arc::make_mut(&mut self.schedules).remove(name)
     }

@@ -24,7 +24,7 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
 use tidings_types::layout::dead_letter::{
-    DeadLetterCount, DeadLetterRow, DeadLetterTotals, quota_bytes,
+    DeadLetterCount, DeadLetterRow, DeadLetterTotals, DeadReason, quota_bytes,
 };
 use tidings_types::layout::records::only_event;
 use tidings_types::limits::{
@@ -233,6 +233,29 @@ impl DeadLetters {
     /// The section of a redriven event as it was published, if an operator has edited it.
     pub(crate) fn redriven_original(&self, event: TopicOffset) -> Option<&Bytes> {
         self.redriven.get(&event)?.original.as_ref()
+    }
+
+    /// A row without steps, from which another cell can redrive a redriven event again.
+    pub(crate) fn row_of_redriven(
+        &self,
+        event: TopicOffset,
+        wall_ms: u64,
+    ) -> Option<DeadLetterRow> {
+        let redriving = self.redriven.get(&event)?;
+        Some(DeadLetterRow {
+            topic: event.topic,
+            offset: event.offset,
+            reason: DeadReason::Operator,
+            message: redriving.failed.message.to_string(),
+            attempts: redriving.failed.failures.attempts,
+            dead_at_ms: wall_ms,
+            added_at: LogIndex::ZERO,
+            records: redriving.records.clone(),
+            original: redriving.original.clone(),
+            steps: Vec::new(),
+            steps_discarded_ms: redriving.steps_discarded_ms,
+            trace: None,
+        })
     }
 
     /// The quota that a redriven event holds; 0 for any other event.

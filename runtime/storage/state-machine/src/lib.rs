@@ -49,6 +49,8 @@ mod sources;
 
 mod notes;
 
+mod move_table;
+
 mod link;
 
 mod erasures;
@@ -96,6 +98,8 @@ mod schemas;
 mod state;
 
 mod cells;
+
+mod moves;
 
 mod shares;
 
@@ -209,6 +213,7 @@ pub use instances::{Credentials, Instance};
 pub use large_states::LargeState;
 pub use link::{Eras, LinkState, Recovery};
 pub use losses::{Loss, LossCause, LossRecord};
+pub use move_table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
 pub use notes::OutgoingNote;
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;

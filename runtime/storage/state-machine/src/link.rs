@@ -8,6 +8,7 @@ use tidings_types::cell::command::{ChannelCursor, LastPack, RecoveryReport};
 use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, PARTITIONS_MAX, Serial};
 use tidings_types::offset::{LogIndex, Offset};
 
+use crate::move_table::Moves;
 use crate::notes::{NOTES_BYTES_MAX, Notes, OutgoingNote};
 
 /// The most eras that a cell remembers. An event that stays unsent through more restores may reach its owner twice.
@@ -35,6 +36,7 @@ pub struct LinkState {
     pub last_recovery: Option<Arc<RecoveryReport>>,
     pub(crate) cursors: BTreeMap<Channel, Arc<ChannelCursor>>,
     pub(crate) notes: Notes,
+    pub(crate) moves: Moves,
 }
 
 /// Where a restored cell finds what it has sent since its backup.

@@ -128,6 +128,34 @@ impl RecentIds {
                 self.waiting.insert(place, id, &share);
             }
         }
+        self.make_room();
+        duplicates
+    }
+
+    /// Remembers the ids of a section that another cell has admitted, and whose events get the offsets from `first` on.
+    pub(crate) fn remember(
+        &mut self,
+        records: &Records,
+        first: Offset,
+        now_ms: u64,
+        share: impl Fn() -> Share,
+    ) {
+        if !records.has_duplicate_checks() {
+            return;
+        }
+        for (original, event) in (first.get()..).zip(records.events().flatten()) {
+            let fingerprint = Fingerprint::of(records, None, &event);
+            if let Some(fingerprint) = fingerprint.filter(|it| self.original(it, now_ms).is_none())
+            {
+                self.last_number = self.last_number.next();
+                let id = KnownId { fingerprint, original, stored_ms: now_ms };
+                self.recent.insert(self.last_number, id, &share);
+            }
+        }
+        self.make_room();
+    }
+
+    fn make_room(&mut self) {
         while let Some(id) = self.recent.evict(DUPLICATE_WINDOW_IDS_MAX) {
             self.evicted_ms.insert(id.fingerprint.topic, id.stored_ms);
         }
@@ -135,7 +163,6 @@ impl RecentIds {
             let until_ms = self.unknown_until_ms.entry(id.fingerprint.topic).or_default();
             *until_ms = id.original.max(*until_ms);
         }
-        duplicates
     }
 
     /// The duplicates that [`RecentIds::admit`] has found in a batch that its producer sends again, and

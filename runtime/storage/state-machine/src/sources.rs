@@ -36,18 +36,27 @@ impl Sources {
     /// # Errors
     /// If there is no room for them. Nothing is changed.
     pub(crate) fn advance(&mut self, name: String, change: Source) -> Result<(), Refused> {
-        let known = self.get(&name);
-        let size = |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len();
-        let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
-        let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
-        let n_bytes = n_kept
-            .saturating_add(change.bookmarks.values().filter(|it| !it.is_empty()).map(size).sum());
-        if n_bytes > ALL_BOOKMARKS_BYTES_MAX
-            || (known.is_none() && self.by_name.len() >= SOURCES_MAX)
+        let is_new = self.get(&name).is_none();
+        if self.bytes_after(&name, &change) > ALL_BOOKMARKS_BYTES_MAX
+            || (is_new && self.by_name.len() >= SOURCES_MAX)
         {
             return Err(Refused::TooManySources);
         }
-        self.bookmarks_bytes = n_bytes;
+        self.force(name, change);
+        Ok(())
+    }
+
+    fn bytes_after(&self, name: &str, change: &Source) -> usize {
+        let known = self.get(name);
+        let size = |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len();
+        let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
+        let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
+        n_kept.saturating_add(change.bookmarks.values().filter(|it| !it.is_empty()).map(size).sum())
+    }
+
+    /// As [`Self::advance`], whatever the room. A move must not fail for the bookmarks of its few partitions.
+    pub(crate) fn force(&mut self, name: String, change: Source) {
+        self.bookmarks_bytes = self.bytes_after(&name, &change);
         let source = Arc::make_mut(&mut self.by_name).entry(name).or_default();
         source.position = change.position;
         for (part, bookmark) in change.bookmarks {
@@ -57,6 +66,5 @@ impl Sources {
                 source.bookmarks.insert(part, bookmark);
             }
         }
-        Ok(())
     }
 }

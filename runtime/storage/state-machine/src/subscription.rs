@@ -117,6 +117,19 @@ impl Subscription {
         failures
     }
 
+    /// Records the attempts on an unsettled event that has failed in another cell, and not yet in this one.
+    pub(crate) fn adopt_failures(
+        &mut self,
+        offset: Offset,
+        failures: FailureRecord,
+        message: &str,
+        quota: &mut Quota,
+    ) {
+        let failed = FailedAttempts { failures, message: quota.reserve_message(message) };
+        self.n_paused += usize::from(failed.is_paused());
+        self.failed.insert(offset, failed);
+    }
+
     /// Retries a failed event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, offset: Offset) -> bool {
         let failed = self.failed.get(offset);

@@ -1,6 +1,7 @@
 //! The totals of a stateful group. Its rows are in the store, which the state machine cannot read.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::moves::RowTotals;
 use tidings_types::layout::entry_change::EntryChange;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::row_bytes;
@@ -19,6 +20,14 @@ pub struct StateTotals {
 }
 
 impl StateTotals {
+    /// Counts the replacement of some rows by others.
+    pub(crate) const fn replace(&mut self, old: RowTotals, new: RowTotals) {
+        self.n_keys = self.n_keys.saturating_add(new.n_keys).saturating_sub(old.n_keys);
+        self.n_entries = self.n_entries.saturating_add(new.n_entries).saturating_sub(old.n_entries);
+        self.n_bytes = self.n_bytes.saturating_add(new.n_bytes).saturating_sub(old.n_bytes);
+        self.n_timers = self.n_timers.saturating_add(new.n_timers).saturating_sub(old.n_timers);
+    }
+
     /// Counts the replacement of a row by a row with `n_timers`.
     pub(crate) fn count(&mut self, key: &[u8], write: &RowWrite, n_timers: usize) {
         let of_row = |n_bytes: usize, n_timers: usize| {

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::answer::Answer;
 use crate::attachment::Attachment;
+use crate::cell::moves::Release;
+use crate::cell::transfer::MoveCommand;
 use crate::cell::{CellSettings, Channel, Serial};
 use crate::id::TopicId;
 use crate::name::GroupName;
@@ -28,19 +30,22 @@ pub enum CellCommand {
     Sent(Sent),
     /// Lets a restored cell run its handlers, after it has searched the broker for what it has done since its backup.
     Confirm {
-        /// The partitions that have moved away since the backup, each with its epoch after that move.
-        released: BTreeMap<u16, u32>,
+        /// The marks of its moves that the search has found.
+        released: Vec<Release>,
         /// The end of each channel of a partition at the time of the search.
         ends: BTreeMap<u16, u64>,
     },
     /// Ends the recovery of a restored cell, which has handled its lost events again.
     Recovered(RecoveryReport),
+    /// Moves partitions to or from this cell.
+    Move(Box<MoveCommand>),
 }
 
 impl CellCommand {
     pub(crate) fn attachments_mut(&mut self) -> &mut [Attachment] {
         match self {
             Self::Receive(received) => &mut received.sections,
+            Self::Move(command) => command.attachments_mut(),
             Self::Join { .. }
             | Self::Admit
             | Self::Sent(_)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cell::{Cell, ForeignKey, LogPlace, partition_key};
+use crate::cell::{Cell, ForeignKey, LogPlace, PLACEHOLDER_TYPE, partition_key};
 use crate::layout::records::Event;
 
 /// The most periods of direct events that a partition remembers. Each move and each restore ends one.
@@ -22,10 +22,14 @@ pub enum Role {
     Foreign,
     /// It moves here. Its rows and its history arrive while the other cell still handles its events.
     Importing,
+    /// It is released to this cell, which handles the events that have come along, and does not read its channel yet.
+    Arriving,
     /// This cell reads its channel and handles its events.
     Owned,
     /// It moves away. This cell takes no new events of it, and hands over those that are unsettled.
     Frozen,
+    /// It has moved away, or its move here has failed. This cell deletes its rows.
+    Vacated,
 }
 
 /// One partition, as one cell knows it.
@@ -120,6 +124,12 @@ impl Ownership {
         self.tenure(partition).is_some_and(|it| it.role == Role::Owned)
     }
 
+    /// Whether a move has the data of a key, so that no timer and no operator may change it.
+    pub fn is_moving(&self, key: &[u8]) -> bool {
+        let tenure = self.tenure(self.cell.partition_of(key));
+        tenure.is_some_and(|it| !matches!(it.role, Role::Owned | Role::Foreign))
+    }
+
     pub fn partition_of(&self, event: &Event) -> u16 {
         self.cell.partition_of(partition_key(event.key(), event.id()))
     }
@@ -152,12 +162,13 @@ impl CellFilter {
     pub fn accepts(&self, event: &Event, place: LogPlace) -> bool {
         let tenure = self.ownership.tenure_of(event);
         let has_partition = match tenure.role {
-            Role::Owned | Role::Frozen => true,
+            Role::Arriving | Role::Owned | Role::Frozen => true,
             Role::Importing => self.is_for_read_model,
-            Role::Foreign => false,
+            Role::Foreign | Role::Vacated => false,
         };
         has_partition
             && place >= tenure.since
             && (event.is_from_broker() || tenure.was_direct(place))
+            && !event.is_kind(PLACEHOLDER_TYPE)
     }
 }

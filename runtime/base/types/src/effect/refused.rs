@@ -2,6 +2,7 @@
 
 use thiserror::Error;
 
+use crate::cell::moves::MoveRefused;
 use crate::cell::{CellConflict, ForeignKey};
 use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
@@ -252,6 +253,8 @@ pub enum Refused {
         "at most {GROUP_HANDED_OVER_MAX} running events of a service can be handed over, and {ALL_HANDED_OVER_MAX} in all"
     )]
     TooManyHandOvers,
+    #[error(transparent)]
+    Move(Box<MoveRefused>),
 }
 
 impl DiskShares {
@@ -289,6 +292,12 @@ impl From<Forbidden> for Refused {
     }
 }
 
+impl From<MoveRefused> for Refused {
+    fn from(refused: MoveRefused) -> Self {
+        Self::Move(Box::new(refused))
+    }
+}
+
 impl From<ScheduleRefused> for Refused {
     fn from(refused: ScheduleRefused) -> Self {
         Self::Cron(Box::new(refused))
@@ -301,6 +310,10 @@ impl Refused {
         match self {
             Self::ShareExceeded(exceeded) => exceeded.share.retry(),
             Self::Step(refused) => refused.retry(),
+            Self::Move(refused) => match **refused {
+                MoveRefused::HandingOver => RetryClass::SameRequest,
+                _ => RetryClass::Never,
+            },
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
             | Self::ScheduleFull

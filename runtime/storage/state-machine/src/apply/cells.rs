@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::cell::command::{CellCommand, Received, RecoveryReport, Sent};
+use tidings_types::cell::moves::Release;
 use tidings_types::cell::ownership::{Ownership, Role};
 use tidings_types::cell::{CELLS_MAX, CellSettings, Channel, LogPlace, SENDER_GROUP};
 use tidings_types::effect::{CommandReply, Effect, Refused};
@@ -14,7 +15,7 @@ use tidings_types::layout::records::Records;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
 
-use super::{append_records, check_topic_records};
+use super::{append_records, check_topic_records, moves};
 use crate::group::group_mut;
 use crate::link::Recovery;
 use crate::state::StateMachine;
@@ -44,8 +45,9 @@ pub(super) fn apply(
         }
         CellCommand::Receive(received) => return receive(state, received, place, effects),
         CellCommand::Sent(sent) => record_sent(state, sent, effects),
-        CellCommand::Confirm { released, ends } => confirm(state, &released, ends, effects),
+        CellCommand::Confirm { released, ends } => confirm(state, released, ends, effects),
         CellCommand::Recovered(report) => end_recovery(state, report, effects),
+        CellCommand::Move(command) => moves::apply(state, *command, place, effects)?,
     }
     Ok(CommandReply::Done)
 }
@@ -78,6 +80,7 @@ fn join(
         state.link.id = seed;
         state.link.eras.begin(state.applied, state.wall_ms);
         state.link.notes.begin_era(state.wall_ms);
+        state.asks.begin_era(cell.number, None);
     }
     state.announce_ownership(effects);
     Ok(())
@@ -203,6 +206,8 @@ fn record_sent(
 pub(super) fn begin_recovery(state: &mut StateMachine, wall_ms: u64) {
     let Some(cell) = state.cell() else { return };
     let applied = state.applied;
+    state.asks.begin_era(cell.number, Some(wall_ms));
+    moves::interrupt(state);
     let link = &mut state.link;
     link.eras.begin(applied.next(), wall_ms);
     link.notes.begin_era(wall_ms);
@@ -226,7 +231,7 @@ pub(super) fn begin_recovery(state: &mut StateMachine, wall_ms: u64) {
 
 fn confirm(
     state: &mut StateMachine,
-    released: &BTreeMap<u16, u32>,
+    released: Vec<Release>,
     ends: BTreeMap<u16, u64>,
     effects: &mut Vec<Effect>,
 ) {
@@ -235,14 +240,7 @@ fn confirm(
     };
     Arc::make_mut(recovery).ends = Some(ends);
     state.topics.is_ownership_in_doubt = false;
-    for (&partition, &epoch) in released {
-        let tenure = state.ownership_mut().tenure_mut(partition);
-        if let Some(tenure) = tenure.filter(|it| it.epoch < epoch) {
-            tenure.role = Role::Foreign;
-            tenure.epoch = epoch;
-            state.link.indirect.remove(&partition);
-        }
-    }
+    moves::learn_releases(state, released, effects);
     state.announce_ownership(effects);
 }
 

@@ -24,7 +24,7 @@ use tidings_types::timer::TIMER_TYPE;
 
 use super::{
     apply_dead_letter, ask_commands, audit, cancel, cells, cron, dead_letters, emit_reaction,
-    erase, keyed_state, losses, patterns, purge, scheduled, sources,
+    erase, keyed_state, losses, moves, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::places::Creator;
@@ -55,6 +55,7 @@ pub(super) fn apply(
     );
     let credential = command.credential().cloned();
     let command = patterns::expand(state, command, credential.as_ref())?;
+    moves::check_command(state, &command)?;
     if let Some(credential) = &credential {
         check_shares(state, credential, &command, effects)?;
     }

@@ -100,6 +100,9 @@ fn check(
     transaction: &KeyTransaction,
 ) -> Option<(Vec<RowTimer>, Vec<Records>)> {
     let found = state.groups.get(&group)?;
+    if transaction.events.is_empty() && state.is_key_moving(group, &transaction.key) {
+        return None;
+    }
     for &TopicOffset { topic, offset } in &transaction.events {
         found.check(topic, offset, found.epoch, &state.topics).ok()?;
     }

@@ -190,6 +190,8 @@ impl StateMachine {
             }
             // They are erased with the row that names their keys, or with the record of their open ask.
             Table::Asks(_) => Ok(false),
+            // A move leaves out the records of erased keys when it reads them.
+            Table::Move(_) => Ok(false),
             // These are indexes, whose rows are deleted with the rows that they point to.
             Table::Timers(_) | Table::ScheduledIds(_) => Ok(false),
         }

@@ -1,0 +1,229 @@
+//! The queries of a cell whose partitions move. [`apply`](crate::apply) has the commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_types::answer::Answer;
+use tidings_types::cell::SENDER_GROUP;
+use tidings_types::cell::moves::{
+    Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
+};
+use tidings_types::cell::ownership::Role;
+use tidings_types::cron::Definition;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::offset::TopicOffset;
+
+use crate::move_table::{IncomingPhase, Moves, OutgoingPhase};
+use crate::state::StateMachine;
+
+/// How often the data of a move must fit on the disk of its receiver, which has it in the log and in the store.
+const DISK_FACTOR: u64 = 2;
+
+impl StateMachine {
+    /// The moves of partitions to and from this cell.
+    pub const fn moves(&self) -> &Moves {
+        &self.link.moves
+    }
+
+    /// The partitions that are no longer here, and whose data this cell has yet to delete.
+    pub fn vacated_partitions(&self) -> BTreeSet<u16> {
+        self.ownership().into_iter().flat_map(|it| it.with_role(Role::Vacated)).collect()
+    }
+
+    /// Those of these partitions whose epochs this cell has not reached.
+    pub fn coming_epochs(&self, epochs: &BTreeMap<u16, u32>) -> BTreeMap<u16, u32> {
+        let is_coming = |(&partition, &epoch): (&u16, &u32)| {
+            (self.ownership()?.tenure(partition)?.epoch < epoch).then_some((partition, epoch))
+        };
+        epochs.iter().filter_map(is_coming).collect()
+    }
+
+    /// Checks that all data of this cell is in its usual places, as an erasure needs it.
+    ///
+    /// # Errors
+    /// From the start of a move until its old cell has deleted the data.
+    pub fn check_no_move(&self) -> Result<(), MoveRefused> {
+        let Moves { outgoing, incoming, .. } = self.moves();
+        let is_calm =
+            outgoing.is_none() && incoming.is_none() && self.vacated_partitions().is_empty();
+        if is_calm { Ok(()) } else { Err(MoveRefused::Moving) }
+    }
+
+    /// The topics and the groups whose data moves with a partition.
+    pub fn move_catalog(&self) -> Catalog {
+        let topics = self.shared_topics().map(|(id, name)| (id, name.clone())).collect();
+        let mut catalog = Catalog { topics, ..Catalog::default() };
+        for (&id, group) in self.groups.iter().filter(|(id, _)| self.moves_along(**id)) {
+            let mut topics = BTreeSet::new();
+            for &topic in group.subscriptions.keys() {
+                let found = self.topics.get(topic);
+                if let Some(found) =
+                    found.filter(|it| it.is_shared || group.name.is_own_topic(&it.name))
+                {
+                    catalog.topics.insert(topic, found.name.clone());
+                    topics.insert(topic);
+                }
+            }
+            catalog.groups.insert(id, CatalogGroup { name: group.name.clone(), topics });
+        }
+        catalog
+    }
+
+    /// Checks that these partitions can begin to move to the cell `to`, as far as this cell knows, and returns the offer.
+    ///
+    /// # Errors
+    /// If they cannot.
+    pub fn offer_of(&self, to: u16, partitions: &BTreeSet<u16>) -> Result<Offer, MoveRefused> {
+        let ownership = self.ownership().ok_or(MoveRefused::NotReady { cell: 0 })?;
+        let cell = ownership.cell.number;
+        if !self.is_cell_running() || self.link.recovery.is_some() {
+            return Err(MoveRefused::NotReady { cell });
+        } else if partitions.is_empty() {
+            return Err(MoveRefused::NoPartitions);
+        } else if self.moves().outgoing.is_some() {
+            return Err(MoveRefused::Busy { cell });
+        }
+        let next_epoch = |&partition: &u16| match ownership.tenure(partition) {
+            // Its dead letters may still be on their way.
+            _ if self
+                .moves()
+                .incoming
+                .as_ref()
+                .is_some_and(|it| it.epochs.contains_key(&partition)) =>
+            {
+                Err(MoveRefused::Busy { cell })
+            }
+            Some(it) if it.role == Role::Owned => Ok((partition, it.epoch.saturating_add(1))),
+            _ => Err(MoveRefused::NotOwned { cell, partition }),
+        };
+        let epochs = partitions.iter().map(next_epoch).collect::<Result<_, _>>()?;
+        if to == cell {
+            return Err(MoveRefused::SameCell { cell });
+        }
+        let catalog = self.move_catalog();
+        self.check_state_is_shared(&catalog)?;
+        Ok(Offer { from: cell, epochs, catalog, is_frozen: false })
+    }
+
+    /// Checks that all events which change the state of a key move with that key.
+    pub(crate) fn check_state_is_shared(&self, catalog: &Catalog) -> Result<(), MoveRefused> {
+        let groups = catalog.groups.keys().filter_map(|id| self.groups.get(id));
+        for group in groups.filter(|it| it.state.is_some()) {
+            let unshared = group.subscriptions.keys().find(|it| !catalog.topics.contains_key(it));
+            if let Some(topic) = unshared.and_then(|&id| self.topic_name(id)).cloned() {
+                let cell = self.cell_number();
+                return Err(MoveRefused::UnsharedTopic {
+                    cell,
+                    service: group.name.clone(),
+                    topic,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this cell has the services and the topics of an offer, and returns their ids.
+    ///
+    /// # Errors
+    /// If one of the two cells lacks something that the other has. A service that only this cell has would never get
+    /// the history, but that must not hold up frozen partitions.
+    pub fn translate_offer(&self, offer: &Offer) -> Result<Translation, MoveRefused> {
+        let own = self.move_catalog();
+        let translation = offer.catalog.translate(&own, self.cell_number())?;
+        if !offer.is_frozen {
+            own.translate(&offer.catalog, offer.from)?;
+            self.check_state_is_shared(&own)?;
+        }
+        Ok(translation)
+    }
+
+    /// Checks that this cell, whose disk has these spare bytes, has room for the data of a move.
+    ///
+    /// # Errors
+    /// The first limit that the data would exceed.
+    pub fn check_move_room(&self, load: &MoveLoad, spare_bytes: u64) -> Result<(), MoveRefused> {
+        let cell = self.cell_number();
+        let n_bytes = load.n_bytes().saturating_mul(DISK_FACTOR);
+        if n_bytes > spare_bytes || self.disk_shares.is_disk_full {
+            return Err(MoveRefused::NoDiskSpace { cell, n_bytes, spare_bytes });
+        }
+        for (name, load) in &load.services {
+            let Some(&id) = self.group_ids.get(name) else { continue };
+            let Some(group) = self.groups.get(&id) else { continue };
+            let service = name.clone();
+            let n_bytes = load.state.n_bytes;
+            let room_bytes = self.state_room_bytes(id, spare_bytes);
+            if n_bytes > room_bytes {
+                return Err(MoveRefused::NoStateRoom { cell, service, n_bytes, room_bytes });
+            }
+            let n_bytes = load.dead_letter_bytes;
+            let room_bytes =
+                group.dead_letters.bytes_max.saturating_sub(group.dead_letters.held_bytes());
+            if n_bytes > room_bytes {
+                return Err(MoveRefused::NoDeadLetterRoom { cell, service, n_bytes, room_bytes });
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a group that is no read model has yet to settle an event. A redriven event counts as settled.
+    pub fn is_open_anywhere(&self, TopicOffset { topic, offset }: TopicOffset) -> bool {
+        self.lasting_readers(topic).any(|group| {
+            let found = self.groups.get(&group).and_then(|it| it.subscriptions.get(&topic));
+            found.is_some_and(|it| !it.cursor().is_acked(offset))
+        })
+    }
+
+    /// The answer that a caller gets who repeats the request at this position.
+    pub fn kept_answer(&self, position: TopicOffset) -> Option<&Answer> {
+        self.requests.get(position)?.answer()
+    }
+
+    /// Whether this cell makes the ticks of a schedule. Each cell has the schedules of its services, and one of them
+    /// ticks: the owner of the schedule's key, or its founder if the service does not move.
+    pub fn makes_ticks(&self, Definition { group, event, .. }: &Definition) -> bool {
+        let Some((ownership, group)) = self.ownership().zip(*group) else { return true };
+        let cell = ownership.cell;
+        let partition = cell.partition_of(event.key.as_bytes());
+        if self.reads_shared_topic(group) {
+            ownership.owns(partition) && !self.topics.is_ownership_in_doubt
+        } else {
+            cell.founder_of(partition) == cell.number
+        }
+    }
+
+    /// Whether the data of a key is on its way to or from another cell, so that only its move may change it.
+    pub(crate) fn is_key_moving(&self, group: GroupId, key: &[u8]) -> bool {
+        self.ownership().is_some_and(|it| it.is_moving(key)) && self.reads_shared_topic(group)
+    }
+
+    /// Whether the timers and the asks of a key have to wait, because it moves or may have moved.
+    pub(crate) fn is_key_suspended(&self, group: GroupId, key: &[u8]) -> bool {
+        self.is_key_moving(group, key)
+            || self.topics.is_ownership_in_doubt && self.reads_shared_topic(group)
+    }
+
+    /// Whether the data of a group moves with partitions.
+    pub(crate) fn moves_along(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|it| it.name.owner().is_none())
+            && self.reads_shared_topic(group)
+    }
+
+    /// Whether a move is past the point at which it could begin again for other services.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        let Moves { outgoing, incoming, .. } = self.moves();
+        outgoing.as_ref().is_some_and(|it| it.phase >= OutgoingPhase::Frozen)
+            || incoming.as_ref().is_some_and(|it| it.phase >= IncomingPhase::Prepared)
+    }
+
+    /// The groups that read a topic, without the read models and the sender.
+    pub(crate) fn lasting_readers(&self, topic: TopicId) -> impl Iterator<Item = GroupId> {
+        self.readers.of(topic).filter(move |group| {
+            let name = self.groups.get(group).map(|it| &it.name);
+            name.is_some_and(|it| it.owner().is_none() && it.as_str() != SENDER_GROUP)
+        })
+    }
+
+    pub(crate) fn cell_number(&self) -> u16 {
+        self.cell().map_or(0, |cell| cell.number)
+    }
+}
