@@ -35,6 +35,8 @@ mod notes;
 
 mod calls;
 
+pub mod moves;
+
 mod recovery;
 
 mod tasks;

@@ -61,6 +61,8 @@ pub struct Link {
     pub(crate) progress: watch::Sender<Progress>,
     /// For each shared topic, the offset below which the broker has confirmed all events.
     pub(crate) floors: watch::Sender<BTreeMap<TopicId, Offset>>,
+    /// Whether the moves to this cell are stored that the broker had when the link began to read them.
+    pub(crate) has_read_moves: watch::Sender<bool>,
     status: watch::Sender<LinkStatus>,
     known_cells: watch::Sender<Vec<u16>>,
     calls: Mutex<Calls>,
@@ -89,6 +91,7 @@ impl Link {
             layout: watch::Sender::new(Arc::clone(&progress.layout)),
             progress: watch::Sender::new(progress),
             floors: watch::Sender::default(),
+            has_read_moves: watch::Sender::default(),
             status: watch::Sender::default(),
             known_cells: watch::Sender::default(),
             calls: Mutex::new(Calls { last_id: seed >> 1, waiting: BTreeMap::new() }),
@@ -141,7 +144,7 @@ impl Link {
         timeout(within, calling).await.unwrap_or(Err(LinkError::NoReply(channel)))
     }
 
-    fn begin_call(&self) -> Result<(u64, oneshot::Receiver<Bytes>), LinkError> {
+    pub(crate) fn begin_call(&self) -> Result<(u64, oneshot::Receiver<Bytes>), LinkError> {
         let mut calls = self.calls();
         if calls.waiting.len() >= CALLS_MAX {
             calls.waiting.retain(|_, caller| !caller.is_closed());
@@ -257,12 +260,15 @@ impl Link {
         self.report(|status| status.loss = Some(sentence));
     }
 
+    /// Waits for a layout that meets a condition, and returns it.
+    pub(crate) async fn until(&self, is_met: impl Fn(&Layout) -> bool + Send) -> Arc<Layout> {
+        let mut layouts = self.layout.subscribe();
+        let layout = layouts.wait_for(move |layout| is_met(layout)).await;
+        Arc::clone(&layout.expect("the link has the sender"))
+    }
+
     /// Waits until the cell is admitted, and sure of its partitions.
     pub(crate) async fn until_running(&self) {
-        self.layout
-            .subscribe()
-            .wait_for(|it| it.is_running)
-            .await
-            .expect("the link has the sender");
+        self.until(|layout| layout.is_running).await;
     }
 }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt};
-use tidings_state_machine::{Eras, Recovery, request_name};
+use tidings_state_machine::{Eras, IncomingPhase, Recovery, StateMachine, request_name};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
 use tidings_types::cell::command::{CellCommand, Note, Received, RecoveryReport, RequestName};
+use tidings_types::cell::moves::Release;
 use tidings_types::codec;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -22,6 +23,7 @@ use tracing::{info, warn};
 
 use crate::link::{Link, LinkError};
 use crate::lost::{LOST_EVENTS_MAX, Likeness, LostEvents, is_emitted, name_of};
+use crate::moves::export::disown;
 use crate::receiving::{Reading, follow};
 use crate::scan::{LogScan, find_start};
 use crate::status::Part;
@@ -52,7 +54,7 @@ struct Found {
 struct Searched {
     partition: u16,
     end: u64,
-    released: Option<u32>,
+    released: Vec<Release>,
 }
 
 /// Finds the lost events if the cell is recovering, and gives them to the sender. Then it returns the rest of the
@@ -96,7 +98,10 @@ async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
         }
     })
     .await?;
-    let released = searched.iter().filter_map(|it| Some((it.partition, it.released?))).collect();
+    // Each partition of a move has the same mark.
+    let marks = searched.iter().flat_map(|it| &it.released).map(|it| (it.attempt, it.clone()));
+    let released: Vec<_> = marks.collect::<BTreeMap<_, _>>().into_values().collect();
+    disown(link, released.clone()).await?;
     let ends = searched.iter().map(|it| (it.partition, it.end)).collect();
     link.run(CellCommand::Confirm { released, ends }).await?;
     Ok(found.into_inner().expect("nothing panics under this lock"))
@@ -143,10 +148,10 @@ async fn search(
     }
     let mut mark = last.map(|it| it.through).unwrap_or_default();
     let mut is_first = true;
-    let mut released = None;
+    let mut released = Vec::new();
     let visit_message = |Envelope { from, message }| {
         match message {
-            Message::Released { epoch } if from == own => released = released.max(Some(epoch)),
+            Message::Released(release) if from == own => released.push(release),
             Message::Pack(pack)
                 if from == own && (pack.after <= mark || is_first && is_trimmed) =>
             {
@@ -329,6 +334,14 @@ impl Replay<'_> {
     }
 
     async fn has_read_channels(&self) -> Result<bool, LinkError> {
+        // The partitions that have moved here since the backup have lost events too.
+        let is_unpacking = |state: &StateMachine| {
+            state.moves().incoming.as_ref().is_some_and(|it| it.phase == IncomingPhase::Unpacking)
+        };
+        let has_read_moves = *self.link.has_read_moves.borrow();
+        if !has_read_moves || self.link.read(is_unpacking).await? {
+            return Ok(false);
+        }
         let behind = self.link.read(|state| {
             let ends = state.link().recovery.iter().flat_map(|it| it.ends.iter().flatten());
             let owned = ends

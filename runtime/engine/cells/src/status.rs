@@ -19,6 +19,8 @@ pub enum Part {
     Export,
     /// The move of partitions to this cell.
     Import,
+    /// The start of the partitions that have moved to this cell.
+    Unpacking,
     /// The deletion of the data of partitions that are no longer here.
     Cleanup,
 }

@@ -10,7 +10,7 @@ use crate::receiving::Outputs;
 use crate::sending::Inputs;
 use crate::status::Part;
 use crate::view::Progress;
-use crate::{admission, calls, notes, receiving, recovery, sending};
+use crate::{admission, calls, moves, notes, receiving, recovery, sending};
 
 /// The most requests to send again, and the most errands, that wait.
 const QUEUE_MAX: usize = 1_024;
@@ -39,6 +39,9 @@ async fn exchange(link: &Link) {
         Box::pin(receiving::run(link, Part::Inbox, outputs)),
         Box::pin(notes::run(link)),
         Box::pin(calls::run(link, errands_receiver)),
+        Box::pin(moves::export::run(link)),
+        Box::pin(moves::import::run(link)),
+        Box::pin(moves::cleanup::run(link)),
     ];
     if let Some(replay) = replay {
         tasks.push(Box::pin(replay));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidings_state_machine::{Eras, StateMachine};
+use tidings_state_machine::{Eras, IncomingPhase, StateMachine};
 use tidings_types::cell::ownership::Ownership;
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
@@ -18,6 +18,22 @@ pub(crate) struct Layout {
     /// See [`StateMachine::is_cell_running`].
     pub(crate) is_running: bool,
     pub(crate) last_erasure: LogIndex,
+    pub(crate) is_recovering: bool,
+    pub(crate) outgoing: Option<OutgoingMove>,
+    pub(crate) incoming: Option<IncomingMove>,
+}
+
+/// Tells a move away from this cell from the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OutgoingMove {
+    pub(crate) to: u16,
+    pub(crate) started_at: LogIndex,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IncomingMove {
+    pub(crate) attempt: u64,
+    pub(crate) phase: IncomingPhase,
 }
 
 /// The facts that change with each event.
@@ -36,12 +52,17 @@ pub(crate) struct Progress {
 impl Progress {
     /// `None` unless the cluster is a cell.
     pub(crate) fn of(state: &StateMachine) -> Option<Self> {
+        let outgoing = state.moves().outgoing.as_ref();
+        let incoming = state.moves().incoming.as_ref();
         let layout = Layout {
             ownership: Arc::clone(state.ownership()?),
             eras: state.link().eras.clone(),
             topics: state.shared_topics().map(|(id, name)| (id, name.clone())).collect(),
             is_running: state.is_cell_running(),
             last_erasure: state.last_erasure_entry(),
+            is_recovering: state.link().recovery.is_some(),
+            outgoing: outgoing.map(|it| OutgoingMove { to: it.to, started_at: it.started_at }),
+            incoming: incoming.map(|it| IncomingMove { attempt: it.attempt, phase: it.phase }),
         };
         Some(Self {
             applied: state.applied(),

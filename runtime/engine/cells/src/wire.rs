@@ -6,14 +6,17 @@
 //!
 //! A message is bincode. One that exceeds the limit of the broker is cut into several frames.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::cell::command::Note;
+use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
+use tidings_types::cell::transfer::MovedEvent;
 use tidings_types::cell::{CELLS_MAX, Cell, Serial};
 use tidings_types::codec;
+use tidings_types::store::StoreWrite;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::broker::MESSAGE_BYTES_MAX;
@@ -45,15 +48,62 @@ pub enum Message {
     /// To a cell: its notes with these numbers are committed.
     NotesDelivered(Vec<u64>),
     /// In the channel of a partition: the sender has given it away. This is for the sender itself, after a restore.
-    Released {
-        epoch: u32,
-    },
+    Released(Release),
     Call(Call),
     /// To a cell: the reply to its call.
     Reply {
         id: u64,
         body: Bytes,
     },
+    /// In the channel of the moves to a cell, which sends a [`MoveReply`] as to a call with this id.
+    Move {
+        id: u64,
+        body: Box<MoveMessage>,
+    },
+}
+
+/// What one cell of a move tells the other. The order is part of the protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveMessage {
+    /// Asks whether the receiver could take some partitions. It changes nothing.
+    Offer { offer: Offer, load: MoveLoad },
+    /// Begins an attempt. `last_release` names the last partitions that the sender has given to this receiver.
+    Begin { offer: Offer, attempt: u64, began_ms: u64, last_release: Option<Release> },
+    /// The parts of an attempt count from 0.
+    Part { attempt: u64, number: u64, part: MovePart },
+    /// Asks which part the receiver needs next.
+    Probe { attempt: u64 },
+    /// The partitions belong to the receiver now.
+    End(Release),
+    /// From the receiver of an attempt that has stalled: does the move of these partitions still run?
+    Inquiry { epochs: BTreeMap<u16, u32> },
+}
+
+/// The content of an [`ImportStep`](tidings_types::cell::transfer::ImportStep), with the ids of the sender.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MovePart {
+    Rows(Vec<StoreWrite>),
+    History(Vec<MovedEvent>),
+    Prepare,
+    Complete,
+}
+
+/// The reply to a [`MoveMessage`]. The order is part of the protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveReply {
+    /// The move can begin, or still runs.
+    Accepted,
+    Refused(MoveRefused),
+    /// The parts before this number are committed.
+    Stored {
+        next: u64,
+    },
+    /// The message cannot be stored at present, for this reason.
+    Blocked(String),
+    /// The cell knows no such attempt or move.
+    Lost,
+    /// The partitions have changed their owner.
+    Done,
 }
 
 /// Asks a sender for its events after a serial.

@@ -598,6 +598,7 @@ impl Dispatcher {
             | Effect::AttemptsRenewed { group, .. }
             | Effect::HandedOver { group, .. }
             | Effect::HandOverEnded { group, .. }
+            | Effect::MovedAway { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 
 use tidings_log::DiskSpace;
+use tidings_types::cell::command::CellCommand;
+use tidings_types::cell::transfer::MoveCommand;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::Acks;
@@ -77,6 +79,14 @@ fn need(proposal: &Proposal) -> Need {
 fn need_of(command: &Command) -> Need {
     match command {
         Command::AddDeadLetter { .. } => Need::DeadLetter,
+        // A full disk is a reason to move partitions away.
+        Command::Cell(CellCommand::Move(command)) => match **command {
+            MoveCommand::Import { .. } => Need::Growth,
+            MoveCommand::Abort | MoveCommand::DropImport { .. } | MoveCommand::Clean { .. } => {
+                Need::Relief
+            }
+            _ => Need::Control,
+        },
         Command::Schedule { .. }
         | Command::AppendFromSource { .. }
         | Command::EditDeadLetter { .. }
@@ -124,6 +134,8 @@ enum Writer {
     Topic(TopicId),
     /// The leader, which removes due and cancelled events of all topics.
     Releaser,
+    /// The leader, which stores and deletes the rows of partitions that move.
+    Mover,
 }
 
 /// Shares the write buffers of the stores among the writers of rows.
@@ -196,6 +208,11 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
                 return Some((Writer::Topic(sections.find(Records::is_scheduled)?.topic), true));
             }
             Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
+            Command::Cell(CellCommand::Move(command)) => {
+                let is_bulk =
+                    matches!(*command, MoveCommand::Import { .. } | MoveCommand::Clean { .. });
+                return is_bulk.then_some((Writer::Mover, true));
+            }
             Command::AddDeadLetter { dead_letter, .. } => (dead_letter.group, true),
             Command::FireTimers { group, .. }
             | Command::Redrive { group, .. }

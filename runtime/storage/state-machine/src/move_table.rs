@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::cell::LogPlace;
 use tidings_types::cell::moves::{Catalog, Release, Translation};
 use tidings_types::id::GroupId;
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::step::Step;
 
 /// The moves of a cell. It has at most one in each direction.
@@ -33,6 +33,8 @@ pub struct Outgoing {
     /// The partitions, each with its epoch after the move.
     pub epochs: BTreeMap<u16, u32>,
     pub phase: OutgoingPhase,
+    /// The entry that has started it.
+    pub started_at: LogIndex,
     /// The wall time of its start, in milliseconds since 1970.
     pub began_ms: u64,
     /// The expected size of its data.
@@ -81,7 +83,7 @@ pub struct Incoming {
     /// The key of the last staged record that was applied.
     pub unpacked: Bytes,
     /// The catalog of this cell at the beginning.
-    pub(crate) catalog: Arc<Catalog>,
+    pub catalog: Arc<Catalog>,
     /// The steps whose events have yet to be unpacked, by the old positions of these events.
     pub(crate) steps: BTreeMap<(GroupId, TopicOffset), Vec<Step>>,
     /// The new offsets of the events of the asks that have yet to be unpacked.

@@ -143,7 +143,7 @@ impl StateMachine {
     pub fn check_move_room(&self, load: &MoveLoad, spare_bytes: u64) -> Result<(), MoveRefused> {
         let cell = self.cell_number();
         let n_bytes = load.n_bytes().saturating_mul(DISK_FACTOR);
-        if n_bytes > spare_bytes || self.disk_shares.is_disk_full {
+        if n_bytes > spare_bytes {
             return Err(MoveRefused::NoDiskSpace { cell, n_bytes, spare_bytes });
         }
         for (name, load) in &load.services {

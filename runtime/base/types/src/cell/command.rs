@@ -41,6 +41,12 @@ pub enum CellCommand {
     Move(Box<MoveCommand>),
 }
 
+impl From<MoveCommand> for CellCommand {
+    fn from(command: MoveCommand) -> Self {
+        Self::Move(Box::new(command))
+    }
+}
+
 impl CellCommand {
     pub(crate) fn attachments_mut(&mut self) -> &mut [Attachment] {
         match self {

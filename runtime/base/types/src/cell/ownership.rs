@@ -55,6 +55,13 @@ impl Tenure {
         self.direct.iter().rev().any(|period| period.contains(&place))
     }
 
+    /// Whether an event of the partition counts in this tenure, and not only when it comes out of the broker.
+    fn has(&self, event: &Event, place: LogPlace) -> bool {
+        place >= self.since
+            && (event.is_from_broker() || self.was_direct(place))
+            && !event.is_kind(PLACEHOLDER_TYPE)
+    }
+
     pub fn begin_direct(&mut self, place: LogPlace) {
         if self.is_direct() {
             return;
@@ -139,6 +146,11 @@ impl Ownership {
         self.tenure(self.partition_of(event)).expect("each key has a partition")
     }
 
+    /// Whether the groups get the event of a shared topic that has this place, as long as its partition is here.
+    pub fn handles(&self, event: &Event, place: LogPlace) -> bool {
+        self.tenure_of(event).has(event, place)
+    }
+
     /// Checks that this cell owns a key.
     ///
     /// # Errors
@@ -166,9 +178,6 @@ impl CellFilter {
             Role::Importing => self.is_for_read_model,
             Role::Foreign | Role::Vacated => false,
         };
-        has_partition
-            && place >= tenure.since
-            && (event.is_from_broker() || tenure.was_direct(place))
-            && !event.is_kind(PLACEHOLDER_TYPE)
+        has_partition && tenure.has(event, place)
     }
 }

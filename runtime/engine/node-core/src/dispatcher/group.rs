@@ -167,7 +167,9 @@ impl GroupDispatcher {
             let entries = self.commits.start_measuring();
             self.scheduler.request_rows(rest.unread, entries, step);
         }
-        self.timers.iter_mut().for_each(|timers| timers.advance(step));
+        if let Some(timers) = self.timers.as_mut().filter(|_| !self.awaits_cell) {
+            timers.advance(step);
+        }
         self.outcome_queue.propose(&mut self.scheduler, step);
         self.gaps.propose(SkipCause::Gap, step);
         self.scan.filtered.propose(SkipCause::OtherCell, step);

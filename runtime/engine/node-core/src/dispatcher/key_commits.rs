@@ -28,6 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_core::message::CommandFailure;
 use tidings_core::worker_batches::{DeliveryResult, Outcome, StateChange};
+use tidings_types::cell::ownership::Ownership;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::Token;
@@ -84,6 +85,8 @@ pub(super) struct KeyCommits {
     /// Sections that were lost since a section was applied.
     n_lost: u64,
     pub(super) room: StateRoom,
+    /// Present in a cell, whose log takes no edit of a moving key.
+    pub(super) ownership: Option<Arc<Ownership>>,
 }
 
 #[derive(Debug, Default)]
@@ -248,6 +251,18 @@ impl KeyCommits {
         let held = self.held(hash).results.pop_front().expect("the verdict has counted it");
         self.n_bytes -= held.n_bytes;
         held
+    }
+
+    /// Checks that the log has not left the first edit of a key out.
+    fn check_edit(&self, hash: u64) -> Result<(), CommandFailure> {
+        let key =
+            self.keys.get(&hash).and_then(|held| held.edits.front()).map(|(_, edit)| &edit.key);
+        match self.ownership.as_ref().zip(key).filter(|(ownership, key)| ownership.is_moving(key)) {
+            Some((ownership, key)) => ownership
+                .check_key(key)
+                .map_err(|foreign| CommandFailure::Refused(Refused::ForeignKey(foreign))),
+            None => Ok(()),
+        }
     }
 
     fn take_edit(&mut self, hash: u64) -> Token {
@@ -674,8 +689,9 @@ impl KeyCommits {
                 }
                 Proposed::Edit { had_row } if is_current => {
                     let had_row = mem::take(&mut self.held(hash).had_row) || had_row;
-                    let reply = CommandReply::StateEdited { had_row };
-                    step.out.replies.push((self.take_edit(hash), Ok(reply)));
+                    let reply =
+                        self.check_edit(hash).map(|()| CommandReply::StateEdited { had_row });
+                    step.out.replies.push((self.take_edit(hash), reply));
                 }
                 Proposed::Edit { had_row } => self.held(hash).had_row |= had_row,
                 Proposed::TimerRemoval if is_current => {

@@ -8,7 +8,10 @@
 //! finds no timer in the row and is skipped. Only the earliest time is in memory, so a group can have any
 //! number of timers, and an idle group reads nothing.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use tidings_types::cell::ownership::Ownership;
 use tidings_types::derived_id::timer_id;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
@@ -40,12 +43,28 @@ pub(super) struct Timers {
     next_ms: Option<u64>,
     reader: StoreReader,
     is_firing: bool,
+    /// Present in a cell, where the timers of moving keys do not fire.
+    ownership: Option<Arc<Ownership>>,
 }
 
 impl Timers {
     /// The timers of a group with this timer topic. The first call of [`Timers::advance`] reads the index.
     pub(super) fn new(topic: TopicId) -> Self {
-        Self { topic, next_ms: Some(0), reader: StoreReader::default(), is_firing: false }
+        Self {
+            topic,
+            next_ms: Some(0),
+            reader: StoreReader::default(),
+            is_firing: false,
+            ownership: None,
+        }
+    }
+
+    /// Takes the partitions of the cell. After a change, timers may be due that the last read has left out.
+    pub(super) fn set_ownership(&mut self, ownership: Option<&Arc<Ownership>>) {
+        if self.ownership.as_ref() != ownership {
+            self.ownership = ownership.cloned();
+            self.note(0);
+        }
     }
 
     /// Notes that the index has a timer with this time.
@@ -57,7 +76,8 @@ impl Timers {
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) {
         let is_free = !self.is_firing && self.reader.is_free(step);
         if self.next_ms.take_if(|next_ms| is_free && *next_ms <= step.wall_ms).is_some() {
-            self.reader.read(StoreQuery::Timers { until_ms: step.wall_ms }, step);
+            let ownership = self.ownership.clone();
+            self.reader.read(StoreQuery::Timers { until_ms: step.wall_ms, ownership }, step);
         }
     }
 

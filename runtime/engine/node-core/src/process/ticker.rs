@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tidings_core::cron::{Cron, parse_named, timestamp};
 use tidings_state_machine::{CronSchedule, StateMachine};
+use tidings_types::cell::ForeignKey;
 use tidings_types::cron::{
     Advance, DeclaredSchedules, Definition, MISSED_SINCE, ScheduleChange, ScheduleRefused,
     ScheduleRequest, TickData, TickEvent, Timing,
@@ -98,6 +99,7 @@ impl Ticker {
 
     fn can_tick(&self, schedule: &CronSchedule, state: &StateMachine) -> bool {
         !state.awaits_last_tick(schedule)
+            && state.makes_ticks(&schedule.definition)
             && state
                 .disk_shares()
                 .check_topic(schedule.definition.topic, EventTiming::Immediate)
@@ -182,9 +184,9 @@ pub(crate) fn plan(
         ScheduleRequest::Set { name, definition } => vec![(name, definition)],
         ScheduleRequest::Run { name } => {
             let schedule = state.cron_schedule(&name)?;
-            let Definition { group, event, .. } = &schedule.definition;
-            if let Some(cell) = state.ownership().filter(|_| group.is_some()) {
-                cell.check_key(event.key.as_bytes()).map_err(Refused::ForeignKey)?;
+            if let Some(cell) = state.cell().filter(|_| !state.makes_ticks(&schedule.definition)) {
+                let partition = cell.partition_of(schedule.definition.event.key.as_bytes());
+                return Err(Refused::ForeignKey(ForeignKey::new(partition)));
             }
             return Ok(Some(extra_tick(&name, schedule, wall_ms)?));
         }

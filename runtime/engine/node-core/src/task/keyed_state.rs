@@ -1,10 +1,14 @@
 //! The reads of a stateful group: the rows of its next keys, the sizes of entries, and its timers that are due.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidings_store::{Store, StoreError};
+use tidings_types::cell::ownership::Ownership;
 use tidings_types::id::GroupId;
+use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_STEP_BYTES, TIMER_STEP_EVENTS};
-use tidings_types::store::{KeyRange, Table};
+use tidings_types::store::{KeyRange, Table, successor};
 
 /// The keys in one piece of a read. The size of their values is not known before.
 const PIECE_KEYS: usize = 4 * ROW_READ_BYTES / STATE_BYTES_MAX;
@@ -30,7 +34,11 @@ pub enum StoreQuery {
     },
     /// The first [`TIMER_STEP_EVENTS`] of the index of timers, as far as they are due at this wall time, and the
     /// next timer if that is all of them.
-    Timers { until_ms: u64 },
+    Timers {
+        until_ms: u64,
+        /// In a cell, the due timers of moving keys are left out.
+        ownership: Option<Arc<Ownership>>,
+    },
 }
 
 /// The result of a [`StoreRead`].
@@ -53,7 +61,9 @@ impl StoreRead {
                 entry_sizes = read_entry_sizes(store, group, &entries)?;
                 Ok(rows)
             }),
-            StoreQuery::Timers { until_ms } => read_timers(store, group, until_ms),
+            StoreQuery::Timers { until_ms, ownership } => {
+                read_timers(store, group, until_ms, ownership.as_deref())
+            }
         };
         StoreResult { group, id, rows: rows.map_err(|error| error.to_string()), entry_sizes }
     }
@@ -103,12 +113,27 @@ fn read_timers(
     store: &Store,
     group: GroupId,
     until_ms: u64,
+    ownership: Option<&Ownership>,
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let table = Table::Timers(group);
     let end = until_ms.saturating_add(1).to_be_bytes();
     let end = Bytes::copy_from_slice(&end);
-    let due = KeyRange { start: Bytes::new(), end: Some(end.clone()) };
-    let mut page = store.scan(table, &due, TIMER_STEP_EVENTS, TIMER_STEP_BYTES)?.value;
+    let mut due = KeyRange { start: Bytes::new(), end: Some(end.clone()) };
+    let is_moving = |index_key: &Bytes| {
+        ownership.is_some_and(|ownership| {
+            RowTimer::parse_index_key(index_key.clone())
+                .is_ok_and(|(_, key)| ownership.is_moving(&key))
+        })
+    };
+    let mut page = loop {
+        let mut page = store.scan(table, &due, TIMER_STEP_EVENTS, TIMER_STEP_BYTES)?.value;
+        let next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| successor(key));
+        page.rows.retain(|(index_key, _)| !is_moving(index_key));
+        match next.filter(|_| page.rows.is_empty()) {
+            Some(next) => due.start = next,
+            None => break page,
+        }
+    };
     if !page.has_more {
         let later = KeyRange { start: end, end: None };
         page.rows.extend(store.scan(table, &later, 1, TIMER_STEP_BYTES)?.value.rows);

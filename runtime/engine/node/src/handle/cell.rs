@@ -175,6 +175,23 @@ impl Host for Leader {
         })
     }
 
+    fn get_rows(
+        &self,
+        table: Table,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<Vec<Option<Bytes>>, HostError>> {
+        Box::pin(async move {
+            let store = self.0.store();
+            let get = move || store.get(table, &keys);
+            let read = self.0.parts.storage.run_blocking(get).await.map_err(unavailable)?;
+            Ok(read.map_err(unavailable)?.value)
+        })
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.0.parts.storage.reader.spare_bytes()
+    }
+
     fn changes(&self) -> watch::Receiver<()> {
         self.0.cell_changes()
     }

@@ -23,7 +23,9 @@ impl GroupDispatcher {
         step: &mut StepContext<'_>,
     ) {
         if let Some(topic) = snapshot.timer_topic {
-            self.timers.get_or_insert_with(|| Timers::new(topic));
+            let ownership = snapshot.cell_filters.values().next().map(|it| &it.ownership);
+            self.timers.get_or_insert_with(|| Timers::new(topic)).set_ownership(ownership);
+            self.commits.ownership = ownership.cloned();
             self.scheduler.require_rows();
             self.members.require_state();
             self.remove_timers(&snapshot.cancelled_timers);
@@ -64,6 +66,7 @@ impl GroupDispatcher {
                 self.cancel(events, step);
                 self.remove_timers(timers);
             }
+            Effect::MovedAway { events, .. } => self.cancel(events, step),
             &Effect::Settled { topic, range, dead, .. } => {
                 if dead {
                     // An operator may have given the event up while its handler runs.

@@ -52,6 +52,7 @@ pub(super) fn start(
         to,
         epochs: offer.epochs,
         phase: OutgoingPhase::Copying,
+        started_at: state.applied,
         began_ms: state.wall_ms,
         n_bytes,
         n_copied_bytes: 0,

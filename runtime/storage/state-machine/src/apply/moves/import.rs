@@ -89,10 +89,11 @@ pub(super) fn step(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let incoming = current(state, attempt)?;
+    // A restored cell reads attempts again that nobody would repeat.
+    let may_restart = incoming.phase == IncomingPhase::Copying && state.link.recovery.is_none();
     if number != incoming.next_part || incoming.phase >= IncomingPhase::Complete {
         return Err(Refused::CellChanged);
-    } else if incoming.phase == IncomingPhase::Copying && *incoming.catalog != state.move_catalog()
-    {
+    } else if may_restart && *incoming.catalog != state.move_catalog() {
         return Err(MoveRefused::CatalogChanged { cell: state.cell_number() }.into());
     }
     match step {

@@ -1,0 +1,126 @@
+//! Moves partitions to another cell. The `README.md` of this crate has the design.
+//!
+//! These functions run on the leader of the cell that owns the partitions. They only record the move, which the link
+//! then drives. [`StateMachine::moves`](tidings_state_machine::StateMachine::moves) shows how far it has come, and the
+//! [failures](crate::status::LinkStatus::failures) of the link say what it waits for.
+
+mod common;
+
+mod arrivals;
+
+mod survey;
+
+mod history;
+
+mod stream;
+
+mod asks;
+
+pub(crate) mod export;
+
+pub(crate) mod import;
+
+pub(crate) mod cleanup;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tidings_state_machine::StateMachine;
+use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer};
+use tidings_types::cell::ownership::Role;
+use tidings_types::cell::transfer::{MoveCommand, Selection};
+
+use crate::link::Link;
+use crate::moves::common::{make_offer, run};
+
+pub use common::MoveError;
+
+/// The partitions that are to move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Choice {
+    Partitions(BTreeSet<u16>),
+    /// This many of the owned partitions, those with the highest numbers.
+    Count(u16),
+}
+
+/// A move that both cells have checked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovePlan {
+    pub from: u16,
+    pub to: u16,
+    pub partitions: BTreeSet<u16>,
+    /// It is empty if the move was running already.
+    pub load: MoveLoad,
+    pub was_running: bool,
+}
+
+/// Checks a move with both cells, and measures what would move. It changes nothing, and takes a few seconds at most.
+///
+/// # Errors
+/// If the move cannot work, or the other cell does not answer.
+pub async fn plan(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
+    let from = link.cell.number;
+    link.host.catch_up().await?;
+    let (partitions, offer) = link.read(move |state| choose(state, from, to, choice)).await??;
+    let mut plan =
+        MovePlan { from, to, partitions, load: MoveLoad::default(), was_running: offer.is_none() };
+    if let Some(offer) = offer {
+        let selection =
+            Selection { cell: link.cell, epochs: &offer.epochs, catalog: &offer.catalog };
+        plan.load = survey::measure(link, selection).await?;
+        make_offer(link, to, offer, plan.load.clone()).await?;
+    }
+    Ok(plan)
+}
+
+/// Checks a move as [`plan`] does, and starts it. Repeating it while the move runs changes nothing.
+///
+/// # Errors
+/// As [`plan`]. Unless the move was refused, it may have started nevertheless.
+pub async fn start(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
+    let plan = plan(link, to, choice).await?;
+    if !plan.was_running {
+        let partitions = plan.partitions.clone();
+        run(link, MoveCommand::Start { to, partitions, n_bytes: plan.load.n_bytes() }).await?;
+    }
+    Ok(plan)
+}
+
+/// Ends the move away from this cell. The other cell deletes its copies within a few seconds.
+///
+/// # Errors
+/// If there is no such move, or its partitions are frozen already.
+pub async fn abort(link: &Link) -> Result<(), MoveError> {
+    run(link, MoveCommand::Abort).await
+}
+
+/// The chosen partitions, with their offer unless they are moving to that cell already.
+fn choose(
+    state: &StateMachine,
+    cell: u16,
+    to: u16,
+    choice: Choice,
+) -> Result<(BTreeSet<u16>, Option<Offer>), MoveRefused> {
+    if let Some(outgoing) = &state.moves().outgoing {
+        let moving: BTreeSet<_> = outgoing.epochs.keys().copied().collect();
+        let is_same = match &choice {
+            Choice::Partitions(partitions) => partitions.is_subset(&moving),
+            Choice::Count(count) => usize::from(*count) == moving.len(),
+        };
+        let is_same = is_same && outgoing.to == to;
+        return if is_same { Ok((moving, None)) } else { Err(MoveRefused::Busy { cell }) };
+    }
+    let partitions = match choice {
+        Choice::Partitions(partitions) => partitions,
+        Choice::Count(count) => {
+            let owned: Vec<_> =
+                state.ownership().into_iter().flat_map(|it| it.with_role(Role::Owned)).collect();
+            if owned.len() < usize::from(count) {
+                return Err(MoveRefused::TooFew { cell, n_owned: owned.len() as u16 });
+            }
+            owned.into_iter().rev().take(count.into()).collect()
+        }
+    };
+    let offer = state.offer_of(to, &partitions)?;
+    Ok((partitions, Some(offer)))
+}

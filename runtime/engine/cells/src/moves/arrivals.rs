@@ -1,0 +1,218 @@
+//! Turns the data of another cell into the content of this cell's commands. No I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tidings_state_machine::{ErasedKeys, Incoming, StateMachine};
+use tidings_types::cell::Cell;
+use tidings_types::cell::moves::{Catalog, Translation};
+use tidings_types::cell::transfer::{
+    Fate, MovedEvent, MovedEvents, PlacedFate, Record, key_of_row,
+};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::headers;
+use tidings_types::layout::records::{RecordsBuilder, with_topic};
+use tidings_types::store::{MoveTable, StoreWrite, Table};
+
+/// Knows the data of a move that an erasure has covered since. Only a restored cell can still come across such data.
+pub(super) struct Erased {
+    pub(super) keys: ErasedKeys,
+    /// No erasure runs during a move, so one that is later than this wall time is later than all its data.
+    pub(super) began_ms: u64,
+    pub(super) catalog: Arc<Catalog>,
+}
+
+impl Erased {
+    fn has_event(&self, topic: TopicId, key: &[u8]) -> bool {
+        let name = self.catalog.topics.get(&topic);
+        name.is_some_and(|name| self.keys.covers(name.as_str(), key, self.began_ms))
+    }
+
+    fn has_state(&self, group: GroupId, key: &[u8]) -> bool {
+        let Some(group) = self.catalog.groups.get(&group).filter(|_| !self.keys.is_empty()) else {
+            return false;
+        };
+        group
+            .name
+            .timer_topic()
+            .is_ok_and(|name| self.keys.covers(name.as_str(), key, self.began_ms))
+    }
+
+    pub(super) fn has(&self, record: &Record) -> bool {
+        let key = record.partition_key().unwrap_or_default();
+        match record {
+            Record::AskRows { group, .. } | Record::CancelledTimer { group, .. } => {
+                self.has_state(*group, key)
+            }
+            Record::Ask(ask) => self.has_state(ask.group, key),
+            Record::Steps { event, .. } => self.has_event(event.topic, key),
+            Record::Event(moved) => self.has_event(moved.position.topic, key),
+            Record::Schedule { .. } | Record::Partition { .. } | Record::Acquire => false,
+        }
+    }
+}
+
+/// Gives data the ids of this cell, and leaves out what a restored cell has erased or passed on since.
+pub(super) struct Arrivals {
+    cell: Cell,
+    epochs: BTreeMap<u16, u32>,
+    translation: Arc<Translation>,
+    erased: Erased,
+}
+
+impl Arrivals {
+    pub(super) fn new(state: &StateMachine, cell: Cell, incoming: &Incoming) -> Self {
+        let catalog = Arc::clone(&incoming.catalog);
+        Self {
+            cell,
+            epochs: incoming.epochs.clone(),
+            translation: Arc::clone(&incoming.translation),
+            erased: Erased { keys: state.erased_keys(), began_ms: incoming.began_ms, catalog },
+        }
+    }
+
+    fn has_key(&self, key: &[u8]) -> bool {
+        self.epochs.contains_key(&self.cell.partition_of(key))
+    }
+
+    fn topic(&self, topic: TopicId) -> Option<TopicId> {
+        self.translation.topics.get(&topic).copied()
+    }
+
+    fn group(&self, group: GroupId) -> Option<GroupId> {
+        self.translation.groups.get(&group).copied()
+    }
+
+    /// Staged records keep the ids of the other cell until they are unpacked.
+    pub(super) fn write(&self, mut write: StoreWrite) -> Option<StoreWrite> {
+        let (source, store_key) = write.target();
+        if source == Table::Move(MoveTable::Staged) {
+            return Some(write);
+        }
+        let key = key_of_row(source, store_key)?;
+        let (StoreWrite::Put { table, .. }
+        | StoreWrite::Delete { table, .. }
+        | StoreWrite::DeleteRange { table, .. }) = &mut write;
+        let (Table::State(group) | Table::Entries(group) | Table::Timers(group)) = table else {
+            return None;
+        };
+        *group = self.group(*group)?;
+        let is_wanted = self.has_key(&key) && !self.erased.has_state(*group, &key);
+        is_wanted.then_some(write)
+    }
+
+    pub(super) fn record(&self, mut record: Record) -> Option<Record> {
+        match &mut record {
+            Record::AskRows { group, .. } => *group = self.group(*group)?,
+            Record::CancelledTimer { group, timer } => {
+                *group = self.group(*group)?;
+                timer.topic = self.topic(timer.topic)?;
+            }
+            Record::Steps { group, event, .. } => {
+                *group = self.group(*group)?;
+                event.topic = self.topic(event.topic)?;
+            }
+            Record::Event(moved) => self.translate_event(moved)?,
+            Record::Ask(ask) => {
+                ask.group = self.group(ask.group)?;
+                // It may have asked a service that only the other cell has. No topic and no group has the default id.
+                for item in &mut ask.items {
+                    item.key.topic = self.topic(item.key.topic).unwrap_or_default();
+                    item.awaited = item.awaited.map(|it| self.group(it).unwrap_or_default());
+                }
+            }
+            Record::Partition { partition, bookmarks, .. } => {
+                self.epochs.get(&*partition)?;
+                let own =
+                    bookmarks.iter().filter_map(|(&id, it)| Some((self.topic(id)?, it.clone())));
+                *bookmarks = own.collect();
+            }
+            Record::Schedule { .. } | Record::Acquire => {}
+        }
+        let is_wanted = record.partition_key().is_none_or(|key| self.has_key(key));
+        (is_wanted && !self.erased.has(&record)).then_some(record)
+    }
+
+    fn translate_event(&self, MovedEvent { position, fate, .. }: &mut MovedEvent) -> Option<()> {
+        let topic = self.topic(position.topic)?;
+        position.topic = topic;
+        for open in &mut fate.open {
+            open.group = self.group(open.group)?;
+        }
+        if let Some(dead_letter) = &mut fate.dead_letter {
+            dead_letter.group = self.group(dead_letter.group)?;
+            let row = &mut dead_letter.row;
+            row.topic = topic;
+            row.records = with_topic(row.records.clone(), topic);
+            row.original = row.original.take().map(|section| with_topic(section, topic));
+        }
+        Some(())
+    }
+
+    /// Splits records of the other cell into sections with their events, and the other records.
+    pub(super) fn split(
+        &self,
+        records: impl IntoIterator<Item = Record>,
+    ) -> (MovedEvents, Vec<Record>) {
+        let mut sections = Sections::default();
+        let mut others = Vec::new();
+        for record in records.into_iter().filter_map(|it| self.record(it)) {
+            match record {
+                Record::Event(moved) => {
+                    let is_shared = self.erased.catalog.is_shared(moved.position.topic);
+                    sections.push(moved, is_shared);
+                }
+                other => others.push(other),
+            }
+        }
+        (sections.finish(), others)
+    }
+}
+
+/// Collects events. Those of different keys change places if that makes the sections longer.
+#[derive(Default)]
+struct Sections {
+    runs: Vec<(TopicId, RecordsBuilder)>,
+    /// The index of the last run with each key hash, unless that is the first run.
+    last_runs: BTreeMap<u64, usize>,
+    fates: Vec<PlacedFate>,
+    headers: Vec<u8>,
+}
+
+impl Sections {
+    fn push(&mut self, MovedEvent { position, event, fate }: MovedEvent, is_shared: bool) {
+        let earliest = self.last_runs.get(&event.key_hash).copied().unwrap_or(0);
+        let idx = self.runs.iter().rposition(|(topic, _)| *topic == position.topic);
+        let idx = idx.filter(|&idx| idx >= earliest).unwrap_or_else(|| {
+            self.runs.push((position.topic, RecordsBuilder::with_capacity(0)));
+            self.runs.len() - 1
+        });
+        if idx > 0 {
+            self.last_runs.insert(event.key_hash, idx);
+        }
+        let (_, records) = self.runs.get_mut(idx).expect("it was found or added");
+        if fate != Fate::default() {
+            let section = idx as u32;
+            self.fates.push(PlacedFate {
+                section,
+                idx: records.n_events(),
+                source: position,
+                fate,
+            });
+        }
+        self.headers.clear();
+        if is_shared {
+            headers::put_from_broker(event.headers(), &mut self.headers);
+        } else {
+            self.headers.extend_from_slice(event.headers());
+        }
+        records.push_with(&NewEvent { headers: &self.headers, ..event.as_new() }, event.check);
+    }
+
+    fn finish(mut self) -> MovedEvents {
+        self.fates.sort_by_key(|it| (it.section, it.idx));
+        let sections = self.runs.into_iter().map(|(topic, it)| it.finish_compressed(topic).into());
+        MovedEvents { sections: sections.collect(), fates: self.fates }
+    }
+}

@@ -1,0 +1,301 @@
+//! Finds the events of moving partitions, and sorts them into history and events that have to wait.
+//!
+//! An event is *history* when all groups have settled it and all earlier events of its key. The others wait here, and
+//! what still waits after the freeze is taken.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+
+use tidings_state_machine::StateMachine;
+use tidings_types::answer::Answer;
+use tidings_types::cell::LogPlace;
+use tidings_types::cell::moves::Catalog;
+use tidings_types::cell::ownership::Ownership;
+use tidings_types::cell::transfer::{BATCH_BYTES, Fate, MovedEvent, TakenEvent};
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Event;
+use tidings_types::limits::DUPLICATE_WINDOW;
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::seam::millis;
+
+use crate::host::HostError;
+use crate::link::Link;
+use crate::scan::LogScan;
+
+/// The most waiting events, which take 160 MB. With a larger backlog, the move waits for the services.
+const WAITING_MAX: usize = 4_000_000;
+/// The most events about which one query asks.
+const QUERY_EVENTS_MAX: usize = 2_048;
+/// What an event takes in a command besides its own bytes.
+const EVENT_OVERHEAD_BYTES: usize = 48;
+
+/// An event of a moving partition, without its content.
+#[derive(Clone, Copy)]
+struct Spot {
+    place: LogPlace,
+    position: TopicOffset,
+    key_hash: u64,
+    n_bytes: u32,
+}
+
+impl Spot {
+    fn new(place: LogPlace, position: TopicOffset, event: &Event) -> Self {
+        let n_bytes = (event.encoded_bytes() + EVENT_OVERHEAD_BYTES) as u32;
+        Self { place, position, key_hash: event.key_hash, n_bytes }
+    }
+}
+
+/// What the groups have done with an event.
+enum Status {
+    Open,
+    /// With the answer to a request.
+    Settled(Option<Answer>),
+}
+
+/// The events that wait, in the order of the log.
+#[derive(Default)]
+struct Waiting {
+    spots: Vec<Spot>,
+    /// The key hashes of those of shared topics.
+    keys: BTreeSet<u64>,
+}
+
+impl Waiting {
+    /// Sorts the next event, and returns its fate if it is history. Timers, ticks and answers have no history.
+    fn sort(&mut self, spot: Spot, status: Status, is_shared: bool) -> Option<Fate> {
+        match status {
+            Status::Settled(_) if !is_shared => return None,
+            Status::Settled(answer) if !self.keys.contains(&spot.key_hash) => {
+                return Some(Fate { answer, ..Fate::default() });
+            }
+            Status::Open | Status::Settled(_) => {}
+        }
+        self.keys.extend(is_shared.then_some(spot.key_hash));
+        self.spots.push(spot);
+        None
+    }
+}
+
+pub(super) struct History {
+    catalog: Arc<Catalog>,
+    partitions: BTreeSet<u16>,
+    /// The events that an earlier attempt has taken.
+    taken: BTreeSet<TopicOffset>,
+    ownership: Arc<Ownership>,
+    scan: LogScan,
+    has_scanned_all: bool,
+    /// The events that have waited in the last round, and that this round has yet to look at.
+    unsorted: VecDeque<Spot>,
+    waiting: Waiting,
+    reader: EventReader,
+}
+
+impl History {
+    /// The events from the start of each shared topic on. With `is_open_only`, it begins at the oldest open event.
+    pub(super) async fn new(
+        link: &Link,
+        catalog: Arc<Catalog>,
+        partitions: BTreeSet<u16>,
+        taken: BTreeSet<TopicOffset>,
+        is_open_only: bool,
+    ) -> Result<Self, HostError> {
+        let shared = Arc::clone(&catalog);
+        let starts = link.read(move |state| {
+            let start_of = |&topic: &TopicId| {
+                let has_history = shared.is_shared(topic) && !is_open_only;
+                let floors =
+                    shared.groups.keys().filter_map(|&it| state.floors_of(it).remove(&topic));
+                let start = if has_history { state.retained_start(topic) } else { floors.min() };
+                (topic, start.unwrap_or_else(|| state.topic_end(topic)))
+            };
+            shared.topics.keys().map(start_of).collect::<BTreeMap<_, _>>()
+        });
+        let scan = LogScan::new(&starts.await?);
+        Ok(Self {
+            catalog,
+            partitions,
+            taken,
+            ownership: Arc::clone(&link.layout.borrow().ownership),
+            scan,
+            has_scanned_all: false,
+            unsorted: VecDeque::new(),
+            waiting: Waiting::default(),
+            reader: EventReader::default(),
+        })
+    }
+
+    pub(super) const fn n_waiting(&self) -> usize {
+        self.waiting.spots.len()
+    }
+
+    /// Whether the last round has reached the ends that the topics had at its beginning.
+    pub(super) const fn has_scanned_all(&self) -> bool {
+        self.has_scanned_all
+    }
+
+    /// Begins a round, which looks at the waiting events again, and then at those up to the present ends.
+    pub(super) async fn begin_round(&mut self, link: &Link) -> Result<(), HostError> {
+        let catalog = Arc::clone(&self.catalog);
+        let (ends, ownership) = link
+            .read(move |state| {
+                let ends = catalog.topics.keys().map(|&topic| (topic, state.topic_end(topic)));
+                (ends.collect::<BTreeMap<_, _>>(), state.ownership().cloned())
+            })
+            .await?;
+        self.scan.extend_to(&ends);
+        self.ownership = ownership.expect("a cell stays a cell");
+        self.unsorted = mem::take(&mut self.waiting).spots.into();
+        self.has_scanned_all = false;
+        Ok(())
+    }
+
+    /// The next history of the round, which may be empty. `None` at its end. Unless it `must_scan_all`, a round ends
+    /// early if too many events wait.
+    pub(super) async fn next(
+        &mut self,
+        link: &Link,
+        must_scan_all: bool,
+    ) -> Result<Option<Vec<MovedEvent>>, HostError> {
+        let mut events = Vec::new();
+        let spots: Vec<_> = if !self.unsorted.is_empty() {
+            let n_spots = n_in_batch(self.unsorted.iter());
+            self.unsorted.drain(..n_spots).collect()
+        } else if !self.has_scanned_all && (must_scan_all || self.n_waiting() < WAITING_MAX) {
+            self.scan_on(link, &mut events).await?
+        } else {
+            return Ok(None);
+        };
+        let positions: Vec<_> = spots.iter().map(|it| it.position).collect();
+        let statuses = link.read(move |state| statuses(state, &positions)).await?;
+        let mut events = events.into_iter();
+        let mut history = Vec::new();
+        for (spot, status) in spots.into_iter().zip(statuses) {
+            let scanned = events.next();
+            let position = spot.position;
+            let is_shared = self.catalog.is_shared(position.topic);
+            let Some(fate) = self.waiting.sort(spot, status, is_shared) else { continue };
+            let event = match scanned {
+                Some(event) => Some(event),
+                None => self.reader.read(link, position).await?,
+            };
+            history.extend(event.map(|event| MovedEvent { position, event, fate }));
+        }
+        Ok(Some(history))
+    }
+
+    /// Reads the next events of the partitions into `events`, and returns their spots.
+    async fn scan_on(
+        &mut self,
+        link: &Link,
+        events: &mut Vec<Event>,
+    ) -> Result<Vec<Spot>, HostError> {
+        let mut spots = Vec::new();
+        let mut n_bytes = 0;
+        while n_bytes < 4 * BATCH_BYTES && spots.len() < QUERY_EVENTS_MAX {
+            let Some(scanned) = self.scan.next(&*link.host).await? else {
+                self.has_scanned_all = true;
+                break;
+            };
+            n_bytes += scanned.n_bytes();
+            let is_shared = self.catalog.is_shared(scanned.topic);
+            let wall_ms = link.host.wall_ms();
+            for (offset, event) in scanned.events() {
+                let position = TopicOffset::new(scanned.topic, offset);
+                if self.partitions.contains(&self.ownership.partition_of(&event))
+                    && (!is_shared || self.ownership.handles(&event, scanned.place))
+                    && !self.taken.contains(&position)
+                {
+                    spots.push(Spot::new(scanned.place, position, &event));
+                    events.push(as_moved(event, scanned.stored_ms, wall_ms));
+                }
+            }
+        }
+        Ok(spots)
+    }
+
+    /// Removes the newest waiting events, and returns them with the newest first. `None` if none is left.
+    pub(super) async fn take(&mut self, link: &Link) -> Result<Option<Vec<TakenEvent>>, HostError> {
+        let spots = &mut self.waiting.spots;
+        if spots.is_empty() {
+            return Ok(None);
+        }
+        let n_left = spots.len() - n_in_batch(spots.iter().rev());
+        let mut taken = Vec::new();
+        for Spot { place, position, .. } in spots.split_off(n_left) {
+            let event = self.reader.read(link, position).await?;
+            taken.extend(event.map(|event| TakenEvent { place, position, event }));
+        }
+        taken.reverse();
+        Ok(Some(taken))
+    }
+}
+
+/// The number of the first events that make one batch.
+fn n_in_batch<'a>(spots: impl Iterator<Item = &'a Spot>) -> usize {
+    let mut n_bytes = 0;
+    let fits = |spot: &&Spot| {
+        n_bytes += spot.n_bytes as usize;
+        n_bytes <= BATCH_BYTES
+    };
+    spots.take(QUERY_EVENTS_MAX).take_while(fits).count().max(1)
+}
+
+fn statuses(state: &StateMachine, positions: &[TopicOffset]) -> Vec<Status> {
+    let status = |&position: &TopicOffset| {
+        if state.is_open_anywhere(position) {
+            Status::Open
+        } else {
+            Status::Settled(state.kept_answer(position).cloned())
+        }
+    };
+    positions.iter().map(status).collect()
+}
+
+/// An event whose id the other cell remembers only if this cell does. The id of a request counts for longer.
+fn as_moved(mut event: Event, stored_ms: u64, wall_ms: u64) -> Event {
+    let is_recent = wall_ms.saturating_sub(stored_ms) <= millis(DUPLICATE_WINDOW);
+    if !is_recent && event.reply_address().is_none() {
+        event.check = DuplicateCheck::Off;
+    }
+    event
+}
+
+/// Reads single events. It keeps the last read of each topic, because the next event is often in it.
+#[derive(Default)]
+struct EventReader(BTreeMap<TopicId, BTreeMap<Offset, Event>>);
+
+impl EventReader {
+    /// `None` if retention, compaction or an erasure has removed the event since it was scanned.
+    async fn read(
+        &mut self,
+        link: &Link,
+        position: TopicOffset,
+    ) -> Result<Option<Event>, HostError> {
+        let TopicOffset { topic, offset } = position;
+        let known = self.0.entry(topic).or_default();
+        if !known.contains_key(&offset) {
+            let blocks = match link.host.read_events(topic, offset, BATCH_BYTES).await {
+                Err(HostError::Trimmed) => return Ok(None),
+                blocks => blocks?,
+            };
+            let is_sound = blocks.first().is_some_and(|it| it.offset_range.contains(offset))
+                && blocks.iter().all(|it| it.is_gap() || it.records.check().is_ok());
+            if !is_sound {
+                return Err(HostError::Unavailable(format!(
+                    "the event {offset} of {topic} cannot be read"
+                )));
+            }
+            let wall_ms = link.host.wall_ms();
+            known.clear();
+            for block in blocks {
+                let events = block.events();
+                known.extend(
+                    events.map(|(at, event)| (at, as_moved(event, block.stored_ms, wall_ms))),
+                );
+            }
+        }
+        Ok(known.get(&offset).map(Event::detached))
+    }
+}

@@ -1,0 +1,362 @@
+//! Stores the partitions that move to this cell, and answers the other messages of its channel of moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use tidings_state_machine::{Incoming, IncomingPhase, StateMachine};
+use tidings_types::cell::Channel;
+use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
+use tidings_types::cell::transfer::{
+    ImportStep, MoveCommand, MovedEvents, Record, RowChanges, batches,
+};
+use tidings_types::codec;
+use tidings_types::id::GroupId;
+use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
+use tokio::time::sleep;
+use tracing::info;
+
+use crate::link::{Link, RETRY_PAUSE};
+use crate::moves::arrivals::Arrivals;
+use crate::moves::common::{MoveError, Pages, call, post, run as run_command};
+use crate::receiving::{Reading, follow};
+use crate::status::Part;
+use crate::wire::{Envelope, Message, MoveMessage, MovePart, MoveReply};
+
+/// The time without a new part after which the sender is asked whether it still runs the move.
+const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same after an inquiry without an answer. The broker keeps each of them for a cell that is down.
+const INQUIRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// Reads the channel, unpacks released partitions, and gives up the attempts that have ended. It never returns.
+pub(crate) async fn run(link: &Link) {
+    tokio::join!(read_channel(link), unpack_all(link), watch_sender(link));
+}
+
+async fn read_channel(link: &Link) {
+    let channel = Channel::Moves(link.cell.number);
+    let stored = || link.read(move |state| state.link().cursor(channel).next);
+    let mut readings = follow(link, channel, link.persist(Part::Import, stored).await);
+    let mut backlog_end = None;
+    while let Some(reading) = readings.next().await {
+        match reading {
+            Reading::Opened { backlog_end: end, .. } => {
+                link.set_failure(Part::Import, None);
+                backlog_end = end;
+            }
+            Reading::Failed { failure, .. } => {
+                link.set_failure(Part::Import, Some(failure.to_string()));
+                continue;
+            }
+            Reading::Arrived { arrival, .. } => {
+                let next_offset = arrival.offset + 1;
+                if let Some(Envelope { from, message: Message::Move { id, body } }) =
+                    arrival.envelope
+                {
+                    let reply = Reception { link, from, next_offset }.answer(&body).await;
+                    let reply = Message::Reply { id, body: codec::encode(&reply).into() };
+                    // Without the reply, the other cell asks again.
+                    _ = link.send(Channel::Cell(from), &reply).await;
+                }
+                backlog_end.take_if(|end| next_offset >= *end);
+            }
+        }
+        if backlog_end.is_none() {
+            link.has_read_moves.send_replace(true);
+        }
+    }
+}
+
+/// The handling of one message of the cell `from`.
+#[derive(Clone, Copy)]
+struct Reception<'a> {
+    link: &'a Link,
+    from: u16,
+    next_offset: u64,
+}
+
+impl Reception<'_> {
+    async fn answer(self, message: &MoveMessage) -> MoveReply {
+        let link = self.link;
+        loop {
+            let error = match self.handle(message).await {
+                Ok(reply) => {
+                    link.set_failure(Part::Import, None);
+                    return reply;
+                }
+                Err(error) => error,
+            };
+            // A restored cell reads moves again that have long ended, so nobody would repeat their messages.
+            let is_needed = link.layout.borrow().is_recovering
+                && matches!(message, MoveMessage::Begin { .. } | MoveMessage::Part { .. });
+            if !is_needed && !error.is_unavailable() && !error.is_stale() {
+                return match error {
+                    MoveError::Refused(refused) => MoveReply::Refused(refused),
+                    error => MoveReply::Blocked(error.to_string()),
+                };
+            }
+            link.set_failure(Part::Import, Some(error.to_string()));
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn handle(self, message: &MoveMessage) -> Result<MoveReply, MoveError> {
+        match message {
+            MoveMessage::Offer { offer, load } => self.check(offer.clone(), load.clone()).await,
+            MoveMessage::Begin { offer, attempt, began_ms, last_release } => {
+                // A restored sender may not have told this cell yet.
+                if let Some(release) = last_release {
+                    self.end(release).await?;
+                }
+                self.begin(offer.clone(), *attempt, *began_ms).await
+            }
+            MoveMessage::Part { attempt, number, part } => {
+                self.store(*attempt, *number, part).await
+            }
+            &MoveMessage::Probe { attempt } => {
+                let incoming = self.incoming().await?.filter(|it| it.attempt == attempt);
+                Ok(incoming.map_or(MoveReply::Lost, |it| MoveReply::Stored { next: it.next_part }))
+            }
+            MoveMessage::End(release) => self.end(release).await,
+            MoveMessage::Inquiry { epochs } => self.tell(epochs.clone()).await,
+        }
+    }
+
+    /// The present attempt, if it is one of the sender.
+    async fn incoming(self) -> Result<Option<Arc<Incoming>>, MoveError> {
+        let incoming = self.link.read(|state| state.moves().incoming.clone()).await?;
+        Ok(incoming.filter(|it| it.from == self.from))
+    }
+
+    async fn check(self, offer: Offer, load: MoveLoad) -> Result<MoveReply, MoveError> {
+        let cell = self.link.cell.number;
+        let spare_bytes = self.link.host.spare_bytes();
+        let checked = self.link.read(move |state| {
+            let is_busy =
+                |it: &Arc<Incoming>| it.from != offer.from || it.phase == IncomingPhase::Unpacking;
+            if state.link().recovery.is_some() {
+                return Err(MoveRefused::NotReady { cell });
+            } else if state.moves().incoming.as_ref().is_some_and(is_busy) {
+                return Err(MoveRefused::Busy { cell });
+            }
+            let coming = state.coming_epochs(&offer.epochs);
+            if let Some(&partition) = offer.epochs.keys().find(|it| !coming.contains_key(*it)) {
+                return Err(MoveRefused::NotOwned { cell: offer.from, partition });
+            }
+            state.translate_offer(&offer)?;
+            state.check_move_room(&load, spare_bytes)
+        });
+        checked.await??;
+        Ok(MoveReply::Accepted)
+    }
+
+    async fn begin(
+        self,
+        mut offer: Offer,
+        attempt: u64,
+        began_ms: u64,
+    ) -> Result<MoveReply, MoveError> {
+        let Self { link, from, next_offset } = self;
+        let epochs = offer.epochs.clone();
+        let (coming, incoming, is_recovering) = link
+            .read(move |state| {
+                let is_recovering = state.link().recovery.is_some();
+                (state.coming_epochs(&epochs), state.moves().incoming.clone(), is_recovering)
+            })
+            .await?;
+        if coming.is_empty() {
+            return Ok(MoveReply::Done);
+        }
+        if let Some(known) = incoming {
+            let is_handing_over = known.from != from && known.phase > IncomingPhase::Copying;
+            if known.from == from && known.attempt == attempt {
+                return Ok(MoveReply::Stored { next: known.next_part });
+            } else if known.from == from && known.attempt > attempt {
+                return Ok(MoveReply::Lost);
+            } else if known.phase == IncomingPhase::Unpacking || is_handing_over && !is_recovering {
+                return Err(MoveRefused::Busy { cell: link.cell.number }.into());
+            }
+            run_command(link, MoveCommand::DropImport { attempt: known.attempt }).await?;
+        }
+        loop {
+            let coming = coming.clone();
+            let are_clean = move |state: &StateMachine| {
+                state.vacated_partitions().iter().all(|partition| !coming.contains_key(partition))
+            };
+            if link.read(are_clean).await? {
+                break;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        offer.is_frozen |= is_recovering;
+        run_command(link, MoveCommand::BeginImport { offer, attempt, began_ms, next_offset })
+            .await?;
+        Ok(MoveReply::Stored { next: 0 })
+    }
+
+    async fn store(
+        self,
+        attempt: u64,
+        number: u64,
+        part: &MovePart,
+    ) -> Result<MoveReply, MoveError> {
+        let Self { link, from, next_offset } = self;
+        let current = current(link).await?;
+        let current = current.filter(|(it, _)| it.from == from && it.attempt == attempt);
+        let Some((incoming, arrivals)) = current else { return Ok(MoveReply::Lost) };
+        if number != incoming.next_part || incoming.phase >= IncomingPhase::Complete {
+            return Ok(MoveReply::Stored { next: incoming.next_part });
+        }
+        drop(incoming);
+        let step = match part.clone() {
+            MovePart::Rows(writes) => {
+                let writes = writes.into_iter().filter_map(|it| arrivals.write(it)).collect();
+                ImportStep::Rows(measure(link, writes).await?)
+            }
+            MovePart::History(events) => {
+                ImportStep::History(arrivals.split(events.into_iter().map(Record::Event)).0)
+            }
+            MovePart::Prepare => ImportStep::Prepare,
+            MovePart::Complete => ImportStep::Complete,
+        };
+        run_command(link, MoveCommand::Import { attempt, number, step, next_offset }).await?;
+        Ok(MoveReply::Stored { next: number + 1 })
+    }
+
+    async fn end(self, release: &Release) -> Result<MoveReply, MoveError> {
+        let Self { link, from, .. } = self;
+        if self.incoming().await?.is_some_and(|it| it.is_ended_by(from, release)) {
+            run_command(link, MoveCommand::EndImport { from, release: release.clone() }).await?;
+            info!(from, n_partitions = release.epochs.len(), "partitions have moved to this cell");
+            return Ok(MoveReply::Done);
+        }
+        let epochs = release.epochs.clone();
+        let coming = link.read(move |state| state.coming_epochs(&epochs)).await?;
+        Ok(if coming.is_empty() { MoveReply::Done } else { MoveReply::Lost })
+    }
+
+    /// Tells the cell that has an attempt for these partitions what has become of the move.
+    async fn tell(self, epochs: BTreeMap<u16, u32>) -> Result<MoveReply, MoveError> {
+        let Self { link, from: to, .. } = self;
+        link.host.catch_up().await?;
+        let moves = link.read(|state| state.moves().clone()).await?;
+        let has_all = |all: &BTreeMap<u16, u32>| {
+            epochs.iter().all(|(partition, epoch)| all.get(partition) == Some(epoch))
+        };
+        if moves.outgoing.as_ref().is_some_and(|it| it.to == to && has_all(&it.epochs)) {
+            return Ok(MoveReply::Accepted);
+        }
+        let release = moves.releases.get(&to).filter(|it| has_all(&it.epochs));
+        let Some(release) = release else { return Ok(MoveReply::Lost) };
+        // It goes through the channel, where a restore of that cell finds it again.
+        post(link, to, MoveMessage::End(release.clone())).await?;
+        Ok(MoveReply::Done)
+    }
+}
+
+async fn current(link: &Link) -> Result<Option<(Arc<Incoming>, Arrivals)>, MoveError> {
+    let cell = link.cell;
+    let query = move |state: &StateMachine| {
+        let incoming = state.moves().incoming.clone()?;
+        let arrivals = Arrivals::new(state, cell, &incoming);
+        Some((incoming, arrivals))
+    };
+    Ok(link.read(query).await?)
+}
+
+/// Adds up the keyed state that writes replace, which the state machine cannot read.
+async fn measure(link: &Link, writes: Vec<StoreWrite>) -> Result<RowChanges, MoveError> {
+    let mut keys = BTreeMap::<GroupId, BTreeSet<Bytes>>::new();
+    let mut changes = RowChanges::default();
+    // Only the last write of a row matters.
+    for write in writes.into_iter().rev() {
+        if let (Table::State(group), key) = write.target()
+            && !keys.entry(group).or_default().insert(key.clone())
+        {
+            continue;
+        }
+        changes.writes.push(write);
+    }
+    changes.writes.reverse();
+    for (group, keys) in keys {
+        let keys: Vec<_> = keys.into_iter().collect();
+        let rows = link.host.get_rows(Table::State(group), keys.clone()).await?;
+        let replaced = changes.replaced.entry(group).or_default();
+        for (key, row) in keys.iter().zip(rows) {
+            replaced.add_row(key, &row.unwrap_or_default());
+        }
+    }
+    Ok(changes)
+}
+
+async fn unpack_all(link: &Link) {
+    loop {
+        let is_released = |phase| phase == IncomingPhase::Unpacking;
+        let known =
+            link.until(|it| it.incoming.is_some_and(|it| is_released(it.phase))).await.incoming;
+        link.persist(Part::Unpacking, || unpack(link)).await;
+        link.until(|it| it.incoming != known).await;
+    }
+}
+
+/// Applies the staged records of released partitions.
+async fn unpack(link: &Link) -> Result<(), MoveError> {
+    let current = current(link).await?.filter(|(it, _)| it.phase == IncomingPhase::Unpacking);
+    let Some((incoming, arrivals)) = current else { return Ok(()) };
+    let attempt = incoming.attempt;
+    let mut after = incoming.unpacked.clone();
+    drop(incoming);
+    let keys = KeyRange { start: successor(&after), end: None };
+    let mut pages = Pages::new(Table::Move(MoveTable::Staged), keys);
+    while let Some(rows) = pages.next(link).await? {
+        for batch in batches(rows, |(_, value)| value.len()) {
+            let through = batch.last().map(|(key, _)| key.clone()).expect("no batch is empty");
+            let records = batch.iter().map(|(_, value)| codec::decode::<Record>(value));
+            let (events, records) = arrivals.split(records.collect::<Result<Vec<_>, _>>()?);
+            let command =
+                MoveCommand::Unpack { attempt, after, through: through.clone(), records, events };
+            run_command(link, command).await?;
+            link.set_failure(Part::Unpacking, None);
+            after = through;
+        }
+    }
+    let events = MovedEvents::default();
+    let end =
+        MoveCommand::Unpack { attempt, after, through: Bytes::new(), records: Vec::new(), events };
+    run_command(link, end).await
+}
+
+/// Asks the sender of an attempt that has stalled. So an abort or a restore there needs no message of its own.
+async fn watch_sender(link: &Link) {
+    let mut interval = INQUIRY_INTERVAL;
+    let mut before = None;
+    _ = link.has_read_moves.subscribe().wait_for(|has_read| *has_read).await.is_ok();
+    loop {
+        link.until(|it| it.incoming.is_some_and(|it| it.phase < IncomingPhase::Unpacking)).await;
+        sleep(interval).await;
+        let Ok(Some(incoming)) = link.read(|state| state.moves().incoming.clone()).await else {
+            continue;
+        };
+        let now = Some((incoming.attempt, incoming.next_part));
+        if before != now || incoming.phase == IncomingPhase::Unpacking {
+            before = now;
+            continue;
+        }
+        let inquiry = MoveMessage::Inquiry { epochs: incoming.epochs.clone() };
+        let reply = call(link, incoming.from, inquiry).await;
+        interval =
+            if reply.is_ok() { INQUIRY_INTERVAL } else { INQUIRY_INTERVAL_MAX.min(interval * 2) };
+        match reply {
+            // The command is refused if the attempt has ended meanwhile, and repeated if it fails.
+            Ok(MoveReply::Lost) => _ = run_command(link, MoveCommand::DropImport { attempt: incoming.attempt }).await,
+            Ok(MoveReply::Done) if incoming.phase < IncomingPhase::Complete => link.report_loss(format!(
+                "This cell was restored, and the broker no longer has all data of the partitions that cell {} has \
+                 moved to it since. No cell handles them. Restore a later backup of this cell.",
+                incoming.from
+            )),
+            _ => {}
+        }
+    }
+}

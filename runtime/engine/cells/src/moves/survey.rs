@@ -1,0 +1,150 @@
+//! Measures what would move with some partitions. Large tables and topics are sampled.
+
+use std::sync::Arc;
+
+use tidings_types::cell::moves::{MoveLoad, RowTotals, ServiceLoad, TopicLoad};
+use tidings_types::cell::transfer::{BATCH_BYTES, Selection};
+use tidings_types::cell::{LogPlace, partition_key};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::layout::records::only_event;
+use tidings_types::store::{KeyRange, Table};
+
+use crate::host::HostError;
+use crate::link::Link;
+use crate::moves::common::Pages;
+
+/// The most reads of one table or topic.
+const READS_MAX: u64 = 16;
+
+/// The part of some items that was looked at.
+#[derive(Clone, Copy)]
+struct Sample {
+    n_seen: u64,
+    n_all: u64,
+}
+
+impl Sample {
+    const fn is_partial(self) -> bool {
+        self.n_seen < self.n_all
+    }
+
+    /// Extrapolates a number that was counted in the sample.
+    fn scale(self, number: u64) -> u64 {
+        let n_all = self.n_all.max(self.n_seen);
+        (u128::from(number) * u128::from(n_all) / u128::from(self.n_seen.max(1))) as u64
+    }
+}
+
+pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<MoveLoad, HostError> {
+    let mut load = MoveLoad::default();
+    for (&id, group) in &selection.catalog.groups {
+        let Some(view) = link.read(move |state| state.group_by_id(id)).await? else { continue };
+        let n_keys = view.state.map_or(0, |totals| totals.n_keys);
+        let (state, is_partial) = measure_state(link, selection, id, n_keys).await?;
+        let (dead, are_partial) =
+            measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
+        load.is_estimate |= is_partial || are_partial;
+        load.services.insert(group.name.clone(), ServiceLoad { state, ..dead });
+    }
+    for (&id, name) in selection.catalog.topics.iter().filter(|(_, name)| !name.is_internal()) {
+        let (events, is_partial) = measure_events(link, selection, id).await?;
+        load.is_estimate |= is_partial;
+        load.topics.insert(name.clone(), events);
+    }
+    Ok(load)
+}
+
+/// The partition of a key has nothing to do with its order, so the first rows are a fair sample.
+async fn measure_state(
+    link: &Link,
+    selection: Selection<'_>,
+    group: GroupId,
+    n_keys: u64,
+) -> Result<(RowTotals, bool), HostError> {
+    let mut totals = RowTotals::default();
+    let mut sample = Sample { n_seen: 0, n_all: n_keys };
+    let mut pages = Pages::new(Table::State(group), KeyRange::ALL);
+    for _ in 0..READS_MAX {
+        for (key, row) in pages.next(link).await?.unwrap_or_default() {
+            sample.n_seen += 1;
+            if selection.has_key(&key) {
+                totals.add_row(&key, &row);
+            }
+        }
+    }
+    let totals = RowTotals {
+        n_keys: sample.scale(totals.n_keys),
+        n_entries: sample.scale(totals.n_entries),
+        n_bytes: sample.scale(totals.n_bytes),
+        n_timers: sample.scale(totals.n_timers),
+    };
+    Ok((totals, sample.is_partial()))
+}
+
+async fn measure_dead_letters(
+    link: &Link,
+    selection: Selection<'_>,
+    group: GroupId,
+    n_rows: u64,
+) -> Result<(ServiceLoad, bool), HostError> {
+    let mut load = ServiceLoad::default();
+    let mut sample = Sample { n_seen: 0, n_all: n_rows };
+    let mut pages = Pages::new(Table::DeadLetters(group), KeyRange::ALL);
+    for _ in 0..READS_MAX {
+        for (_, value) in pages.next(link).await?.unwrap_or_default() {
+            sample.n_seen += 1;
+            let Ok(row) = DeadLetterRow::parse(&value) else { continue };
+            let Some(event) = only_event(row.records.clone()) else { continue };
+            if selection.catalog.topics.contains_key(&row.topic)
+                && selection.has_key(partition_key(event.key(), event.id()))
+            {
+                load.n_dead_letters += 1;
+                load.dead_letter_bytes += row.n_bytes();
+            }
+        }
+    }
+    load.n_dead_letters = sample.scale(load.n_dead_letters);
+    load.dead_letter_bytes = sample.scale(load.dead_letter_bytes);
+    Ok((load, sample.is_partial()))
+}
+
+async fn measure_events(
+    link: &Link,
+    selection: Selection<'_>,
+    topic: TopicId,
+) -> Result<(TopicLoad, bool), HostError> {
+    let mut load = TopicLoad::default();
+    let Some(view) = link.read(move |state| state.topic(topic)).await? else {
+        return Ok((load, false));
+    };
+    let ownership = Arc::clone(&link.layout.borrow().ownership);
+    let mut sample = Sample { n_seen: 0, n_all: view.end.since(view.start) };
+    let mut next = view.start;
+    for number in 0..READS_MAX {
+        let from = next.max(view.start.plus(sample.n_all / READS_MAX * number));
+        if from >= view.end {
+            break;
+        }
+        let blocks = match link.host.read_events(topic, from, BATCH_BYTES).await {
+            Err(HostError::Trimmed) => continue,
+            blocks => blocks?,
+        };
+        for block in blocks.iter().filter(|it| it.offsets().start < view.end) {
+            let place = LogPlace { index: block.index, at: block.at };
+            next = block.offsets().end.min(view.end);
+            for (_, event) in block.events().filter(|(offset, _)| *offset >= from) {
+                if selection.has_key(partition_key(event.key(), event.id()))
+                    && ownership.handles(&event, place)
+                {
+                    load.n_events += 1;
+                    load.n_bytes += event.encoded_bytes() as u64;
+                }
+            }
+        }
+        sample.n_seen += next.max(from).since(from);
+    }
+    let load =
+        TopicLoad { n_events: sample.scale(load.n_events), n_bytes: sample.scale(load.n_bytes) };
+    Ok((load, sample.is_partial()))
+}
