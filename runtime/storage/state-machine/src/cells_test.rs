@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::command::{CellCommand, ChannelCursor, Received, RecoveryReport};
+use tidings_types::cell::moves::Release;
 use tidings_types::cell::{Cell, CellConflict, CellSettings, Channel, LogPlace, Partitioner};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
@@ -161,7 +162,8 @@ fn a_restored_cell_gives_up_the_partitions_that_it_has_released() {
     assert!(state.group_snapshots().iter().all(|it| it.awaits_cell));
     assert_eq!(run(&mut state, CellCommand::Receive(received(2, 1))), Err(Refused::CellChanged));
 
-    run(&mut state, CellCommand::Confirm { released: [(0, 1)].into(), ends: [].into() }).unwrap();
+    let released = vec![Release { to: 2, epochs: [(0, 1)].into(), attempt: 1 }];
+    run(&mut state, CellCommand::Confirm { released, ends: [].into() }).unwrap();
     assert!(state.group_snapshots().iter().all(|it| !it.awaits_cell));
     assert!(state.check_key(GROUP, KEY).is_err());
 }

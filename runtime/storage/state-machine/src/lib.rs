@@ -166,6 +166,9 @@ mod cancellations_test;
 mod cells_test;
 
 #[cfg(test)]
+mod moves_test;
+
+#[cfg(test)]
 mod requests_test;
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_types::answer::Answer;
-use tidings_types::cell::SENDER_GROUP;
 use tidings_types::cell::moves::{
     Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
 };
 use tidings_types::cell::ownership::Role;
+use tidings_types::cell::{ForeignKey, SENDER_GROUP};
 use tidings_types::cron::Definition;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::TopicOffset;
@@ -189,6 +189,17 @@ impl StateMachine {
         } else {
             cell.founder_of(partition) == cell.number
         }
+    }
+
+    /// Checks that this cell may make an extra tick of a schedule.
+    ///
+    /// # Errors
+    /// If its service reads a shared topic, and this cell does not own its key.
+    pub fn check_tick(
+        &self,
+        Definition { group, event, .. }: &Definition,
+    ) -> Result<(), ForeignKey> {
+        group.map_or(Ok(()), |group| self.check_key(group, event.key.as_bytes()))
     }
 
     /// Whether the data of a key is on its way to or from another cell, so that only its move may change it.

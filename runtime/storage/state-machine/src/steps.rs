@@ -171,6 +171,10 @@ impl StateMachine {
         }
         let Ok(found) = group_mut(&mut self.groups, group) else { return };
         for event in found.steps.events_in(events) {
+            // A move settles the placeholder of a dead letter, and redrives it in the same command.
+            if found.dead_letters.is_redriven(event.topic, event.offset) {
+                continue;
+            }
             let steps = found.take_steps(event, &mut self.quota).into();
             effects.push(Effect::StepsEnded { group, event, steps });
         }

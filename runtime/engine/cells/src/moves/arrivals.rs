@@ -192,6 +192,12 @@ impl Sections {
             self.last_runs.insert(event.key_hash, idx);
         }
         let (_, records) = self.runs.get_mut(idx).expect("it was found or added");
+        // With its key, a placeholder would replace the newest event of that key in a compacted topic.
+        let content = if fate.dead_letter.is_some() {
+            NewEvent { id: "placeholder", key: &[], ..event.as_new() }
+        } else {
+            event.as_new()
+        };
         if fate != Fate::default() {
             let section = idx as u32;
             self.fates.push(PlacedFate {
@@ -207,7 +213,7 @@ impl Sections {
         } else {
             self.headers.extend_from_slice(event.headers());
         }
-        records.push_with(&NewEvent { headers: &self.headers, ..event.as_new() }, event.check);
+        records.push_with(&NewEvent { headers: &self.headers, ..content }, event.check);
     }
 
     fn finish(mut self) -> MovedEvents {

@@ -350,13 +350,24 @@ async fn watch_sender(link: &Link) {
             if reply.is_ok() { INQUIRY_INTERVAL } else { INQUIRY_INTERVAL_MAX.min(interval * 2) };
         match reply {
             // The command is refused if the attempt has ended meanwhile, and repeated if it fails.
-            Ok(MoveReply::Lost) => _ = run_command(link, MoveCommand::DropImport { attempt: incoming.attempt }).await,
-            Ok(MoveReply::Done) if incoming.phase < IncomingPhase::Complete => link.report_loss(format!(
-                "This cell was restored, and the broker no longer has all data of the partitions that cell {} has \
-                 moved to it since. No cell handles them. Restore a later backup of this cell.",
-                incoming.from
-            )),
+            Ok(MoveReply::Lost) => {
+                _ = run_command(link, MoveCommand::DropImport { attempt: incoming.attempt }).await
+            }
+            Ok(MoveReply::Done) => report_if_incomplete(link, incoming.attempt).await,
             _ => {}
         }
+    }
+}
+
+/// Tells operators if an attempt lacks parts, although its sender has ended the move.
+async fn report_if_incomplete(link: &Link, attempt: u64) {
+    let incoming = link.read(|state| state.moves().incoming.clone()).await.ok().flatten();
+    let incomplete =
+        incoming.filter(|it| it.attempt == attempt && it.phase < IncomingPhase::Complete);
+    if let Some(Incoming { from, .. }) = incomplete.as_deref() {
+        link.report_loss(format!(
+            "This cell was restored, and the broker no longer has all data of the partitions that cell {from} has \
+             moved to it since. No cell handles them. Restore a later backup of this cell."
+        ));
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use tidings_core::cron::{Cron, parse_named, timestamp};
 use tidings_state_machine::{CronSchedule, StateMachine};
-use tidings_types::cell::ForeignKey;
 use tidings_types::cron::{
     Advance, DeclaredSchedules, Definition, MISSED_SINCE, ScheduleChange, ScheduleRefused,
     ScheduleRequest, TickData, TickEvent, Timing,
@@ -184,10 +183,7 @@ pub(crate) fn plan(
         ScheduleRequest::Set { name, definition } => vec![(name, definition)],
         ScheduleRequest::Run { name } => {
             let schedule = state.cron_schedule(&name)?;
-            if let Some(cell) = state.cell().filter(|_| !state.makes_ticks(&schedule.definition)) {
-                let partition = cell.partition_of(schedule.definition.event.key.as_bytes());
-                return Err(Refused::ForeignKey(ForeignKey::new(partition)));
-            }
+            state.check_tick(&schedule.definition).map_err(Refused::ForeignKey)?;
             return Ok(Some(extra_tick(&name, schedule, wall_ms)?));
         }
     };

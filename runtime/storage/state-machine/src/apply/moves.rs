@@ -177,10 +177,12 @@ pub(super) fn check_command(state: &StateMachine, command: &Command) -> Result<(
         &Command::DiscardAsks { group, .. } if has_taken_answers(state, group) => {
             Err(Refused::AskChanged)
         }
-        Command::ChangeCron(ScheduleChange::Tick { name, .. })
-            if state.cron.all().get(name).is_some_and(|it| !state.makes_ticks(&it.definition)) =>
-        {
-            Err(ScheduleRefused::Outdated.into())
+        Command::ChangeCron(ScheduleChange::Tick { name, advance, .. }) => {
+            let definition = &state.cron_schedule(name)?.definition;
+            if advance.is_some() && !state.makes_ticks(definition) {
+                return Err(ScheduleRefused::Outdated.into());
+            }
+            state.check_tick(definition).map_err(Refused::ForeignKey)
         }
         _ => Ok(()),
     }
