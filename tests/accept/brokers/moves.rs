@@ -165,7 +165,7 @@ fn a_dry_run_says_which_order_is_lost_and_changes_nothing() {
     assert_nothing_has_moved(&one, &two, 1);
 }
 
-/// The broker refuses every message of the move, so the move is certainly under way.
+/// The broker has room only for the check of the move and not for its data, so the move is certainly under way.
 #[test]
 #[ignore = "broker"]
 fn an_aborted_move_leaves_the_partitions_where_they_were_and_can_begin_again() {
@@ -180,7 +180,7 @@ fn an_aborted_move_leaves_the_partitions_where_they_were_and_can_begin_again() {
         request(&broker, &format!("$JS.API.STREAM.UPDATE.{STREAM}"), &[], &config.to_string());
     };
     publish(&one, 0..5);
-    set_limit(1);
+    set_limit(1_000);
     let mut moving = Process::start(one.command(MOVE_HALF), one.folder.join("move.log"));
     moving.wait_until(PATIENCE, || one.json("/v1/status")["cell"]["moves"] != json!([]));
     one.run("cell move --abort");

@@ -32,12 +32,15 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
 
 /// Whether a tick is long overdue, although its group has settled the last tick.
 pub(crate) fn is_late(state: &StateMachine, schedule: &CronSchedule, wall_ms: u64) -> bool {
-    wall_ms > schedule.next_ms + LATE_MS && !state.awaits_last_tick(schedule)
+    wall_ms > schedule.next_ms + LATE_MS
+        && !state.awaits_last_tick(schedule)
+        && state.makes_ticks(&schedule.definition)
 }
 
 /// The cron schedules whose tick is long overdue.
 pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
-    let overdue = state.cron_schedules().iter().filter(|(_, it)| wall_ms > it.next_ms + LATE_MS);
+    let own = state.cron_schedules().iter().filter(|(_, it)| state.makes_ticks(&it.definition));
+    let overdue = own.filter(|(_, it)| wall_ms > it.next_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| {
         let room =
             state.disk_shares().check_topic(schedule.definition.topic, EventTiming::Immediate);
