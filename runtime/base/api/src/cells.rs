@@ -147,7 +147,7 @@ pub struct MoveInfo {
     pub estimated_bytes: Option<u64>,
     /// Why the move does not go on at present.
     pub waits_for: Option<String>,
-    /// What operators should know before they begin, each as a sentence.
+    /// What the check of the move has found in its partitions, each as a sentence.
     pub notes: Vec<String>,
 }
 
@@ -162,7 +162,8 @@ open_enum! {
         HandingOver = "handing_over",
         /// The new cell has the partitions, and the old cell deletes its copy.
         CleaningUp = "cleaning_up",
-        Aborting = "aborting",
+        /// An operator has given it up.
+        Aborted = "aborted",
     }
 }
 

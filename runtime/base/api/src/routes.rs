@@ -270,7 +270,7 @@ routes! {
         /// Move partitions to a cell. While the status is 202, repeat the request: that shows the progress, and begins
         /// the move of the next cell. Repeating it is harmless.
         MovePartitions() = POST "/v1/cells/moves" for Admin, body MoveRequest => 200 | 202, json MovesInfo;
-        /// Abort the unfinished moves of all cells, and list them. A partition that was handed over stays in its new cell.
+        /// Abort the moves of all cells, and list them. A move whose hand-over has begun refuses that.
         AbortMoves() = POST "/v1/cells/moves/abort" for Admin, body Empty => 200, json Vec<MoveInfo>;
     }
     "tests" {

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
-    BridgeInfo, BridgeState, CellInfo, CellState, GroupInfo, MoveInfo, RecoveryInfo, time_text,
+    BridgeInfo, BridgeState, CellInfo, CellState, GroupInfo, MoveInfo, MovePhase, RecoveryInfo,
+    time_text,
 };
+use tidings_cells::status::Part;
 use tidings_node::handle::NodeHandle;
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{IncomingPhase, Moves, OutgoingPhase, StateMachine};
 use tidings_types::cell::command::RecoveryReport;
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::{Cell, CellSettings, ENTRANCE_PREFIX, SENDER_GROUP};
@@ -20,14 +22,25 @@ pub(crate) struct LinkView {
     /// `None` if the broker may have messages that the link does not know of.
     pub(crate) n_unread: Option<u64>,
     pub(crate) unread_age_ms: Option<u64>,
+    /// What the move away from this cell waits for.
+    export_failure: Option<String>,
+    /// What the move to this cell waits for.
+    import_failure: Option<String>,
+}
+
+/// The partitions that a cell owns, and its moves.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Holdings {
+    pub(crate) partitions: Vec<u16>,
+    pub(crate) moves: Vec<MoveInfo>,
 }
 
 /// What the replicated state knows about a cell.
 pub(crate) struct CellFacts {
     pub(crate) settings: CellSettings,
     pub(crate) state: CellState,
-    pub(crate) partitions: Vec<u16>,
-    pub(crate) moves: Vec<MoveInfo>,
+    partitions: Vec<u16>,
+    moves: Vec<MoveInfo>,
     pub(crate) last_recovery: Option<Arc<RecoveryReport>>,
 }
 
@@ -35,8 +48,12 @@ impl LinkView {
     /// `None` unless this node runs the link.
     pub(crate) fn of(node: &NodeHandle) -> Option<Self> {
         let status = node.cell_link()?.status().borrow().clone();
-        let is_known = status.n_unread > 0 || (status.has_caught_up && status.failures.is_empty());
+        let failure = |part| status.failures.get(&part).cloned();
+        let is_reading = status.has_caught_up && failure(Part::Partitions).is_none();
+        let is_known = status.n_unread > 0 || is_reading;
         Some(Self {
+            export_failure: failure(Part::Export),
+            import_failure: failure(Part::Import).or_else(|| failure(Part::Unpacking)),
             n_unread: is_known.then_some(status.n_unread),
             unread_age_ms: status.unread_since_ms.map(|it| node.wall_ms().saturating_sub(it)),
         })
@@ -48,7 +65,8 @@ impl CellFacts {
     pub(crate) fn of(state: &StateMachine) -> Option<Self> {
         let link = state.link();
         let tenures = state.ownership()?.tenures();
-        let owned = tenures.filter(|(_, it)| matches!(it.role, Role::Owned | Role::Frozen));
+        let owned = tenures
+            .filter(|(_, it)| matches!(it.role, Role::Arriving | Role::Owned | Role::Frozen));
         Some(Self {
             settings: state.cell_settings()?,
             state: match &link.recovery {
@@ -58,9 +76,22 @@ impl CellFacts {
                 None => CellState::Joining,
             },
             partitions: owned.map(|(partition, _)| partition).collect(),
-            moves: Vec::new(),
+            moves: moves_of(state, state.cell()?.number),
             last_recovery: link.last_recovery.clone(),
         })
+    }
+
+    pub(crate) fn holdings(&self, link: Option<&LinkView>) -> Holdings {
+        let with_obstacle = |info: &MoveInfo| {
+            let waits_for = match link {
+                None => Some("the bridge `cell` does not run".to_owned()),
+                Some(link) if info.from == self.settings.cell.number => link.export_failure.clone(),
+                Some(link) => link.import_failure.clone(),
+            };
+            MoveInfo { waits_for, ..info.clone() }
+        };
+        let moves = self.moves.iter().map(with_obstacle).collect();
+        Holdings { partitions: self.partitions.clone(), moves }
     }
 
     /// Adds the backlogs that the leader, the group of the sender and the merged bridges know of.
@@ -80,16 +111,17 @@ impl CellFacts {
             Some(BridgeState::Failing) => CellState::Failing,
             _ => self.state.clone(),
         };
+        let Holdings { partitions, moves } = self.holdings(link);
         CellInfo {
             number,
             state,
-            partitions: self.partitions.clone(),
+            partitions,
             n_partitions,
             unsent: sender.map_or(0, |it| it.lag),
             unsent_age_ms: sender.map(|it| it.oldest_unsettled_ms),
             unread: link.and_then(|it| Some(it.n_unread? + n_at_entrances)),
             unread_age_ms: ages.max().flatten(),
-            moves: self.moves.clone(),
+            moves,
             last_recovery: self.last_recovery.as_deref().map(|report| RecoveryInfo {
                 ended_at: time_text(report.ended_ms),
                 left_out: report.n_left_out,
@@ -98,6 +130,47 @@ impl CellFacts {
             }),
         }
     }
+}
+
+/// The moves of the cell with this number: the one away from it, those whose data it still deletes, and the one to it.
+fn moves_of(state: &StateMachine, number: u16) -> Vec<MoveInfo> {
+    let Moves { outgoing, incoming, releases, .. } = state.moves();
+    let mut moves = Vec::from_iter(outgoing.as_ref().map(|it| MoveInfo {
+        from: number,
+        to: it.to,
+        partitions: it.epochs.keys().copied().collect(),
+        phase: match it.phase {
+            OutgoingPhase::Copying => MovePhase::Copying,
+            _ => MovePhase::HandingOver,
+        },
+        copied_bytes: it.n_copied_bytes,
+        estimated_bytes: Some(it.n_bytes.max(it.n_copied_bytes)),
+        ..MoveInfo::default()
+    }));
+    for (&to, release) in releases.iter() {
+        let is_vacated = |(&partition, &epoch): (&u16, &u32)| {
+            let tenure = state.ownership()?.tenure(partition)?;
+            let is_moving = outgoing.as_ref().is_some_and(|it| it.epochs.contains_key(&partition));
+            (tenure.role == Role::Vacated && tenure.epoch == epoch && !is_moving)
+                .then_some(partition)
+        };
+        let partitions: Vec<_> = release.epochs.iter().filter_map(is_vacated).collect();
+        if !partitions.is_empty() {
+            let phase = MovePhase::CleaningUp;
+            moves.push(MoveInfo { from: number, to, partitions, phase, ..MoveInfo::default() });
+        }
+    }
+    moves.extend(incoming.as_ref().map(|it| MoveInfo {
+        from: it.from,
+        to: number,
+        partitions: it.epochs.keys().copied().collect(),
+        phase: match it.phase {
+            IncomingPhase::Copying => MovePhase::Copying,
+            _ => MovePhase::HandingOver,
+        },
+        ..MoveInfo::default()
+    }));
+    moves
 }
 
 pub(crate) fn is_link(bridge: &BridgeInfo) -> bool {

@@ -1,9 +1,12 @@
 //! The questions that the admins of two cells ask each other, and the way to the owner of a key.
 
+use std::time::Duration;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_actors::error::CommandError;
 use tidings_api::{AuditRecord, EraseRequest};
+use tidings_cells::moves::Choice;
 use tidings_node::handle::cell_calls::{CellCall, CellError};
 use tidings_types::cell::{Channel, ForeignKey};
 use tidings_types::effect::Refused;
@@ -12,6 +15,9 @@ use tidings_types::retry::RetryClass;
 
 use crate::admin::Admin;
 use crate::error::{FindError, StateError};
+
+/// The time for the check of a move, which measures its data and asks a further cell.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A question for the leader of a cell. The answer is the result of the method with a similar name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,6 +47,16 @@ pub(crate) enum CellQuestion {
     /// The answer is `true` once the broker has all events that the cell has stored.
     Flush,
     PendingErasures(Option<u64>),
+    Holdings,
+    Move(MoveOrder),
+}
+
+/// What the cell that has some partitions is to do with them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum MoveOrder {
+    Plan { to: u16, choice: Choice },
+    Start { to: u16, choice: Choice },
+    Abort,
 }
 
 /// A question, with the record of the operator's request if it is a change.
@@ -121,6 +137,11 @@ impl CellQuestion {
             Self::SetState { .. } | Self::RemoveState { .. } | Self::RunSchedule(_) => {
                 CellCall::once(channel)
             }
+            Self::Move(MoveOrder::Plan { .. }) => {
+                CellCall { within: MOVE_TIMEOUT, ..CellCall::repeatable(channel) }
+            }
+            // A late repeat would begin an aborted move again, or abort the next one.
+            Self::Move(_) => CellCall { within: MOVE_TIMEOUT, ..CellCall::once(channel) },
             _ => CellCall::repeatable(channel),
         }
     }

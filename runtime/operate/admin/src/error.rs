@@ -8,6 +8,7 @@ use tidings_actors::error::{CallError, CommandError};
 use tidings_node::error::ReadError;
 use tidings_node::handle::cell_calls::CellError;
 use tidings_replica::RemovalRefused;
+use tidings_types::cell::moves::MoveRefused;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
@@ -105,6 +106,36 @@ impl EraseError {
                 RetryClass::SameRequest
             }
             Self::Interrupted { .. } => RetryClass::Unknown,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// Partitions have not begun to move, or their move was not aborted.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum MoveError {
+    #[error("{reason}")]
+    Invalid { reason: String },
+    #[error(transparent)]
+    Refused(#[from] MoveRefused),
+    #[error("no answering cell owns the partitions {partitions}")]
+    Unowned { partitions: String },
+    /// The cell that has the partitions cannot reach the broker or the other cell. The move may have begun.
+    #[error("cell {cell} cannot move partitions at present: {reason}")]
+    Unavailable { cell: u16, reason: String },
+    /// The cluster is no cell, or a cell does not answer.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl MoveError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::Refused(MoveRefused::NotReady { .. } | MoveRefused::Busy { .. })
+            | Self::Unowned { .. }
+            | Self::Unavailable { .. } => RetryClass::SameRequest,
+            Self::Invalid { .. } | Self::Refused(_) => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }

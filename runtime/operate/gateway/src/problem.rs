@@ -8,8 +8,8 @@ use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::service::asks::BadAsk;
 use tidings_actors::service::steps::StepLogError;
 use tidings_admin::error::{
-    EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
-    StateError,
+    EditError, EraseError, FindError, ForgetError, MembershipError, MoveError, RemoveError,
+    SeekError, StateError,
 };
 use tidings_api::error_codes::{self, ErrorCode};
 use tidings_core::error::PublishError;
@@ -278,6 +278,23 @@ impl From<&EraseError> for Problem {
     }
 }
 
+impl From<&MoveError> for Problem {
+    fn from(error: &MoveError) -> Self {
+        let code = match error {
+            MoveError::Invalid { .. } => error_codes::WRONG_SHAPE,
+            MoveError::Refused(_) if error.retry() == RetryClass::SameRequest => {
+                error_codes::TOO_EARLY
+            }
+            MoveError::Refused(_) => error_codes::COMMAND_REFUSED,
+            MoveError::Unowned { .. } | MoveError::Unavailable { .. } => {
+                error_codes::CELL_UNAVAILABLE
+            }
+            MoveError::Find(find) => return find.into(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -372,6 +389,7 @@ owned!(
     SeekError,
     StateError,
     MembershipError,
+    MoveError,
     PublishError
 );
 

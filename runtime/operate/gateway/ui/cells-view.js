@@ -21,7 +21,7 @@ export function cellsView() {
   const { value: list, error } = get('/v1/cells', 3000);
   const failure = error?.detail ?? list?.error;
   return h(
-    'section.instances',
+    'section.cells',
     { key: 'cells' },
     h(
       'div.title',
@@ -30,7 +30,10 @@ export function cellsView() {
     ),
     failure ? h('p.bad', prose(failure)) : null,
     list?.unowned.length
-      ? h('p.bad', `No answering cell owns the partitions ${ranges(list.unowned)}. Their events wait.`)
+      ? h(
+          'p.bad',
+          `No answering cell owns the partitions ${ranges(list.unowned)}. Their events wait.`,
+        )
       : null,
     list
       ? h(

@@ -219,7 +219,9 @@ export function services() {
   // Connections to a broker are shown while they fail.
   derived = {
     tick: state.tick,
-    services: all.filter(({ name, problem }) => problem || !/^bridge\.(broker\.|cell\.|cell$)/.test(name)),
+    services: all.filter(
+      ({ name, problem }) => problem || !/^bridge\.(broker\.|cell\.|cell$)/.test(name),
+    ),
   };
   return derived.services;
 }

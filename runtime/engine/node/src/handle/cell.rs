@@ -12,7 +12,7 @@ use tidings_actors::status::failure::ServiceFailure;
 use tidings_cells::broker::Broker;
 use tidings_cells::host::{Host, HostError, Query};
 use tidings_cells::link::Link;
-use tidings_cells::status::LinkStatus;
+use tidings_cells::status::{LinkStatus, Part};
 use tidings_log::Block;
 use tidings_store::{Page, Read};
 use tidings_types::cell::CellSettings;
@@ -65,7 +65,10 @@ impl NodeHandle {
             if n_copied > 0 {
                 status.copied(n_copied, None, None, wall_ms);
             }
-            if let Some(reason) = now.failures.values().next() {
+            // A move that waits is a problem of its own, and the events flow meanwhile.
+            let is_of_move =
+                |part: &Part| matches!(part, Part::Export | Part::Import | Part::Unpacking);
+            if let Some((_, reason)) = now.failures.iter().find(|(part, _)| !is_of_move(part)) {
                 status.failed(reason, wall_ms);
             } else {
                 status.connected(wall_ms);

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::admin::Admin;
 use crate::cell_question::{CellQuestion, FromCell, KeyError};
 use crate::erasures::Asker;
-use crate::error::{EraseError, FindError};
+use crate::error::{EraseError, FindError, MoveError};
 
 /// How long a question waits for the broker to confirm the events of this cell.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,6 +40,12 @@ impl Admin {
             CellQuestion::Erase(request) => {
                 let erasing = self.erase_for(*request, Asker::OtherCell);
                 let result = self.node.audit_for_cell(audit, erasing, EraseError::retry).await;
+                json(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
+            }
+            CellQuestion::Holdings => json(&self.holdings().await.ok()?),
+            CellQuestion::Move(order) => {
+                let result =
+                    self.node.audit_for_cell(audit, self.move_here(order), MoveError::retry).await;
                 json(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
             }
             CellQuestion::Flush => json(&self.flush_link().await),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidings_actors::error::CallError;
-use tidings_api::{CellList, CellStatusInfo, NodeState, OverviewInfo};
+use tidings_api::{CellList, CellStatusInfo, MovePhase, NodeState, OverviewInfo};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, SENDER_GROUP};
 
@@ -41,7 +41,16 @@ impl Admin {
         }
         cells.sort_by_key(|it| it.number);
         let is_owned = |partition: &u16| {
-            cells.iter().flat_map(|it| &it.cell).any(|it| it.partitions.contains(partition))
+            let mut answers = cells.iter().flat_map(|it| &it.cell);
+            // The cells answer at different moments, between which a partition can change hands.
+            answers.any(|cell| {
+                let mut coming = cell
+                    .moves
+                    .iter()
+                    .filter(|it| it.to == cell.number && it.phase == MovePhase::HandingOver);
+                cell.partitions.contains(partition)
+                    || coming.any(|it| it.partitions.contains(partition))
+            })
         };
         let unowned = (0..n_partitions).filter(|partition| !is_owned(partition)).collect();
         Ok(CellList { asked: number, n_partitions, cells, unowned, error })

@@ -3,19 +3,23 @@
 use std::time::Duration;
 
 use tidings::api::routes::{AbortMoves, ListCells, MovePartitions};
-use tidings::api::{Empty, MoveInfo, MovePhase, MoveRequest, MovesInfo, ranges_text};
-use tidings_client::NodeClient;
+use tidings::api::{
+    CellInfo, Empty, MoveInfo, MovePhase, MoveRequest, MovesInfo, error_codes, ranges_text,
+};
+use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_command::progress;
 use tidings_types::cell::PARTITIONS_MAX;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::command::cell_text::{cells_text, move_line, moves_of};
 use crate::command::retries::Retries;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a move waits for a cell that has just started, or still cleans up after another move.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The one way in which cells differ from one cluster.
 const ORDER: &str = "Services and clients stay as they are, with one exception: cells keep the order in which one \
@@ -78,7 +82,11 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let partitions = partitions.map(|it| it.0);
             let mut request = MoveRequest { to, partitions, count, dry_run: true };
             if dry_run || count.is_some() {
-                let plan = client.call(MovePartitions::request(&request)).await?;
+                let plan = if dry_run {
+                    client.call(MovePartitions::request(&request)).await?
+                } else {
+                    begin(client, &request).await?
+                };
                 let command = format!(
                     "tidings cell move --to {to} --partitions {}",
                     ranges_text(&plan.partitions)
@@ -103,13 +111,26 @@ async fn move_all(
     request: &MoveRequest,
 ) -> Result<(), CliError> {
     loop {
-        let info = Retries::default().call(client, || MovePartitions::request(request)).await?;
+        let info = begin(client, request).await?;
         let Some(running) = info.moves.first() else {
             output.one(&info, plan_text)?;
             output.next(&["tidings cell ls"]);
             return Ok(());
         };
         follow(client, output, running).await?;
+    }
+}
+
+/// Sends the request until the cells are ready for it.
+async fn begin(client: &NodeClient, request: &MoveRequest) -> Result<MovesInfo, ClientError> {
+    let deadline = Instant::now() + BUSY_WAIT_MAX;
+    loop {
+        match Retries::default().call(client, || MovePartitions::request(request)).await {
+            Err(ClientError::Refused(problem))
+                if problem.code == error_codes::TOO_EARLY.code && Instant::now() < deadline => {}
+            result => return result,
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -122,21 +143,27 @@ async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Resul
     let mut bar = None;
     let mut shown = String::new();
     let mut last_obstacle = None;
-    let owned = loop {
+    let is_aborted = loop {
         let list = Retries::after_contact().call(client, ListCells::request).await?;
         let cell = |number| list.cells.iter().find(|it| it.number == number)?.cell.as_ref();
         let mut reports = moves_of(&list, from).chain(moves_of(&list, to));
         let running = reports.find(|it| it.from == from && it.to == to);
+        // The receiver learns of an abort late, and may be down.
+        let keeps_partitions = |sender: &CellInfo| {
+            sender.moves.iter().all(|it| it.from != from || it.to != to)
+                && begun.partitions.iter().any(|it| sender.partitions.contains(it))
+        };
+        if cell(from).is_some_and(keeps_partitions) {
+            break true;
+        }
         let line = match (running, cell(from), cell(to)) {
             (Some(info), ..) => {
                 let bar = bar.get_or_insert_with(|| progress::bytes(output, info.estimated_bytes));
                 bar.set_position(info.copied_bytes);
-                if info.phase != MovePhase::Aborting {
-                    last_obstacle.clone_from(&info.waits_for);
-                }
+                last_obstacle.clone_from(&info.waits_for);
                 move_line(&MoveInfo { copied_bytes: 0, ..info.clone() })
             }
-            (None, Some(sender), Some(_)) => break sender.partitions.clone(),
+            (None, Some(_), Some(_)) => break false,
             (None, None, _) => {
                 format!("cell {from} does not answer; the move goes on when it is back")
             }
@@ -154,7 +181,7 @@ async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Resul
         sleep(POLL_INTERVAL).await;
     };
     bar.iter().for_each(|bar| bar.finish_and_clear());
-    if !begun.partitions.iter().any(|partition| owned.contains(partition)) {
+    if !is_aborted {
         return Ok(());
     }
     let reason = last_obstacle.map(|it| format!(" after it had waited: {it}")).unwrap_or_default();
