@@ -82,6 +82,7 @@ mod promises_test;
 mod reservations;
 mod resume;
 mod scheduler;
+mod slots;
 mod state_room;
 mod step;
 mod store_reader;

@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::successors;
 use std::ops::RangeFrom;
 
-use slab::Slab;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::TopicOffset;
 
@@ -31,6 +30,7 @@ use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::{MemberIdx, Restriction};
 use crate::dispatcher::priority_classes::{PerClass, PriorityClass};
+use crate::dispatcher::slots::Slots;
 use crate::dispatcher::tenants::{TenantId, Turn};
 use crate::dispatcher::tracked_events::{
     KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
@@ -126,7 +126,7 @@ impl Key {
 pub(super) struct KeyTable {
     pub(super) events: TrackedEvents,
     queues: KeyQueues,
-    keys: Slab<Key>,
+    keys: Slots<Key>,
     ids: HashMap<u64, KeyId>,
     large: BTreeSet<KeyId>,
     n_ordered: u64,
@@ -200,8 +200,7 @@ impl KeyTable {
             let removed = self.keys.remove(key.0 as usize);
             self.ids.remove(&removed.hash);
             self.large.remove(&key);
-            if self.keys.is_empty() && self.keys.capacity() > ENTRIES_KEPT {
-                self.keys = Slab::new();
+            if self.ids.is_empty() && self.ids.capacity() > ENTRIES_KEPT {
                 self.ids = HashMap::new();
             }
             removed.hash

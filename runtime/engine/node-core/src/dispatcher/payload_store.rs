@@ -7,11 +7,10 @@
 use std::num::NonZeroU32;
 
 use bytes::BytesMut;
-use slab::Slab;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::READ_AHEAD_EVENTS;
 
-use crate::dispatcher::budget::ENTRIES_KEPT;
+use crate::dispatcher::slots::Slots;
 
 const CHUNK_BYTES: usize = 4 << 10;
 /// The size of the largest event that is copied into a chunk. A larger event gets an allocation of its own.
@@ -33,7 +32,7 @@ impl PayloadId {
 /// The payloads of one group.
 #[derive(Debug, Default)]
 pub(super) struct PayloadStore {
-    events: Slab<Event>,
+    events: Slots<Event>,
     /// The free space of the newest chunk.
     chunk: BytesMut,
 }
@@ -65,9 +64,6 @@ impl PayloadStore {
     #[expect(clippy::needless_pass_by_value, reason = "the id must not be used again")]
     pub(super) fn remove(&mut self, id: PayloadId) {
         self.events.remove(id.idx());
-        if self.events.is_empty() && self.events.capacity() > ENTRIES_KEPT {
-            self.events = Slab::new();
-        }
     }
 }
 

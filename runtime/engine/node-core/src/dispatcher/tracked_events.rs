@@ -15,16 +15,15 @@
 use std::mem;
 use std::num::{NonZeroU32, NonZeroU64};
 
-use slab::Slab;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::payload_store::{PayloadId, PayloadStore};
 use crate::dispatcher::priority_classes::PriorityClass;
+use crate::dispatcher::slots::Slots;
 
 /// Identifies an event in [`TrackedEvents`] until it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -176,7 +175,7 @@ pub(super) struct Payloads {
 /// The tracked events of one group.
 #[derive(Debug, Default)]
 pub(super) struct TrackedEvents {
-    events: Slab<TrackedEvent>,
+    events: Slots<TrackedEvent>,
     store: PayloadStore,
     counts: [usize; N_STAGES],
     /// Payloads of waiting events.
@@ -216,9 +215,6 @@ impl TrackedEvents {
         self.drop_payload(id);
         let stage = self.events.remove(id.idx()).stage;
         *self.count_mut(stage) -= 1;
-        if self.events.is_empty() && self.events.capacity() > ENTRIES_KEPT {
-            self.events = Slab::new();
-        }
     }
 
     /// The event with this id; `None` if it was removed, unless another event has its id now.
