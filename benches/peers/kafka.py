@@ -310,13 +310,13 @@ def parse_options() -> Options:
     parser.add_argument("tidings", type=os.path.abspath, help="a release build with Kafka's client")
     parser.add_argument("--only", choices=WORKLOADS, nargs="+", default=WORKLOADS)
     parser.add_argument("--seconds", type=float, default=5, help="of each round")
-    parser.add_argument("--warm-up", type=float, help="in seconds; by default ten rounds")
+    parser.add_argument("--warm-up", type=float, help="in seconds; by default twenty rounds")
     parser.add_argument("--commit-ms", type=int, default=100, help="of Kafka Streams")
     parser.add_argument("--server-jvm", default=SERVER_JVM, help="the options of Kafka's brokers")
     parser.add_argument("--client-jvm", default=CLIENT_JVM, help="the options of Kafka's clients")
     options = parser.parse_args()
     if options.warm_up is None:
-        options.warm_up = 10 * options.seconds
+        options.warm_up = 20 * options.seconds
     return options
 
 
