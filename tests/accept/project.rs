@@ -200,17 +200,19 @@ fn a_service_can_own_topics_and_name_the_topic_of_its_ticks() {
 /// An instance needs a moment to connect again after a restart of its node. Here its probe fails once instead.
 #[test]
 #[ignore = "acceptance"]
-fn up_waits_for_the_instances_after_it_has_restarted_a_node() {
+fn up_waits_for_the_instances_that_keep_running() {
     let cluster = Cluster::new(&[RELAXED]);
     let project = "nodes = 1\n[services.cache]\nprotocol = 'http'\ncommand = ['sleep', '600']\n\
                    ready = ['sh', '-c', '! rm cold']";
     cluster.folder.write(FILE, project);
     cluster.up("").text();
-    let outbox = "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'";
-    cluster.folder.write(FILE, format!("{project}\n{outbox}"));
-    cluster.folder.write("cold", "");
-    let reports = cluster.list("up");
-    assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
+    // Only the outbox restarts the node.
+    for added in ["", "[outbox.stock]\nurl = 'postgres://nobody@127.0.0.1:1/stock'"] {
+        cluster.folder.write(FILE, format!("{project}\n{added}"));
+        cluster.folder.write("cold", "");
+        let reports = cluster.list("up");
+        assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
+    }
 }
 
 #[test]

@@ -64,13 +64,11 @@ impl Deployment<'_> {
             it.is_dependency() || self.service_of(it).is_ok_and(ProjectService::is_dependency)
         });
         let kept = self.remove_surplus(&self.project.dependencies, instances).await?;
-        self.update(&self.project.dependencies, &kept).await?;
-        // The setup needs them, and an earlier `up` may have left one that is not ready.
-        self.wait_for_running(&kept).await
+        self.update(&self.project.dependencies, &kept).await
     }
 
-    /// Makes credentials and instances match the project file. Running instances stay untouched,
-    /// unless they are surplus or their settings have changed.
+    /// Makes credentials and instances match the project file, and waits until all instances are ready. Running
+    /// instances stay untouched, unless they are surplus or their settings have changed.
     pub async fn apply(&self) -> Result<(), LaunchError> {
         let mut instances = self.cluster.instances()?;
         instances.retain(|it| !it.is_dependency());
@@ -108,6 +106,7 @@ impl Deployment<'_> {
     }
 
     /// Starts the missing instances of these programs, and replaces the running ones whose settings have changed.
+    /// Afterwards, all of them are ready.
     async fn update(
         &self,
         programs: &[ProjectService],
@@ -125,10 +124,14 @@ impl Deployment<'_> {
             if is_current { current.push(instance) } else { outdated.push(instance) }
         }
         self.start_missing(&wanted).await?;
+        let (new_versions, others): (Vec<_>, Vec<_>) = current
+            .into_iter()
+            .partition(|it| outdated.iter().any(|other| other.name.service == it.name.service));
         // An earlier `up` may have left a new version that is not ready. It must not replace further instances.
-        current.retain(|it| outdated.iter().any(|other| other.name.service == it.name.service));
-        self.wait_for_running(&current).await?;
-        self.replace_in_turn(&outdated).await
+        self.wait_for_running(&new_versions).await?;
+        self.replace_in_turn(&outdated).await?;
+        // They may have lost their node a moment ago. They come last, so that a broken service blocks no other deploy.
+        self.wait_for_running(&others).await
     }
 
     /// Starts or stops instances, so that the instances 1 to `n_instances` of the service run.

@@ -195,14 +195,8 @@ async fn start(
     }
     start_nodes(context, &mut cluster, args).await?;
     if let Some(project) = &project {
-        let has_restarted = restart_outdated_nodes(output, &cluster).await?;
-        let deployment = Deployment { cluster: &cluster, project, on_step };
-        // The instances that kept running have lost their node, and need a moment to connect again.
-        let mut earlier = cluster.instances()?;
-        earlier.retain(|it| has_restarted && it.is_running() && !it.is_dependency());
-        deployment.apply().await?;
-        earlier.retain(|it| it.is_running());
-        deployment.revive(&earlier).await?;
+        restart_outdated_nodes(output, &cluster).await?;
+        Deployment { cluster: &cluster, project, on_step }.apply().await?;
     }
     Ok(cluster)
 }
@@ -213,18 +207,16 @@ async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> 
     Ok(hook.run().await?)
 }
 
-/// One node restarts after the other, so that a majority keeps working. Returns whether any has restarted.
-async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<bool, CliError> {
-    let mut has_restarted = false;
+/// One node restarts after the other, so that a majority keeps working.
+async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<(), CliError> {
     for node in cluster.nodes().into_iter().filter(|node| cluster.is_outdated(node)) {
         output.hint(&format!(
             "restarting {}, because its bridges, outboxes or webhooks have changed",
             node.id
         ));
         restart_node(cluster, node).await?;
-        has_restarted = true;
     }
-    Ok(has_restarted)
+    Ok(())
 }
 
 /// Stops a node gracefully, starts it again, and waits until it is ready.
