@@ -20,7 +20,7 @@ use crate::instance::{self, Instance, StartRecord};
 use crate::name::InstanceName;
 use crate::process::NodeCommand;
 use crate::project::{Placement, Project, ProjectService, Protocol};
-use crate::ready_check::{GROUPS_CHECK, SERVICE_CHECK, Started, first_failure, poll_interval};
+use crate::ready_check::{Cause, NotReady, Started, first_failure, poll_interval};
 use crate::{credentials, ports};
 
 /// The time that an instance has to become ready. It is longer than the time after which an instance gives up its
@@ -45,9 +45,15 @@ pub enum Step<'a> {
     /// This additional instance starts, to try the new version.
     Surge(&'a InstanceName),
     /// The cluster refuses a service of the instance for this reason. The instance keeps trying.
-    Refused(&'a InstanceName, &'a str),
+    Refused {
+        instance: &'a InstanceName,
+        reason: &'a str,
+    },
     /// The instance has become ready, this long after its start.
-    Ready(&'a InstanceName, Duration),
+    Ready {
+        instance: &'a InstanceName,
+        after: Duration,
+    },
     /// The credential had other permissions than the project file.
     PermissionsReplaced(&'a CredentialName),
     /// The credential existed, and the launcher did not have its secret.
@@ -400,25 +406,30 @@ impl Deployment<'_> {
             let launched =
                 launch.pid().map(|pid| Started { pid, at: SystemTime::now() - began.elapsed() });
             let Some(process) = launched.or_else(|| instance.daemon().started()) else { continue };
-            let Some(check) = first_failure(&checks, process, &client).await else {
-                (self.on_step)(Step::Ready(&name, began.elapsed()));
+            let Some(NotReady { cause, detail, .. }) =
+                first_failure(&checks, process, &client).await
+            else {
+                (self.on_step)(Step::Ready { instance: &name, after: began.elapsed() });
                 return Ok(());
             };
-            if check.check == GROUPS_CHECK {
-                // The next `up` then starts it again, and waits for it.
-                instance::stop(slice::from_ref(instance), None, drop).await?;
-                return Err(LaunchError::InstanceRefused {
-                    dir,
-                    instance: name,
-                    reason: check.detail,
-                });
-            }
-            if check.check == SERVICE_CHECK && !has_told_refusal {
-                (self.on_step)(Step::Refused(&name, &check.detail));
-                has_told_refusal = true;
+            match cause {
+                Cause::InstanceRefused => {
+                    // The next `up` then starts it again, and waits for it.
+                    instance::stop(slice::from_ref(instance), None, drop).await?;
+                    return Err(LaunchError::InstanceRefused {
+                        dir,
+                        instance: name,
+                        reason: detail,
+                    });
+                }
+                Cause::ClientRefused if !has_told_refusal => {
+                    (self.on_step)(Step::Refused { instance: &name, reason: &detail });
+                    has_told_refusal = true;
+                }
+                Cause::ClientRefused | Cause::Pending => {}
             }
             if began.elapsed() > READY_TIMEOUT {
-                let reason = format!("after {READY_TIMEOUT:?}: {}", check.detail);
+                let reason = format!("after {READY_TIMEOUT:?}: {detail}");
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceNotReady { dir, instance: name, reason, log });
             }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tidings_api::routes::ShowStatus;
-use tidings_api::{CheckInfo, Membership, NodeRole, NodeState, StatusInfo};
+use tidings_api::{Membership, NodeRole, NodeState, StatusInfo};
 use tidings_client::NodeClient;
 
 use crate::cluster::Cluster;
@@ -77,7 +77,8 @@ impl ProcessReport {
         let reason = match status(node).await {
             Ok(status) => {
                 report.role = Some(status.role);
-                status.checks.iter().find(|check| !check.ok).map(describe)
+                let failed = status.checks.iter().find(|check| !check.ok);
+                failed.map(|it| describe(&it.check, &it.detail))
             }
             Err(error) => Some(error.to_string()),
         };
@@ -95,7 +96,7 @@ impl ProcessReport {
         }
         let Some(process) = instance.daemon().started() else { return Ok(report) };
         let failure = first_failure(&checks, process, &cluster.client()?).await;
-        Ok(report.answered(failure.as_ref().map(describe)))
+        Ok(report.answered(failure.map(|it| describe(&it.check, &it.detail))))
     }
 
     /// A process that runs is not ready until it has answered.
@@ -119,8 +120,8 @@ impl ProcessReport {
     }
 }
 
-fn describe(check: &CheckInfo) -> String {
-    format!("{}: {}", check.check, check.detail)
+fn describe(check: &str, detail: &str) -> String {
+    format!("{check}: {detail}")
 }
 
 /// Reports of all nodes, and then of all instances.

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tidings_api::routes::{ListInstances, Readyz, ShowStatus};
-use tidings_api::{CheckInfo, InstanceInfo, InstanceState, ProblemKind, ReadinessInfo, ReadyQuery};
+use tidings_api::{InstanceInfo, InstanceState, ProblemKind, ReadinessInfo, ReadyQuery};
 use tidings_client::{Connection, NodeClient};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -17,11 +17,8 @@ use tokio::time::timeout;
 use crate::node_lock::descends_from;
 use crate::process::NodeProcess;
 
-/// The check of `/readyz` that fails if the cluster refuses a group of an instance.
-pub const GROUPS_CHECK: &str = "groups";
-/// The check that fails while the cluster refuses a service of a client of the HTTP API. The refusal may concern another
-/// process with the same credential, so it is no reason to stop this one.
-pub const SERVICE_CHECK: &str = "service";
+/// The name of the check in `/readyz` that fails if the cluster refuses a group of an instance.
+const GROUPS_CHECK: &str = "groups";
 const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RUNNING_MIN: Duration = Duration::from_secs(1);
@@ -54,12 +51,33 @@ pub struct Started {
     pub at: SystemTime,
 }
 
+/// A check that has failed.
+#[derive(Clone, Debug)]
+pub struct NotReady {
+    /// The name of the check, for people.
+    pub check: String,
+    pub cause: Cause,
+    pub detail: String,
+}
+
+/// Why a process is not ready, as far as that decides whether to wait for it.
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// The cluster refuses a group of this very process, so waiting does not help.
+    InstanceRefused,
+    /// The cluster refuses a service of a client of the HTTP API. That may concern another process with the same
+    /// credential, so it is no reason to stop this one.
+    ClientRefused,
+    /// The process may only need more time.
+    Pending,
+}
+
 /// The first check that fails. `None` means that the process is ready.
 pub async fn first_failure(
     checks: &[ReadyCheck],
     process: Started,
     cluster: &NodeClient,
-) -> Option<CheckInfo> {
+) -> Option<NotReady> {
     for check in checks {
         if let Err(failure) = check.run(process, cluster).await {
             return Some(failure);
@@ -74,7 +92,7 @@ pub const fn poll_interval(checks: &[ReadyCheck]) -> Duration {
 }
 
 impl ReadyCheck {
-    async fn run(&self, process: Started, cluster: &NodeClient) -> Result<(), CheckInfo> {
+    async fn run(&self, process: Started, cluster: &NodeClient) -> Result<(), NotReady> {
         let (name, result) = match self {
             Self::Readyz { port } => return readyz(*port).await,
             Self::Joined { credential } => {
@@ -82,9 +100,10 @@ impl ReadyCheck {
                 // Most clients join sooner, and the status costs the cluster more than the list of instances.
                 if result.is_err()
                     && process.has_run_for(RUNNING_MIN)
-                    && let Some(reason) = refusal(credential, cluster).await
+                    && let Some(detail) = refusal(credential, cluster).await
                 {
-                    return Err(failure(SERVICE_CHECK, reason));
+                    let check = "service".to_owned();
+                    return Err(NotReady { check, cause: Cause::ClientRefused, detail });
                 }
                 ("instance", result)
             }
@@ -101,7 +120,7 @@ impl ReadyCheck {
             Self::Runs if process.has_run_for(RUNNING_MIN) => return Ok(()),
             Self::Runs => ("process", Err("it has only just started".to_owned())),
         };
-        result.map_err(|detail| failure(name, detail))
+        result.map_err(|detail| pending(name, detail))
     }
 }
 
@@ -123,20 +142,22 @@ impl Started {
     }
 }
 
-async fn readyz(port: u16) -> Result<(), CheckInfo> {
+async fn readyz(port: u16) -> Result<(), NotReady> {
     let verbose = Readyz::request(&ReadyQuery { verbose: Some(String::new()) });
     let detail = match timeout(READYZ_TIMEOUT, Connection::local(port).get(&verbose.path)).await {
         Ok(Ok(response)) if response.status == 200 => return Ok(()),
         Ok(Ok(response)) => {
             let checks = serde_json::from_slice(&response.body).map(|it: ReadinessInfo| it.checks);
-            if let Some(check) = checks.into_iter().flatten().find(|check| !check.ok) {
-                return Err(check);
+            if let Some(failed) = checks.into_iter().flatten().find(|check| !check.ok) {
+                let is_refused = failed.check == GROUPS_CHECK;
+                let cause = if is_refused { Cause::InstanceRefused } else { Cause::Pending };
+                return Err(NotReady { check: failed.check, cause, detail: failed.detail });
             }
             format!("/readyz on port {port} answers with status {}", response.status)
         }
         Ok(Err(_)) | Err(_) => format!("/readyz on port {port} does not answer"),
     };
-    Err(failure("http", detail))
+    Err(pending("http", detail))
 }
 
 async fn joined(credential: &str, process: Started, cluster: &NodeClient) -> Result<(), String> {
@@ -188,8 +209,8 @@ async fn succeeds(mut command: Command) -> Result<(), String> {
     NodeProcess::run(command, PROBE_TIMEOUT).await
 }
 
-fn failure(check: &str, detail: String) -> CheckInfo {
-    CheckInfo { check: check.to_owned(), ok: false, is_degraded: false, detail }
+fn pending(check: &str, detail: String) -> NotReady {
+    NotReady { check: check.to_owned(), cause: Cause::Pending, detail }
 }
 
 #[cfg(test)]

@@ -112,8 +112,12 @@ pub(super) fn tell_step(output: &Output, step: Step<'_>) {
         Step::Draining(draining) => waiting_for(draining),
         Step::Stopped(stopped) => format!("stopped {}: {}", stopped.name, how_stopped(stopped)),
         Step::Surge(name) => format!("trying the new version in an additional instance, {name}"),
-        Step::Refused(name, reason) => format!("{name} cannot start, and keeps trying: {reason}"),
-        Step::Ready(name, after) => format!("{name} is ready after {:.1} s", after.as_secs_f64()),
+        Step::Refused { instance, reason } => {
+            format!("{instance} cannot start, and keeps trying: {reason}")
+        }
+        Step::Ready { instance, after } => {
+            format!("{instance} is ready after {:.1} s", after.as_secs_f64())
+        }
         Step::PermissionsReplaced(name) => {
             format!("the credential {name} now has exactly the permissions of the project file")
         }

@@ -25,9 +25,7 @@ use tidings_client::{Connection, NodeClient};
 use tidings_config::config::Config;
 use tidings_launcher::hook::Hook;
 use tidings_launcher::process::{NodeCommand, NodeProcess};
-use tidings_launcher::ready_check::{
-    GROUPS_CHECK, ReadyCheck, Started, first_failure, poll_interval,
-};
+use tidings_launcher::ready_check::{Cause, ReadyCheck, Started, first_failure, poll_interval};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -240,7 +238,7 @@ impl Nemesis {
         let process =
             Started { pid: process.as_ref().expect("it was started").id(), at: *started_at };
         while let Some(check) = first_failure(&checks, process, &client).await {
-            if check.check == GROUPS_CHECK {
+            if matches!(check.cause, Cause::InstanceRefused) {
                 return Err(NodeFailure::Refused { name, reason: check.detail });
             }
             self.check_running()?;
