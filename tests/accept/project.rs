@@ -1,14 +1,23 @@
 //! A project on one machine: the example services as three programs, which commands scale, restart and kill.
 
 use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 use serde_json::{Value, json};
-use tidings_client::{Connection, JSON};
+use tidings::api::routes::ShowCaller;
+use tidings_client::{Connection, JSON, NodeClient};
+use tidings_config::config::{Config, Secret};
+use tidings_launcher::deployment::provide;
+use tidings_launcher::project::Project;
 
 use crate::harness::{
-    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, binary, example, number, python,
-    secs, text_of,
+    Cli, Cluster, Node, RELAXED, RUNTIME, Run, assert_contains, becomes, binary, example, number,
+    python, secs, text_of,
 };
 
 pub(crate) const FILE: &str = "tidings.project.toml";
@@ -213,6 +222,75 @@ fn up_waits_for_the_instances_that_keep_running() {
         let reports = cluster.list("up");
         assert!(reports.iter().all(|report| report["state"] == "ready"), "{reports:?}");
     }
+}
+
+/// The file has the secret of a credential that was revoked. The cluster creates the new one, but its response is lost.
+#[test]
+#[ignore = "acceptance"]
+fn a_deploy_gets_a_valid_secret_although_a_response_is_lost() {
+    let node = Node::serving("");
+    let service =
+        "[services.audit]\nprotocol = 'http'\ncommand = ['true']\nconsume = { audit = ['orders'] }";
+    let project = Project::load(&node.folder.write(FILE, service)).unwrap();
+    let file = node.folder.write("audit", format!("tidings:audit:{}", "0".repeat(64)));
+    let client = |server: &str, token: &str| {
+        let mut config = Config::default();
+        server.clone_into(&mut config.client.server);
+        config.client.token = Secret::new(token);
+        NodeClient::new(&config)
+    };
+
+    let proxy = proxy_that_loses_a_response(&node, "POST /v1/credentials ");
+    let provided = provide(|| Ok(client(&proxy, "")), project.service("audit").unwrap(), &file);
+    assert!(RUNTIME.block_on(provided).unwrap().secret, "the second try rotates the secret");
+    let audit = client(&node.url(), &text_of(&file));
+    let caller = RUNTIME.block_on(audit.call(ShowCaller::request())).unwrap();
+    assert_eq!(caller.name.as_deref(), Some("audit"));
+}
+
+/// Starts a proxy, and returns its URL. It closes the connection in place of the response to the first request that
+/// begins with this text.
+fn proxy_that_loses_a_response(node: &Node, request: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let address = node.url().replace("http://", "");
+    let has_chosen = Arc::new(AtomicBool::new(false));
+    let relay = move |client: &TcpStream| -> io::Result<()> {
+        let server = TcpStream::connect(&address)?;
+        let is_chosen = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| copy_while(&server, client, |_| !is_chosen.load(Ordering::SeqCst)));
+            copy_while(client, &server, |bytes| {
+                if bytes.starts_with(request.as_bytes()) && !has_chosen.swap(true, Ordering::SeqCst)
+                {
+                    is_chosen.store(true, Ordering::SeqCst);
+                }
+                true
+            })
+        })
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let relay = relay.clone();
+            thread::spawn(move || relay(&client));
+        }
+    });
+    url
+}
+
+/// Copies until `source` ends or `passes` refuses some bytes, and then closes `target`.
+fn copy_while(
+    mut source: &TcpStream,
+    mut target: &TcpStream,
+    passes: impl Fn(&[u8]) -> bool,
+) -> io::Result<()> {
+    let mut buffer = [0; 4_096];
+    while let Ok(n_bytes @ 1..) = source.read(&mut buffer)
+        && passes(&buffer[..n_bytes])
+    {
+        target.write_all(&buffer[..n_bytes])?;
+    }
+    target.shutdown(Shutdown::Both)
 }
 
 #[test]

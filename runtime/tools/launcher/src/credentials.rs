@@ -33,6 +33,11 @@ pub async fn provide(
 ) -> Result<Replaced, LaunchError> {
     let name = &service.name;
     let permissions = &service.permissions;
+    // The secret of an earlier credential must go first. If the response with the new secret is lost, only the missing
+    // file tells the next try to rotate.
+    if file.exists() && !exists(client, name).await? {
+        removed(file, fs::remove_file(file))?;
+    }
     let mut replaced = Replaced::default();
     let new = NewCredential::new(name, permissions);
     let issued = match client.call(CreateCredential::request(&new)).await {
@@ -56,6 +61,13 @@ pub async fn provide(
     };
     file.parent().map_or(Ok(()), make_private_dir)?;
     write_private_file(file, &issued.secret).map(|()| replaced)
+}
+
+async fn exists(client: &NodeClient, name: &CredentialName) -> Result<bool, ClientError> {
+    match client.call(ShowCredential::request(name.as_str())).await {
+        Err(ClientError::Refused(problem)) if problem.status == 404 => Ok(false),
+        shown => shown.map(|_| true),
+    }
 }
 
 /// Revokes a credential if it exists, and deletes the file with its secret.

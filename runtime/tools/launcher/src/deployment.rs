@@ -1,6 +1,7 @@
 //! Starts, scales and restarts the instances of a project, on the nodes of a cluster.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::slice;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,6 +14,7 @@ use tidings_types::limits::DRAIN_TIMEOUT;
 use tidings_types::name::CredentialName;
 
 use crate::cluster::Cluster;
+use crate::credentials::Replaced;
 use crate::daemon::{Draining, Launch, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, file_names, make_private_dir};
@@ -206,24 +208,12 @@ impl Deployment<'_> {
         self.provide_topics_and_credential(service).await
     }
 
-    /// A node can die during a request. All these requests may be repeated, and then go to another node.
     async fn provide_topics_and_credential(
         &self,
         service: &ProjectService,
     ) -> Result<(), LaunchError> {
-        for _ in 1..PREPARE_TRIES {
-            match self.try_to_provide(service).await {
-                Err(LaunchError::Client(error)) if error.is_outcome_unknown() => {}
-                result => return result,
-            }
-        }
-        self.try_to_provide(service).await
-    }
-
-    async fn try_to_provide(&self, service: &ProjectService) -> Result<(), LaunchError> {
-        create_topics(&self.cluster.client()?, service).await?;
         let file = self.cluster.credentials_dir().join(service.name.as_str());
-        let replaced = credentials::provide(&self.cluster.client()?, service, &file).await?;
+        let replaced = provide(|| self.cluster.client(), service, &file).await?;
         if replaced.permissions {
             (self.on_step)(Step::PermissionsReplaced(&service.name));
         }
@@ -436,6 +426,36 @@ impl Deployment<'_> {
             tokio::time::sleep(poll_interval(&checks)).await;
         }
     }
+}
+
+/// Creates the topics and the credential of a service, and leaves the secret in `file`.
+///
+/// A node can die or hang during a request. All these requests may be repeated, so each further try takes a new client,
+/// which looks for a node that answers.
+///
+/// # Errors
+/// [`LaunchError::Client`] and [`LaunchError::File`].
+pub async fn provide(
+    new_client: impl Fn() -> Result<NodeClient, LaunchError>,
+    service: &ProjectService,
+    file: &Path,
+) -> Result<Replaced, LaunchError> {
+    for _ in 1..PREPARE_TRIES {
+        match try_to_provide(&new_client()?, service, file).await {
+            Err(LaunchError::Client(error)) if error.is_outcome_unknown() => {}
+            result => return result,
+        }
+    }
+    try_to_provide(&new_client()?, service, file).await
+}
+
+async fn try_to_provide(
+    client: &NodeClient,
+    service: &ProjectService,
+    file: &Path,
+) -> Result<Replaced, LaunchError> {
+    create_topics(client, service).await?;
+    credentials::provide(client, service, file).await
 }
 
 /// Creates the topics that a client of the HTTP API may read. Without a library, it does not create them itself.
