@@ -40,6 +40,8 @@ pub mod error;
 
 mod source;
 
+mod url;
+
 mod validate;
 
 mod validate_bridges;

@@ -478,6 +478,33 @@ mod tests {
         }
     }
 
+    /// These URLs are shown in many places, so none may have a secret. The error must not repeat it either.
+    #[test]
+    fn a_url_that_is_shown_has_no_secret() {
+        let text = "[bridge.a]\nurl = \"amqp://a/vhost?heartbeat=5&frame_max=8192\"\nread = \"orders\"\n\
+                    topic = \"orders\"\n";
+        let (_dir, options) = with_file(text);
+        assert!(load_from(&options, &[]).is_ok());
+        for (name, value, expected) in [
+            (
+                "BRIDGE__A__REGISTRY__URL",
+                "https://a/?key=sesame",
+                "registry.url: must have no query",
+            ),
+            ("BRIDGE__A__REGISTRY__URL", "https://a/#sesame", "registry.url: must have no query"),
+            ("BRIDGE__A__URL", "nats://a,nats://b?token=sesame", "a.url: must have no query"),
+            ("BRIDGE__A__URL", "amqps://a?heartbeat=5&password=sesame", "only the parameters"),
+            ("BRIDGE__A__URL", "http://a?token=sesame", "is not a URL"),
+            ("BROKER__URL", "kafka://a?password=sesame", "broker.url: must have no query"),
+            ("CLIENT__SERVER", "http://me:sesame@a", "is not a URL"),
+            ("CLIENT__SERVER", "http://a?token=sesame", "is not a URL"),
+        ] {
+            let text = complaint(&options, &[(&format!("TIDINGS_{name}"), value)]);
+            assert!(text.contains(expected), "{text}");
+            assert!(!text.contains("sesame"), "{text}");
+        }
+    }
+
     #[test]
     fn the_mapping_of_a_bridge_is_checked() {
         let text = "[bridge.a]\nurl = \"kafka://a:9092\"\nread = \"orders\"\ntopic = \"orders\"\n\

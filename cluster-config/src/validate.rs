@@ -9,6 +9,7 @@ use tidings_types::limits::{
 use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
+use crate::url::quoted_url;
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
@@ -96,7 +97,10 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     check(
         "client.server",
         servers.is_empty() || wrong_server.is_none(),
-        format!("{:?} is not a URL such as http://host:port", wrong_server.unwrap_or_default()),
+        format!(
+            "{} is not a URL such as http://host:port",
+            quoted_url(wrong_server.unwrap_or_default())
+        ),
     );
     check(
         "client.timeout",

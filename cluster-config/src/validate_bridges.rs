@@ -13,6 +13,7 @@ use tidings_types::name::TopicName;
 use crate::config::{BridgeConfig, Config, OutboxConfig, RegistryConfig, Secret, WebhookConfig};
 use crate::mapping::{Location, MessageFormat};
 use crate::quantity::show_duration;
+use crate::url::{check_no_secret, quoted_url};
 
 const BRIDGE_NAME_BYTES_MAX: usize = 32;
 /// The limit for names at the broker. Positions that contain these names are ids of events.
@@ -141,14 +142,11 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
     };
     let has_url =
         SCHEMES.contains(&scheme) && connection.url.split(',').all(|url| is_url(url.trim()));
-    let url = if connection.url.contains('@') { "a URL with a password" } else { &connection.url };
-    check("url", has_url, format!("{url:?} is not a URL such as nats://host:port"));
-    let has_secret = connection.url.contains('@');
-    check(
-        "url",
-        !has_secret,
-        "set user and password by themselves, so that they stay secret".to_owned(),
-    );
+    let url = quoted_url(&connection.url);
+    check("url", has_url, format!("{url} is not a URL such as nats://host:port"));
+    if let Err(reason) = check_no_secret(&connection.url) {
+        check("url", false, reason);
+    }
     let reads = !bridge.read.is_empty();
     let writes = !bridge.write.is_empty();
     check("read", reads != writes, "set either read or write".to_owned());
@@ -224,8 +222,9 @@ fn validate_registry(registry: &RegistryConfig, check: Check<'_>) {
     }
     let is_url = matches!(registry.url.split_once("://"), Some(("http" | "https", _)));
     check("registry.url", is_url, "must be a URL such as https://registry:8081".to_owned());
-    let reason = "set user and password by themselves, so that they stay secret";
-    check("registry.url", !registry.url.contains('@'), reason.to_owned());
+    if let Err(reason) = check_no_secret(&registry.url) {
+        check("registry.url", false, reason);
+    }
     let has_user = !registry.user.is_empty();
     if has_user {
         let has_password = is_one_set(&registry.password, &registry.password_file);

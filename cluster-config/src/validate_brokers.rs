@@ -8,6 +8,7 @@ use tidings_types::name::TopicName;
 use crate::config::{BrokerConfig, CellConfig, Config, ConnectionConfig};
 use crate::file::entries_of;
 use crate::key::default_of;
+use crate::url::check_no_secret;
 use crate::validate_bridges::{Check, check_replicas};
 
 const PARTITIONS_MAX: u16 = 256;
@@ -88,8 +89,9 @@ fn validate_connection(connection: &ConnectionConfig, n_replicas: u16, check: Ch
     let scheme = connection.scheme();
     let reason = format!("{scheme:?} is not nats, tls or kafka: only these store topics");
     check("url", ["nats", "tls", "kafka"].contains(&scheme), reason);
-    let reason = "set user and password by themselves, so that they stay secret";
-    check("url", !connection.url.contains('@'), reason.to_owned());
+    if let Err(reason) = check_no_secret(&connection.url) {
+        check("url", false, reason);
+    }
     let has_options = scheme == "kafka" || connection.options.is_empty();
     check("options", has_options, "only Kafka has options".to_owned());
     if let Err(reason) = check_replicas(scheme, n_replicas) {

@@ -17,7 +17,7 @@ use tidings_launcher::project::Project;
 
 use crate::harness::{
     Cli, Cluster, Node, RELAXED, RUNTIME, Run, assert_contains, becomes, binary, example, number,
-    python, secs, text_of,
+    python, secs, text_of, tidings,
 };
 
 pub(crate) const FILE: &str = "tidings.project.toml";
@@ -228,7 +228,7 @@ fn up_waits_for_the_instances_that_keep_running() {
 #[test]
 #[ignore = "acceptance"]
 fn a_deploy_gets_a_valid_secret_although_a_response_is_lost() {
-    let node = Node::serving("");
+    let node = Node::started(tidings("serve --quiet"));
     let service =
         "[services.audit]\nprotocol = 'http'\ncommand = ['true']\nconsume = { audit = ['orders'] }";
     let project = Project::load(&node.folder.write(FILE, service)).unwrap();
