@@ -52,6 +52,19 @@ fn envelopes_at_nats_are_unwrapped() {
     let [report] = shop.node.events("bridge.in.refused").try_into().unwrap();
     assert_contains(&report["data"]["reason"].to_string(), "payload_from is /data");
     assert_eq!(report["data"]["start"], r#"{"meta":{}}"#);
+
+    // Nobody knows whose message that is, so an erasure names its report until that is erased too.
+    let warning = shop.node.command("erase --key 7 --topic shop --discard-unhandled").exits_with(0);
+    assert_contains(&warning.stderr, "bridge.in.refused keeps 1 event with the bytes");
+    let unknown_keys =
+        |flags: &str| shop.node.run(&format!("erase {flags}"))["unknown_keys"].take();
+    let remaining = json!([{"topic": "bridge.in.refused", "count": 1, "first_offset": 0}]);
+    assert_eq!(unknown_keys("--key 8 --dry-run"), remaining);
+    assert_eq!(unknown_keys("--key 8 --dry-run --topic sent"), json!([]));
+    let key = report["key"].as_str().unwrap();
+    assert_eq!(unknown_keys(&format!("--key {key} --topic bridge.in.refused")), json!([]));
+    assert!(shop.node.events("bridge.in.refused").is_empty());
+    assert_eq!(unknown_keys("--key 8 --dry-run"), json!([]));
 }
 
 #[test]

@@ -54,6 +54,9 @@ pub struct EraseInfo {
     pub groups: Vec<String>,
     /// The places at brokers that have events of the selected topics. They are not erased.
     pub at_broker: Vec<BrokerCopyInfo>,
+    /// The reports of bridges about messages whose key could not be read. They may have data of the keys, and are not
+    /// erased.
+    pub unknown_keys: Vec<UnknownKeyInfo>,
     /// Whether `found` includes the kinds `events`, `timer_events` and `refusal_reports`. They are erased in any case.
     pub events_counted: bool,
     pub found: Vec<ErasedCount>,
@@ -73,6 +76,17 @@ pub struct BrokerCopyInfo {
     pub remote: String,
     /// Whether tidings reads this place, so that events of the erased keys can still arrive from it.
     pub is_source: bool,
+}
+
+/// The events in a bridge's topic for refused messages whose keys begin with `unknown-key:`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UnknownKeyInfo {
+    pub topic: String,
+    /// The number of these events.
+    pub count: u64,
+    /// The offset of the oldest one.
+    pub first_offset: u64,
 }
 
 /// The data of one kind in one place.

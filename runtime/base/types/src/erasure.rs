@@ -15,6 +15,9 @@ pub const ERASURE_KEYS_MAX: usize = 1_000;
 pub const ALL_ERASURES_BYTES_MAX: usize = 3 << 19;
 /// Replaces the error texts in memory that may quote an erased event.
 pub const ERASED_TEXT: &str = "(text removed by an erasure; see the log lines)";
+/// Begins the key of a bridge's report about a message whose own key cannot be read. The position of the message
+/// follows. No erasure can tell whose data such a report has, so each one says that it remains.
+pub const UNKNOWN_KEY_PREFIX: &str = "unknown-key:";
 
 /// An erasure whose bytes some node may still have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -97,23 +97,39 @@ impl<'a> Mapping<'a> {
         self.refused_with(content, &Parts::default(), reason)
     }
 
-    /// The report gets the key that the event would have had, so that an erasure finds it.
+    /// The report gets the key that the event would have had, so that an erasure finds it. If that key is unknown, it
+    /// gets none: under the key of the broker, it would escape an erasure in silence.
     fn refused_with(&self, content: &Content<'_>, parts: &Parts, reason: String) -> Received {
-        let key = self.key_of_settings(content, parts).ok().flatten();
-        let key = key.or_else(|| match self.config.format {
-            MessageFormat::Plain | MessageFormat::Connect => None,
-            MessageFormat::Debezium => debezium::key(content),
-            MessageFormat::DebeziumOutbox => outbox::key(content),
-        });
+        let key = self.key_of_refused(content, parts).unwrap_or_default();
         let own_key = &content.message.key;
         let mut received = Received::refused(content.message, reason);
-        if let Some(key) = key.filter(|key| key != own_key) {
+        if key != *own_key {
             received.fields.key = key;
             if let Some(name) = self.binding.key_header {
                 headers::put(&mut received.fields.headers, name, own_key);
             }
         }
         received
+    }
+
+    /// Returns `None` if the key is in a part of the message that cannot be read.
+    fn key_of_refused(&self, content: &Content<'_>, parts: &Parts) -> Option<String> {
+        if let Some(key) = self.key_of_settings(content, parts).ok()? {
+            return Some(key);
+        }
+        let usual_key = || {
+            let defaults = Defaults { kind: &self.kind, source: &self.source };
+            let mut events = Received::all(content.message, &self.binding, defaults);
+            events.pop().filter(|_| events.is_empty()).map(|only| only.fields.key)
+        };
+        match self.config.format {
+            MessageFormat::Plain | MessageFormat::Connect => usual_key(),
+            MessageFormat::DebeziumOutbox if !outbox::is_routed(content) => outbox::key(content),
+            // The key could not be decoded, or there is none.
+            _ if content.key.bytes.is_empty() => None,
+            MessageFormat::Debezium => debezium::key(content).or_else(usual_key),
+            MessageFormat::DebeziumOutbox => outbox::key(content).or_else(usual_key),
+        }
     }
 
     /// Returns `None` for a message that stands for no event.

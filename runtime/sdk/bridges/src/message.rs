@@ -114,10 +114,6 @@ pub(crate) struct Received {
 
 impl Received {
     /// The events of a message, which are several if it is a batch.
-    #[cfg_attr(
-        not(any(feature = "nats", feature = "kafka")),
-        allow(dead_code, reason = "RabbitMQ stores no topics")
-    )]
     pub(crate) fn all(message: &Message, binding: &Binding, defaults: Defaults<'_>) -> Vec<Self> {
         Self::with(message, &Overrides::default(), binding, defaults)
     }

@@ -1,13 +1,17 @@
-//! Searches topics for the events of an erasure: all events to count them, or only the unhandled events.
+//! Searches topics for the events of an erasure: all events to count them, or only the unhandled events. It also
+//! finds the reports that the erasure cannot judge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use tidings_api::UnknownKeyInfo;
 use tidings_node::error::ReadError;
 use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::StateMachine;
 use tidings_types::data_kind::DataKind;
+use tidings_types::erasure::UNKNOWN_KEY_PREFIX;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::Event;
 use tidings_types::limits::TRACKED_POOL_EVENTS;
 use tidings_types::offset::{Offset, TopicOffset};
 use tokio::task::yield_now;
@@ -98,21 +102,65 @@ impl Eraser {
         Ok(())
     }
 
+    /// Reads the topics for refused messages, and counts the events with an unknown key that the erasure leaves.
+    pub(super) async fn find_unknown_keys(
+        &self,
+        state: &StateMachine,
+    ) -> Result<Vec<UnknownKeyInfo>, ReadError> {
+        let has_reports = |topic| {
+            state.topic_name(topic).and_then(DataKind::of_topic) == Some(DataKind::RefusalReports)
+        };
+        let retained = state.retained().filter(|(topic, events)| {
+            self.scope.has_topic(*topic) && has_reports(*topic) && !events.is_empty()
+        });
+        let mut found = Vec::new();
+        for (topic, events) in retained.collect::<Vec<_>>() {
+            let mut first = None;
+            let mut count = 0;
+            let look = |offset: Offset, event: &Event| {
+                let is_unknown = event.key().starts_with(UNKNOWN_KEY_PREFIX.as_bytes());
+                if is_unknown && !self.scope.contains(topic, event) {
+                    first.get_or_insert(offset);
+                    count += 1;
+                }
+            };
+            self.scan_all(topic, &[events], look).await?;
+            if let Some(first) = first {
+                let topic = self.admin.reader.topic_text(topic);
+                found.push(UnknownKeyInfo { topic, count, first_offset: first.get() });
+            }
+        }
+        Ok(found)
+    }
+
     /// Calls `found` for each event of the keys in these ranges.
     async fn scan(
         &self,
         topic: TopicId,
-        mut ranges: &[Range<Offset>],
+        ranges: &[Range<Offset>],
         mut found: impl FnMut(Offset),
+    ) -> Result<(), ReadError> {
+        let look = |offset: Offset, event: &Event| {
+            if self.scope.contains(topic, event) {
+                found(offset);
+            }
+        };
+        self.scan_all(topic, ranges, look).await
+    }
+
+    /// Calls `each` for each event in these ranges.
+    async fn scan_all(
+        &self,
+        topic: TopicId,
+        mut ranges: &[Range<Offset>],
+        mut each: impl FnMut(Offset, &Event),
     ) -> Result<(), ReadError> {
         let mut next = Offset::ZERO;
         while let Some(from) = first_from(&mut ranges, next) {
             let mut n_read = 0;
             let look = |StoredEvent { offset, event, .. }| {
-                if first_from(&mut ranges, offset) == Some(offset)
-                    && self.scope.contains(topic, &event)
-                {
-                    found(offset);
+                if first_from(&mut ranges, offset) == Some(offset) {
+                    each(offset, &event);
                 }
                 n_read += 1;
                 let wanted = first_from(&mut ranges, offset.next());

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::error::CommandError;
-use tidings_api::EraseInfo;
+use tidings_api::{EraseInfo, UnknownKeyInfo};
 use tidings_node::handle::control::KeyHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleChange;
@@ -55,13 +55,14 @@ impl Eraser {
         if self.counts_events() {
             self.count_events(&state).await.map_err(FindError::from)?;
         }
+        let unknown_keys = self.find_unknown_keys(&state).await.map_err(FindError::from)?;
         // The long part of the search needs no hold.
         let mut search = BacklogSearch::default();
         let (state, unhandled) = self.search(&mut search).await?;
         if self.request.dry_run {
             self.count_unhandled(&unhandled);
             self.take_data(&state).await?;
-            return Ok(self.describe(&state, None));
+            return Ok(self.describe(&state, None, unknown_keys));
         }
         let (cut, hold) = if self.request.discard_unhandled {
             self.cut_by_skipping(&mut search).await.map_err(interrupted)?
@@ -74,7 +75,7 @@ impl Eraser {
         // Reads of data catch up by themselves, but the status of a node does not.
         self.admin.control.ask_admins::<bool>(&Question::ForgetErased, VIEW_TIMEOUT).await;
         self.admin.forget_erased().await;
-        Ok(self.describe(&cut, Some(index)))
+        Ok(self.describe(&cut, Some(index), unknown_keys))
     }
 
     /// Makes the cut after it has skipped the unhandled events of the keys. The first round ends the work that was
@@ -244,7 +245,12 @@ impl Eraser {
         EraseError::Unhandled { places: places.join(", ") }
     }
 
-    fn describe(&self, state: &StateMachine, index: Option<LogIndex>) -> EraseInfo {
+    fn describe(
+        &self,
+        state: &StateMachine,
+        index: Option<LogIndex>,
+        unknown_keys: Vec<UnknownKeyInfo>,
+    ) -> EraseInfo {
         let Self { admin, scope, .. } = self;
         let selected = state.topics().filter(|it| scope.has_topic(it.id) && !it.name.is_internal());
         let topics: BTreeSet<_> = selected.map(|topic| topic.name.shown().to_owned()).collect();
@@ -260,6 +266,7 @@ impl Eraser {
             topics: Vec::from_iter(topics),
             groups: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
             at_broker,
+            unknown_keys,
             events_counted: self.counts_events(),
             found: lock(&self.tally).counts(admin),
             wipe_by: index.map(|_| admin.time_text_of(wipe_by_ms)),

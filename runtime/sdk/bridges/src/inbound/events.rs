@@ -3,6 +3,7 @@
 use tidings_cloudevents::Fields;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
+use tidings_types::erasure::UNKNOWN_KEY_PREFIX;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
@@ -20,7 +21,13 @@ pub(super) async fn check_schemas(
     topic: TopicId,
     mut events: Vec<&mut Received>,
 ) -> Result<(), PublishError> {
-    events.retain(|received| received.check().is_ok());
+    events.retain_mut(|received| {
+        let is_valid = received.check().is_ok();
+        if !is_valid {
+            give_key_to_report(received);
+        }
+        is_valid
+    });
     let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
     let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
     for (idx, key) in checked.keys {
@@ -37,9 +44,18 @@ pub(super) async fn check_schemas(
         if !is_exempt {
             let reason = with_advice(refusal.to_string(), &received.fields);
             received.refuse(reason);
+            give_key_to_report(received);
         }
     }
     Ok(())
+}
+
+/// A refused message without a key may still have the data of a key. Erasures name its report, and this key lets an
+/// operator erase it.
+fn give_key_to_report(refused: &mut Received) {
+    if refused.fields.key.is_empty() {
+        refused.fields.key = format!("{UNKNOWN_KEY_PREFIX}{}", refused.position);
+    }
 }
 
 /// Adds to the reason of a refusal how the payload could have been decoded.

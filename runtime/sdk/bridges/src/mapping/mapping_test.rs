@@ -136,14 +136,36 @@ fn a_refused_message_has_its_original_bytes_and_the_key_of_its_event() {
         (r#"{"data":{"user":"ada"}}"#, "ada", "type_from is /type, where the message has no value"),
         (r#"{"type":[],"data":{"user":"ada"}}"#, "ada", "neither a text nor a number"),
         (&too_long, "ada", "type"),
-        (r#"{"type":"a","data":{"user":null}}"#, "7", "key_from is /data/user"),
-        ("<a/>", "7", "the value is not JSON"),
-        ("\0\0\0\0\x09{}", "7", "the value is JSON with schema 9"),
+        (r#"{"type":"a","data":{"user":null}}"#, "", "key_from is /data/user"),
+        ("<a/>", "", "the value is not JSON"),
+        ("\0\0\0\0\x09{}", "", "the value is JSON with schema 9"),
     ] {
         let event = only(&config, message("7", value, &[]));
         assert!(event.check().unwrap_err().contains(reason), "{event:?}");
         assert_eq!((&*event.fields.key, &*event.fields.payload), (key, value.as_bytes()));
-        assert_eq!(header_names(&event).contains(&"kafka-key"), key != "7");
+        assert!(header_names(&event).contains(&"kafka-key"));
+    }
+}
+
+/// A report under any other key than that of its event would escape an erasure in silence.
+#[test]
+fn a_record_that_cannot_be_decoded_has_the_key_of_its_event_or_none() {
+    let attributes = [("ce_specversion", "1.0"), ("ce_partitionkey", "ada")];
+    for (format, headers, is_key_decoded, expected) in [
+        (MessageFormat::Plain, &[][..], false, "k"),
+        (MessageFormat::Plain, &attributes[..], false, "ada"),
+        (MessageFormat::Debezium, &[][..], true, "k"),
+        (MessageFormat::Debezium, &[][..], false, ""),
+        (MessageFormat::DebeziumOutbox, &[("id", "e1")][..], true, "k"),
+        (MessageFormat::DebeziumOutbox, &[][..], true, ""),
+    ] {
+        let message = message("k", "broken", headers);
+        let mut content = undecoded(&message);
+        if !is_key_decoded {
+            content.key = Body::default();
+        }
+        let refused = mapping(&config(format)).refused(&content, String::new());
+        assert_eq!(refused.fields.key, expected, "{format:?} with {headers:?}");
     }
 }
 

@@ -38,9 +38,14 @@ pub(super) fn read(content: &Content<'_>, config: &BridgeConfig) -> Result<Optio
     }
 }
 
+/// Whether the message comes from Debezium's event router.
+pub(super) fn is_routed(content: &Content<'_>) -> bool {
+    content.header(ID_HEADER).is_some()
+}
+
 /// The key of the event, as far as the message can be read.
 pub(super) fn key(content: &Content<'_>) -> Option<String> {
-    if content.header(ID_HEADER).is_some() {
+    if is_routed(content) {
         return content.key.json().map(|key| key_of(key_fields(&key)));
     }
     let row = Change::parse(&content.value.json()?)?.row("after")?.object()?;

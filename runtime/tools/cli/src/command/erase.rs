@@ -7,14 +7,14 @@ use serde::de::DeserializeOwned;
 use tidings::api::routes::{Erase, ListErasures};
 use tidings::api::{
     BrokerCopyInfo, EraseInfo, EraseRequest, ErasedCount, ErasedKind, ErasureList, ErasureQuery,
-    PendingErasureInfo, Request,
+    PendingErasureInfo, Request, UnknownKeyInfo,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_command::progress;
-use tidings_types::erasure::ERASURE_KEYS_MAX;
+use tidings_types::erasure::{ERASURE_KEYS_MAX, UNKNOWN_KEY_PREFIX};
 use tokio::time::{Instant, sleep};
 
 use crate::command::confirmation::{can_ask, confirm};
@@ -98,6 +98,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let erased = erase(client, output, request).await?;
     output.one(&erased, describe)?;
     warn_of_brokers(output, &erased.at_broker);
+    erased.unknown_keys.iter().for_each(|reports| warn_of_unknown_keys(output, reports));
     if wipe_now {
         await_wipe(client, output, erased.id).await?;
         output
@@ -134,6 +135,17 @@ fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
                  cluster, cell or process that reads these places.";
     }
     output.warn(&text);
+}
+
+/// Names the reports that only a person can judge, and says how to remove them.
+fn warn_of_unknown_keys(output: &Output, reports: &UnknownKeyInfo) {
+    let UnknownKeyInfo { topic, count, first_offset } = reports;
+    output.warn(&format!(
+        "{topic} keeps {} with the bytes of messages whose key could not be read, and which may belong to these keys\n\
+         Read them with `tidings tail {topic} --from {first_offset} --no-follow`. Each has a key that begins with \
+         \"{UNKNOWN_KEY_PREFIX}\", by which you can erase it.",
+        count_noun(*count, "event")
+    ));
 }
 
 /// Reads one key from each line, and refuses blanks around a key. An invisible character would make another key, whose
