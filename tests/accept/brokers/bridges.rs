@@ -153,6 +153,32 @@ fn a_bridge_warns_while_no_service_handles_its_types() {
     wait_until(PATIENCE, || !node.status().to_string().contains("No service handles"));
 }
 
+/// The key of a message must not depend on when a schema was registered, so it stays. But nobody expects that.
+#[test]
+#[ignore = "broker"]
+fn a_bridge_warns_if_a_key_differs_from_the_key_field() {
+    let broker = Broker::any(Kind::chosen_with_log());
+    let place = new_place();
+    broker.fill(&place, 0);
+    let reading = |name| bridge(name, &broker.url, "read", &place, name) + "type = \"a.v1\"\n";
+    let node = Node::serving(&(reading("plain") + &reading("mapped") + "key_from = [\"/id\"]\n"));
+    let schema = r#"{"x-key":"/id","properties":{"id":{"type":"string"}}}"#;
+    let schema = node.folder.write("schema.json", schema);
+    for topic in ["plain", "mapped"] {
+        node.run(&format!("topic create {topic}"));
+        node.run(&format!("schema put {topic} a.v1 {}", schema.display()));
+    }
+    broker.load("put", &place, 0).args(["ada", r#"{"id":"o1"}"#]).text();
+
+    let warning = "differs from the key field of its type a.v1";
+    node.bridge_becomes("plain", json!({"copied": 1, "warnings": warning}));
+    node.status_shows(&[warning, "`key_from`"]);
+    assert_contains(&node.events("plain")[0]["key"].to_string(), "ada");
+    let mapped = node.bridge_becomes("mapped", json!({"copied": 1}));
+    assert!(!mapped.to_string().contains(warning), "{mapped}");
+    assert_eq!(node.events("mapped")[0]["key"], "o1");
+}
+
 /// The broker keeps the refused message, so the bridge may go on without its report.
 #[test]
 #[ignore = "broker"]

@@ -139,7 +139,7 @@ impl<'a> Appender<'a> {
             // The cell in which an event was published has checked it.
             let unchecked = arrivals.iter_mut().filter(|it| it.stamp.is_none());
             let unchecked = unchecked.flat_map(|it| &mut it.events).collect();
-            check_schemas(self.node, self.topic, unchecked).await?;
+            check_schemas(self.node, self.topic, self.types, unchecked).await?;
             for arrival in arrivals {
                 self.push_message(arrival).await?;
             }

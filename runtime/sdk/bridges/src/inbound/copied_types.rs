@@ -1,4 +1,5 @@
-//! Warns if services read the topic of a bridge, and handle none of the types that it copies.
+//! Warns if services read the topic of a bridge, and handle none of the types that it copies. It also warns
+//! if the keys of the messages differ from the key field of their type.
 //!
 //! A wrong type fails nowhere, because typed services skip such events. A bridge often copies before its services
 //! start, so the types are remembered, and compared with the services again and again.
@@ -12,6 +13,7 @@ use tidings_types::schema::TopicReader;
 use tokio::time::sleep;
 
 use crate::broker::Bridge;
+use crate::message::Received;
 
 /// The most types that are remembered, and the most types of handlers that a warning names.
 const TYPES_MAX: usize = 8;
@@ -33,6 +35,14 @@ struct State {
     has_copied_since_check: bool,
     /// The time of the first check after the last event.
     copied_at: Option<Instant>,
+    other_key: Option<OtherKey>,
+}
+
+/// An event whose key differs from its key field.
+struct OtherKey {
+    event_type: String,
+    position: String,
+    at: Instant,
 }
 
 impl CopiedTypes {
@@ -48,11 +58,24 @@ impl CopiedTypes {
         }
     }
 
-    /// Keeps the warning of the bridge up to date. It never returns.
+    /// Notes that the key of a message differs from the key field of its type. The message keeps its key: a schema can
+    /// be registered at any time, and would otherwise split the events and the state of one key.
+    pub(super) fn note_other_key(&self, received: &Received) {
+        let event_type = received.fields.kind.clone();
+        let position = received.position.clone();
+        self.lock().other_key = Some(OtherKey { event_type, position, at: Instant::now() });
+    }
+
+    /// Keeps the warnings of the bridge up to date. It never returns.
     pub(super) async fn watch(&self, bridge: &Bridge, node: &NodeHandle) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            // A cell has no settings for types.
+            // A cell has no settings for keys and types.
+            if bridge.cell.is_none() {
+                let warning =
+                    self.lock().other_key.as_ref().and_then(|it| it.warning(Instant::now()));
+                bridge.status.set_warning("keys", warning);
+            }
             let is_needed = bridge.cell.is_none() && self.needs_readers();
             let readers = if is_needed { readers_of(bridge, node).await } else { Some(Vec::new()) };
             let Some(readers) = readers else { continue };
@@ -98,6 +121,20 @@ impl State {
             "No service handles the types that the bridge copies, such as {copied}. The services of the topic \
              {topic} skip these events, and handle {handled}. Check the bridge's `type`, `type_from` and `format`."
         ))
+    }
+}
+
+impl OtherKey {
+    /// It quotes no key, because no erasure reaches log lines.
+    fn warning(&self, now: Instant) -> Option<String> {
+        let Self { event_type, position, at } = self;
+        (now < *at + SHOWN_FOR).then(|| {
+            format!(
+                "The key of the message at {position} differs from the key field of its type {event_type}. The key of \
+                 the message decides about order, state and erasures. Name the field in the bridge's `key_from`, or \
+                 change the key of the type."
+            )
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 
+use crate::inbound::copied_types::CopiedTypes;
 use crate::mapping::content::advice_to_decode;
 use crate::message::Received;
 use crate::refusal::{self, REFUSED_BYTES_MAX};
@@ -19,6 +20,7 @@ const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
 pub(super) async fn check_schemas(
     node: &NodeHandle,
     topic: TopicId,
+    types: &CopiedTypes,
     mut events: Vec<&mut Received>,
 ) -> Result<(), PublishError> {
     events.retain_mut(|received| {
@@ -30,10 +32,14 @@ pub(super) async fn check_schemas(
     });
     let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
     let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
+    let mut has_noted = false;
     for (idx, key) in checked.keys {
         let received = events.get_mut(idx).expect("it was checked");
         if !received.has_key_of_broker {
             received.fields.key = key;
+        } else if !has_noted && received.fields.key != key {
+            types.note_other_key(received);
+            has_noted = true;
         }
     }
     for (idx, refusal) in checked.refused {

@@ -63,7 +63,7 @@ async fn publish_decoded<R: Reader>(
     broker_keeps_messages: bool,
 ) -> Result<(), Failure> {
     let Some(last) = messages.last() else { return Ok(()) };
-    check_schemas(node, topic, events.iter_mut().collect()).await?;
+    check_schemas(node, topic, types, events.iter_mut().collect()).await?;
     let mut batch = Batch { broker_keeps_messages, ..Batch::default() };
     for received in events {
         match received.check() {
