@@ -3,10 +3,12 @@
 use tidings_cloudevents::Fields;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
+use tidings_types::erasure::UNKNOWN_KEY_PREFIX;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 
+use crate::inbound::copied_types::CopiedTypes;
 use crate::mapping::content::advice_to_decode;
 use crate::message::Received;
 use crate::refusal::{self, REFUSED_BYTES_MAX};
@@ -18,15 +20,26 @@ const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
 pub(super) async fn check_schemas(
     node: &NodeHandle,
     topic: TopicId,
+    types: &CopiedTypes,
     mut events: Vec<&mut Received>,
 ) -> Result<(), PublishError> {
-    events.retain(|received| received.check().is_ok());
+    events.retain_mut(|received| {
+        let is_valid = received.check().is_ok();
+        if !is_valid {
+            give_key_to_report(received);
+        }
+        is_valid
+    });
     let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
     let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
+    let mut has_noted = false;
     for (idx, key) in checked.keys {
         let received = events.get_mut(idx).expect("it was checked");
         if !received.has_key_of_broker {
             received.fields.key = key;
+        } else if !has_noted && received.fields.key != key {
+            types.note_other_key(received);
+            has_noted = true;
         }
     }
     for (idx, refusal) in checked.refused {
@@ -37,9 +50,18 @@ pub(super) async fn check_schemas(
         if !is_exempt {
             let reason = with_advice(refusal.to_string(), &received.fields);
             received.refuse(reason);
+            give_key_to_report(received);
         }
     }
     Ok(())
+}
+
+/// A refused message without a key may still have the data of a key. Erasures name its report, and this key lets an
+/// operator erase it.
+fn give_key_to_report(refused: &mut Received) {
+    if refused.fields.key.is_empty() {
+        refused.fields.key = format!("{UNKNOWN_KEY_PREFIX}{}", refused.position);
+    }
 }
 
 /// Adds to the reason of a refusal how the payload could have been decoded.
