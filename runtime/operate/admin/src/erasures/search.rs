@@ -1,5 +1,6 @@
-//! Searches topics for the events of an erasure: all events to count them, or only the unhandled events. It also
-//! finds the reports that the erasure cannot judge.
+//! Searches topics for the events of an erasure: all events to count them, or only the unhandled events.
+//!
+//! It also finds the reports that the erasure cannot judge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

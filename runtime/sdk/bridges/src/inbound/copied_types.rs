@@ -1,8 +1,9 @@
-//! Warns if services read the topic of a bridge, and handle none of the types that it copies. It also warns
-//! if the keys of the messages differ from the key field of their type.
+//! Warns if services read the topic of a bridge, and handle none of the types that it copies.
 //!
 //! A wrong type fails nowhere, because typed services skip such events. A bridge often copies before its services
 //! start, so the types are remembered, and compared with the services again and again.
+//!
+//! It also warns if the key of a message differs from the key field of its type.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
