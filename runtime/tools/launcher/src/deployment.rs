@@ -1,6 +1,7 @@
 //! Starts, scales and restarts the instances of a project, on the nodes of a cluster.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::slice;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,6 +14,7 @@ use tidings_types::limits::DRAIN_TIMEOUT;
 use tidings_types::name::CredentialName;
 
 use crate::cluster::Cluster;
+use crate::credentials::Replaced;
 use crate::daemon::{Draining, Launch, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, file_names, make_private_dir};
@@ -20,7 +22,7 @@ use crate::instance::{self, Instance, StartRecord};
 use crate::name::InstanceName;
 use crate::process::NodeCommand;
 use crate::project::{Placement, Project, ProjectService, Protocol};
-use crate::ready_check::{GROUPS_CHECK, SERVICE_CHECK, Started, first_failure, poll_interval};
+use crate::ready_check::{Cause, NotReady, Started, first_failure, poll_interval};
 use crate::{credentials, ports};
 
 /// The time that an instance has to become ready. It is longer than the time after which an instance gives up its
@@ -45,9 +47,15 @@ pub enum Step<'a> {
     /// This additional instance starts, to try the new version.
     Surge(&'a InstanceName),
     /// The cluster refuses a service of the instance for this reason. The instance keeps trying.
-    Refused(&'a InstanceName, &'a str),
+    Refused {
+        instance: &'a InstanceName,
+        reason: &'a str,
+    },
     /// The instance has become ready, this long after its start.
-    Ready(&'a InstanceName, Duration),
+    Ready {
+        instance: &'a InstanceName,
+        after: Duration,
+    },
     /// The credential had other permissions than the project file.
     PermissionsReplaced(&'a CredentialName),
     /// The credential existed, and the launcher did not have its secret.
@@ -64,13 +72,11 @@ impl Deployment<'_> {
             it.is_dependency() || self.service_of(it).is_ok_and(ProjectService::is_dependency)
         });
         let kept = self.remove_surplus(&self.project.dependencies, instances).await?;
-        self.update(&self.project.dependencies, &kept).await?;
-        // The setup needs them, and an earlier `up` may have left one that is not ready.
-        self.wait_for_running(&kept).await
+        self.update(&self.project.dependencies, &kept).await
     }
 
-    /// Makes credentials and instances match the project file. Running instances stay untouched,
-    /// unless they are surplus or their settings have changed.
+    /// Makes credentials and instances match the project file, and waits until all instances are ready. Running
+    /// instances stay untouched, unless they are surplus or their settings have changed.
     pub async fn apply(&self) -> Result<(), LaunchError> {
         let mut instances = self.cluster.instances()?;
         instances.retain(|it| !it.is_dependency());
@@ -108,6 +114,7 @@ impl Deployment<'_> {
     }
 
     /// Starts the missing instances of these programs, and replaces the running ones whose settings have changed.
+    /// Afterwards, all of them are ready.
     async fn update(
         &self,
         programs: &[ProjectService],
@@ -125,10 +132,14 @@ impl Deployment<'_> {
             if is_current { current.push(instance) } else { outdated.push(instance) }
         }
         self.start_missing(&wanted).await?;
+        let (new_versions, others): (Vec<_>, Vec<_>) = current
+            .into_iter()
+            .partition(|it| outdated.iter().any(|other| other.name.service == it.name.service));
         // An earlier `up` may have left a new version that is not ready. It must not replace further instances.
-        current.retain(|it| outdated.iter().any(|other| other.name.service == it.name.service));
-        self.wait_for_running(&current).await?;
-        self.replace_in_turn(&outdated).await
+        self.wait_for_running(&new_versions).await?;
+        self.replace_in_turn(&outdated).await?;
+        // They may have lost their node a moment ago. They come last, so that a broken service blocks no other deploy.
+        self.wait_for_running(&others).await
     }
 
     /// Starts or stops instances, so that the instances 1 to `n_instances` of the service run.
@@ -197,24 +208,12 @@ impl Deployment<'_> {
         self.provide_topics_and_credential(service).await
     }
 
-    /// A node can die during a request. All these requests may be repeated, and then go to another node.
     async fn provide_topics_and_credential(
         &self,
         service: &ProjectService,
     ) -> Result<(), LaunchError> {
-        for _ in 1..PREPARE_TRIES {
-            match self.try_to_provide(service).await {
-                Err(LaunchError::Client(error)) if error.is_outcome_unknown() => {}
-                result => return result,
-            }
-        }
-        self.try_to_provide(service).await
-    }
-
-    async fn try_to_provide(&self, service: &ProjectService) -> Result<(), LaunchError> {
-        create_topics(&self.cluster.client()?, service).await?;
         let file = self.cluster.credentials_dir().join(service.name.as_str());
-        let replaced = credentials::provide(&self.cluster.client()?, service, &file).await?;
+        let replaced = provide(|| self.cluster.client(), service, &file).await?;
         if replaced.permissions {
             (self.on_step)(Step::PermissionsReplaced(&service.name));
         }
@@ -397,31 +396,66 @@ impl Deployment<'_> {
             let launched =
                 launch.pid().map(|pid| Started { pid, at: SystemTime::now() - began.elapsed() });
             let Some(process) = launched.or_else(|| instance.daemon().started()) else { continue };
-            let Some(check) = first_failure(&checks, process, &client).await else {
-                (self.on_step)(Step::Ready(&name, began.elapsed()));
+            let Some(NotReady { cause, detail, .. }) =
+                first_failure(&checks, process, &client).await
+            else {
+                (self.on_step)(Step::Ready { instance: &name, after: began.elapsed() });
                 return Ok(());
             };
-            if check.check == GROUPS_CHECK {
-                // The next `up` then starts it again, and waits for it.
-                instance::stop(slice::from_ref(instance), None, drop).await?;
-                return Err(LaunchError::InstanceRefused {
-                    dir,
-                    instance: name,
-                    reason: check.detail,
-                });
-            }
-            if check.check == SERVICE_CHECK && !has_told_refusal {
-                (self.on_step)(Step::Refused(&name, &check.detail));
-                has_told_refusal = true;
+            match cause {
+                Cause::InstanceRefused => {
+                    // The next `up` then starts it again, and waits for it.
+                    instance::stop(slice::from_ref(instance), None, drop).await?;
+                    return Err(LaunchError::InstanceRefused {
+                        dir,
+                        instance: name,
+                        reason: detail,
+                    });
+                }
+                Cause::ClientRefused if !has_told_refusal => {
+                    (self.on_step)(Step::Refused { instance: &name, reason: &detail });
+                    has_told_refusal = true;
+                }
+                Cause::ClientRefused | Cause::Pending => {}
             }
             if began.elapsed() > READY_TIMEOUT {
-                let reason = format!("after {READY_TIMEOUT:?}: {}", check.detail);
+                let reason = format!("after {READY_TIMEOUT:?}: {detail}");
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceNotReady { dir, instance: name, reason, log });
             }
             tokio::time::sleep(poll_interval(&checks)).await;
         }
     }
+}
+
+/// Creates the topics and the credential of a service, and leaves the secret in `file`.
+///
+/// A node can die or hang during a request. All these requests may be repeated, so each further try takes a new client,
+/// which looks for a node that answers.
+///
+/// # Errors
+/// [`LaunchError::Client`] and [`LaunchError::File`].
+pub async fn provide(
+    new_client: impl Fn() -> Result<NodeClient, LaunchError>,
+    service: &ProjectService,
+    file: &Path,
+) -> Result<Replaced, LaunchError> {
+    for _ in 1..PREPARE_TRIES {
+        match try_to_provide(&new_client()?, service, file).await {
+            Err(LaunchError::Client(error)) if error.is_outcome_unknown() => {}
+            result => return result,
+        }
+    }
+    try_to_provide(&new_client()?, service, file).await
+}
+
+async fn try_to_provide(
+    client: &NodeClient,
+    service: &ProjectService,
+    file: &Path,
+) -> Result<Replaced, LaunchError> {
+    create_topics(client, service).await?;
+    credentials::provide(client, service, file).await
 }
 
 /// Creates the topics that a client of the HTTP API may read. Without a library, it does not create them itself.

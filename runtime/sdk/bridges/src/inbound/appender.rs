@@ -117,7 +117,7 @@ impl<'a> Appender<'a> {
             let mut arrivals = decode_first(rest, decoder).await?;
             rest = rest.split_at(arrivals.len()).1;
             let unchecked = arrivals.iter_mut().flat_map(|it| &mut it.events).collect();
-            check_schemas(self.node, self.topic, unchecked).await?;
+            check_schemas(self.node, self.topic, self.types, unchecked).await?;
             for arrival in arrivals {
                 self.push_message(arrival).await?;
             }
