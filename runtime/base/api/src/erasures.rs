@@ -91,6 +91,7 @@ impl EraseInfo {
         self.at_broker.retain(|known| later.at_broker.iter().all(|it| !it.is_same_place(known)));
         unite(&mut self.cells, later.cells);
         unite(&mut self.at_broker, later.at_broker);
+        unite(&mut self.unknown_keys, later.unknown_keys);
         unite(&mut self.topics, later.topics);
         unite(&mut self.groups, later.groups);
         self.keys += later.keys;
@@ -145,7 +146,7 @@ impl BrokerCopyInfo {
 }
 
 /// The events in a bridge's topic for refused messages whose keys begin with `unknown-key:`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnknownKeyInfo {
     pub topic: String,
