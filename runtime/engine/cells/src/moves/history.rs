@@ -180,7 +180,14 @@ impl History {
                 Some(event) => Some(event),
                 None => self.reader.read(link, position).await?,
             };
-            history.extend(event.map(|event| MovedEvent { position, event, fate }));
+            let Some(mut event) = event else { continue };
+            let asked_ms = event.reply_address().map(|address| address.asked_ms);
+            if fate.answer.is_none()
+                && asked_ms.is_some_and(|it| !is_recent(it, link.host.wall_ms()))
+            {
+                event.check = DuplicateCheck::Off;
+            }
+            history.push(MovedEvent { position, event, fate });
         }
         Ok(Some(history))
     }
@@ -253,13 +260,16 @@ fn statuses(state: &StateMachine, positions: &[TopicOffset]) -> Vec<Status> {
     positions.iter().map(status).collect()
 }
 
-/// An event whose id the other cell remembers only if this cell does. The id of a request counts for longer.
+/// An event whose id the other cell remembers only if this cell does. The id of a request counts while the request is kept.
 fn as_moved(mut event: Event, stored_ms: u64, wall_ms: u64) -> Event {
-    let is_recent = wall_ms.saturating_sub(stored_ms) <= millis(DUPLICATE_WINDOW);
-    if !is_recent && event.reply_address().is_none() {
+    if !is_recent(stored_ms, wall_ms) && event.reply_address().is_none() {
         event.check = DuplicateCheck::Off;
     }
     event
+}
+
+fn is_recent(stored_ms: u64, wall_ms: u64) -> bool {
+    wall_ms.saturating_sub(stored_ms) <= millis(DUPLICATE_WINDOW)
 }
 
 /// Reads single events. It keeps the last read of each topic, because the next event is often in it.
@@ -297,5 +307,32 @@ impl EventReader {
             }
         }
         Ok(known.get(&offset).map(Event::detached))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spot(key_hash: u64) -> Spot {
+        let position = TopicOffset::new(TopicId::new(1), Offset::ZERO);
+        Spot { place: LogPlace::default(), position, key_hash, n_bytes: 1 }
+    }
+
+    #[test]
+    fn a_settled_event_waits_behind_an_open_event_of_its_key() {
+        let mut waiting = Waiting::default();
+        assert_eq!(waiting.sort(spot(1), Status::Open, true), None);
+        assert_eq!(waiting.sort(spot(1), Status::Settled(None), true), None);
+        assert_eq!(waiting.sort(spot(2), Status::Settled(None), true), Some(Fate::default()));
+        assert_eq!(waiting.spots.len(), 2);
+    }
+
+    #[test]
+    fn a_timer_moves_only_while_it_is_open() {
+        let mut waiting = Waiting::default();
+        assert_eq!(waiting.sort(spot(1), Status::Settled(None), false), None);
+        assert_eq!(waiting.sort(spot(1), Status::Open, false), None);
+        assert_eq!(waiting.spots.len(), 1);
     }
 }

@@ -170,14 +170,14 @@ impl Reception<'_> {
             return Ok(MoveReply::Done);
         }
         if let Some(known) = incoming {
-            let is_handing_over = known.from != from && known.phase > IncomingPhase::Copying;
             if known.from == from && known.attempt == attempt {
                 return Ok(MoveReply::Stored { next: known.next_part });
             } else if known.from == from && known.attempt > attempt {
                 return Ok(MoveReply::Lost);
-            } else if known.phase == IncomingPhase::Unpacking || is_handing_over && !is_recovering {
+            } else if known.phase == IncomingPhase::Unpacking {
                 return Err(MoveRefused::Busy { cell: link.cell.number }.into());
             }
+            // The last beginning in the channel wins, so that a restored cell decides the same again.
             run_command(link, MoveCommand::DropImport { attempt: known.attempt }).await?;
         }
         loop {

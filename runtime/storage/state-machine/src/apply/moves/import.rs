@@ -19,6 +19,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::complete_ask::HashedKey;
+use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -268,6 +269,7 @@ fn append(
         let topic = records.topic;
         let first = append_moved(state, attachment.at, records, effects);
         for group in state.lasting_readers(topic).collect::<Vec<_>>() {
+            note_own_events(state, group, records);
             let is_open = |idx: &u32| {
                 of_section
                     .get(idx)
@@ -294,6 +296,20 @@ fn append(
                 resume(state, records, position, &event, placed, effects);
             }
         }
+    }
+}
+
+/// Lets the log refuse the reset of a stateful group that has handled its own events in the old cell.
+fn note_own_events(state: &mut StateMachine, group: GroupId, records: &Records) {
+    let found = state.groups.get(&group).filter(|it| it.state.is_some() && !it.handles_own_events);
+    let Some(found) = found.filter(|_| state.is_shared(records.topic)) else { return };
+    let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
+    let is_own = |event: Event| {
+        event.header(SOURCE) == Some(found.name.as_str())
+            && found.filters.matches(topic, event.kind())
+    };
+    if records.events().flatten().any(is_own) {
+        group_mut(&mut state.groups, group).expect("just found").handles_own_events = true;
     }
 }
 
