@@ -18,7 +18,7 @@ use tidings_node::handle::control::KeyHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::data_kind::DataKind;
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureCut;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::{LogIndex, TopicOffset};
@@ -54,6 +54,11 @@ impl Eraser {
     pub(super) async fn run_steps(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
         let state = self.state().await?;
         state.check_erasure_room(&self.scope).map_err(|it| FindError::Command(it.into()))?;
+        if !self.request.dry_run {
+            // The log would refuse it too, but only after some of its data is gone.
+            let no_move = state.check_no_move().map_err(Refused::from);
+            no_move.map_err(|it| FindError::Command(it.into()))?;
+        }
         if self.counts_events() {
             self.count_events(&state).await.map_err(FindError::from)?;
         }
