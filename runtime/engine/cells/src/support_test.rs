@@ -33,6 +33,9 @@ pub(crate) fn layout() -> Layout {
         topics: [1, 2].map(|id| (TopicId::new(id), topic_name(id))).into(),
         is_running: true,
         last_erasure: LogIndex::ZERO,
+        is_recovering: false,
+        outgoing: None,
+        incoming: None,
     }
 }
 
