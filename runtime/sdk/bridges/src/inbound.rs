@@ -86,7 +86,8 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &Co
     loop {
         bridge.status.wait_until(false).await;
         match copy::<R>(bridge, node, types, &mut backoff).await {
-            Ok(()) => {}
+            // The reader has ended its connection on purpose.
+            Ok(()) | Err(Failure::Broker(BrokerError::NotSent)) => {}
             // The last batch of the previous leader can arrive after this node has read the bookmarks.
             Err(
                 Failure::Rewound

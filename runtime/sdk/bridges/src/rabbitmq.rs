@@ -6,7 +6,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -232,6 +232,10 @@ pub(crate) struct RabbitReader {
     /// When the reader asked how long the queue is. `None` until this reader, and no other, gets
     /// messages.
     measured: Option<Instant>,
+    /// [`Bridge::needs_small_batches`], if this reader gets one message at a time.
+    small_batches: Option<Arc<AtomicBool>>,
+    /// Whether the last message had never been delivered before.
+    has_read_new: bool,
     status: Arc<BridgeStatus>,
 }
 
@@ -246,13 +250,13 @@ impl Reader for RabbitReader {
         let (connection, channel) = connect(bridge).await?;
         let BridgeConfig { read, create, .. } = &bridge.config;
         let queue = ShortString::truncated(read.as_str());
+        let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
         let consume = async {
             if *create {
                 create_queue(&connection, &queue).await?;
             }
             // A message that cannot be read then returns alone. A queue drops a message that
             // returns too often.
-            let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
             let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
             channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
             let name = ShortString::truncated(bridge.consumer());
@@ -276,6 +280,8 @@ impl Reader for RabbitReader {
             position,
             queue,
             measured: None,
+            small_batches: comes_alone.then(|| Arc::clone(&bridge.needs_small_batches)),
+            has_read_new: false,
             status,
         })
     }
@@ -286,6 +292,11 @@ impl Reader for RabbitReader {
 
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker has ended the subscription".to_owned());
+        // All messages that were returned with an unreadable one are stored. Only a new consumer gets another limit.
+        if let Some(small_batches) = self.small_batches.as_ref().filter(|_| self.has_read_new) {
+            small_batches.store(false, Ordering::Relaxed);
+            return Err(BrokerError::NotSent);
+        }
         let deliveries = loop {
             if self.measured.is_some_and(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 self.measure().await?;
@@ -303,6 +314,7 @@ impl Reader for RabbitReader {
         for delivery in deliveries {
             let delivery = delivery.map_err(|it| error(&it))?;
             let tag = delivery.delivery_tag;
+            self.has_read_new = !delivery.redelivered;
             read.push((to_message(delivery, format!("{}-{tag}", self.position)), tag));
         }
         Ok(read)
