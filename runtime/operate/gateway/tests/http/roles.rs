@@ -143,6 +143,7 @@ fn allowed(route: Route) -> &'static str {
         | ShowStatus
         | Watch
         | ListNodes
+        | ListCells
         | ShowHistory
         | ListIncidents => "viewer reader owner neighbour",
         ChangeTopic | RemoveTopic | RemoveSchemas | ChangeGroup | RemoveGroup | PauseGroup
@@ -153,7 +154,9 @@ fn allowed(route: Route) -> &'static str {
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
-        | DrainNode | RemoveNodes | ContinueWithout | AdvanceTime => "",
+        | DrainNode | RemoveNodes | ContinueWithout | MovePartitions | AbortMoves | AdvanceTime => {
+            ""
+        }
     }
 }
 
@@ -229,7 +232,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         let is_allowed = is_allowed(route, name);
         let is_status_right = match route {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
-            CancelScheduled | ReadAnswers => status == 404,
+            CancelScheduled | ReadAnswers | ListCells => status == 404,
             ToDashboard => status == 307,
             OpenSocket => status == 426,
             CreateTopic | RegisterSchema | ReadEntries => status == 200,

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tidings::api::{
-    AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, ProblemKind,
+    AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, MoveRequest,
+    ProblemKind,
 };
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode};
@@ -20,8 +21,9 @@ use tidings_types::cell::command::CellCommand;
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
+use tokio::join;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::broker::MemoryBroker;
 
@@ -251,4 +253,29 @@ async fn an_erasure_names_a_silent_cell_and_its_repeat_leaves_nothing_of_events_
     for node in [cells.leader(), &cells.two] {
         assert!(node.published::<Job>().await.iter().all(|it| it.key == OWN));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_that_its_receiver_is_asked_for_takes_a_waiting_caller_along() {
+    let cells = Cells::start().await;
+    let admin = cells.leader().admin();
+    let published = cells.two.publish(job(FOREIGN, 30)).await;
+    let request = MoveRequest { to: 1, partitions: Some(vec![0, 1]), ..MoveRequest::default() };
+    let plan = admin.move_partitions(MoveRequest { dry_run: true, ..request.clone() }, None).await;
+    let plan = plan.unwrap();
+    assert_eq!((&plan.arrived, plan.moves[0].from), (&vec![0], 2));
+    assert!(plan.moves[0].notes[0].contains("jobs has 1 key"), "{plan:?}");
+    assert_eq!(admin.abort_moves(None).await, Ok(Vec::new()), "a dry run has begun a move");
+
+    let moving = async {
+        while !admin.move_partitions(request.clone(), None).await.unwrap().moves.is_empty() {
+            sleep(1.secs()).await;
+        }
+    };
+    let waiting = async {
+        cells.two.publisher().wait_for(JOBS, &published, 5.mins()).await.unwrap();
+        assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 30]));
+    };
+    timeout(10.mins(), async { join!(moving, waiting) }).await.unwrap();
+    assert_eq!(admin.status().await.unwrap().cell.unwrap().partitions, [0, 1]);
 }

@@ -67,8 +67,6 @@ fn errors(limit: Duration) {
     is_error(ReadStateError::Forbidden);
     is_error(ReadStateError::OwnerUnavailable { partition: 0, reason: text() });
     is_error(ReadStateError::Unavailable { reason: text() });
-    is_error(key);
-    let _: [u16; 2] = [key.owner, key.asked];
     let error = FinalError::new(DeadReason::Fatal, text());
     let _: (String, DeadReason, String) = (error.to_string(), error.reason, error.message);
 }
