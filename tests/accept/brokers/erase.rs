@@ -31,10 +31,10 @@ fn an_erasure_covers_all_cells_and_says_until_when_the_packs_remain() {
     assert_eq!(stored(&one), json!([keys[1]]));
     assert_has(&two, keys, [7]);
 
-    let Ended { stdout, stderr, .. } = one.command(&erase).exits_with(0);
+    let erased = one.command(&erase).exits_with(0);
     assert_has(&two, &keys[1..], [7]);
     assert_eq!(stored(&two), json!([keys[1]]));
-    let told = stdout + &stderr;
+    let told = erased.stdout + &erased.stderr;
     for part in
         ["cell.retention", ", until 20", "in the cells 1-2", &format!("marks at {}", broker.url)]
     {

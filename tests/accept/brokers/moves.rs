@@ -160,8 +160,7 @@ fn assert_nothing_has_moved(one: &Node, two: &Node, n_published: u64) {
 fn a_dry_run_says_which_order_is_lost_and_changes_nothing() {
     let (_broker, [one, two]) = first_and_empty_cell(Kind::Nats);
     publish(&one, 0..1);
-    let Ended { stdout, stderr, .. } = one.command(&format!("{MOVE_HALF} --dry-run")).exits_with(0);
-    assert_contains(&(stdout + &stderr), "order");
+    assert_contains(&one.printed(&format!("{MOVE_HALF} --dry-run")), "no order between senders");
     assert_nothing_has_moved(&one, &two, 1);
 }
 
