@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tidings_state_machine::StateTotals;
+use tidings_state_machine::{Moves, StateTotals};
 use tidings_types::cell::ownership::Role;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entries::keys_of_key;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, row_bytes};
-use tidings_types::store::Table;
+use tidings_types::store::{MoveTable, Table};
 
 use crate::cells::bank::Account;
 use crate::cells::cluster::Cluster;
@@ -79,8 +79,9 @@ fn check_idle(cluster: &Cluster) -> Verdict {
     };
     has_ended(cluster.is_up() && state.is_cell_running(), "does not run")?;
     has_ended(link.recovery.is_none(), "still recovers")?;
-    let is_moving = |role| !cluster.partitions_with(role).is_empty();
-    has_ended(!is_moving(Role::Importing) && !is_moving(Role::Frozen), "still moves partitions")?;
+    let Moves { outgoing, incoming, .. } = state.moves();
+    let phases = (outgoing.as_ref().map(|it| it.phase), incoming.as_ref().map(|it| it.phase));
+    has_ended(state.check_no_move().is_ok(), &format!("still moves partitions: {phases:?}"))?;
     let mut tenures = state.ownership().into_iter().flat_map(|it| it.tenures());
     let are_direct = tenures.all(|(_, it)| it.role != Role::Owned || it.is_direct());
     has_ended(are_direct, "has partitions that are not direct")?;
@@ -153,11 +154,11 @@ fn check_rows(cluster: &Cluster) -> Verdict {
         counted.n_timers += Row::timers_in(row.clone()).map_or(0, |it| it.len() as u64);
     }
     let n_rows = |table| log.rows(table).count() as u64;
-    let has_no_others =
-        n_rows(Table::Entries(bank)) == counted.n_entries && n_rows(Table::Timers(bank)) == 0;
-    ensure(has_no_others, "I56", || {
-        format!("cell {number} has entries or timers without their rows")
-    })?;
+    let has_no_others = n_rows(Table::Entries(bank)) == counted.n_entries && n_rows(Table::Timers(bank)) == 0;
+    ensure(has_no_others, "I56", || format!("cell {number} has entries or timers without their rows"))?;
+    for table in [MoveTable::Journal, MoveTable::Taken, MoveTable::Staged] {
+        ensure(n_rows(Table::Move(table)) == 0, "I56", || format!("cell {number} has rows in {table:?}"))?;
+    }
     let group = log.state.group_by_id(bank).expect("each cell has the bank");
     let n_dead = n_rows(Table::DeadLetters(bank));
     ensure(group.state == Some(counted) && group.n_dead as u64 == n_dead, "I58", || {

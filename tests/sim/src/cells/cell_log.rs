@@ -78,9 +78,13 @@ impl CellLog {
         self.events().map(|(_, event)| event.id().to_owned()).collect()
     }
 
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        self.tables.get(&table)?.get(key).cloned()
+    }
+
     /// The value of a key; no bytes if it has none.
     pub(super) fn row(&self, table: Table, key: &[u8]) -> Bytes {
-        self.tables.get(&table).and_then(|rows| rows.get(key)).cloned().unwrap_or_default()
+        self.get(table, key).unwrap_or_default()
     }
 
     pub(super) fn rows(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Bytes)> {

@@ -102,9 +102,8 @@ impl Cluster {
     /// Whether it handles the events of a partition, or will when it is up again.
     pub(super) fn owns(&self, partition: u16) -> bool {
         let state = &self.log.state;
-        !self.is_lost
-            && state.is_cell_running()
-            && state.ownership().is_some_and(|it| it.owns(partition))
+        let role = state.ownership().and_then(|it| it.tenure(partition)).map(|it| it.role);
+        !self.is_lost && state.is_cell_running() && matches!(role, Some(Role::Arriving | Role::Owned))
     }
 
     pub(super) fn partitions_with(&self, role: Role) -> Vec<u16> {

@@ -232,9 +232,13 @@ impl Group {
     fn fire_timer(&self, turn: &mut Turn<'_>) {
         let group = self.snapshot.group;
         let Some(topic) = self.snapshot.timer_topic else { return };
-        let Some((index_key, _)) = turn.log.rows(Table::Timers(group)).next() else { return };
-        let (timer, key) =
-            RowTimer::parse_index_key(index_key.clone()).expect("it is in the index");
+        let index_keys = turn.log.rows(Table::Timers(group)).map(|(index_key, _)| index_key.clone());
+        let mut filters = self.snapshot.cell_filters.values();
+        let ownership = filters.next().map(|it| &it.ownership);
+        let mut timers = index_keys.flat_map(RowTimer::parse_index_key);
+        let first = timers.find(|(_, key)| ownership.is_none_or(|it| !it.is_moving(key)));
+        let Some((timer, key)) = first else { return };
+        let index_keys = vec![timer.index_key(&key).to_vec()];
         if !turn.has_reached_wall(timer.due_ms) {
             return;
         }
@@ -248,7 +252,7 @@ impl Group {
             payload: &serde_json::to_vec(&fired).expect("a timer is plain data"),
         };
         let records = single_event(topic, &event).into();
-        let command = Command::FireTimers { group, index_keys: vec![index_key.to_vec()], records };
+        let command = Command::FireTimers { group, index_keys, records };
         turn.proposals.push((Some(Job::Timers(group)), command.into()));
     }
 }

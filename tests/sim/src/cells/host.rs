@@ -146,6 +146,18 @@ impl Host for SimHost {
         }))
     }
 
+    fn get_rows(
+        &self,
+        table: Table,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<Vec<Option<Bytes>>, HostError>> {
+        Box::pin(self.read(move |log, _| keys.iter().map(|key| log.get(table, key)).collect()))
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        1 << 40
+    }
+
     fn changes(&self) -> watch::Receiver<()> {
         self.changes.clone()
     }

@@ -1,5 +1,7 @@
 //! The operator, who adds cells, moves partitions, redrives dead letters and erases keys.
 
+use tidings_cells::moves::{self, Choice};
+use tidings_types::cell::ownership::Role;
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterRow;
@@ -65,14 +67,14 @@ fn redrive(CellParts { cluster, env, .. }: CellParts<'_>) {
     }
 }
 
-/// Erases a guest in all cells that are up.
+/// Erases a guest in all cells that are up, and have no move.
 fn erase_everywhere(sim: &Sim) {
     let world = &mut *sim.world();
     let key = format!("{GUEST}{}", world.env.rng.below(N_GUESTS));
     let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
     let env = &mut world.env;
     env.stats.erasures += 1;
-    for cluster in world.clusters.iter_mut().filter(|it| it.is_up()) {
+    for cluster in world.clusters.iter_mut().filter(|it| it.is_up() && it.log.state.check_no_move().is_ok()) {
         let erased = cluster.log.events().filter(|(at, event)| scope.contains(at.topic, event));
         let events = erased.map(|(position, _)| position).collect();
         cluster.run_now(Command::SkipEvents { events }, env, &mut world.ledger);
@@ -86,4 +88,36 @@ fn erase_everywhere(sim: &Sim) {
     }
 }
 
-pub(super) async fn move_partitions(_sim: &Sim, _round: Round) {}
+/// Starts moves between any cells, several at a time, and aborts some of them. It never returns.
+pub(super) async fn move_partitions(sim: &Sim, round: Round) {
+    loop {
+        sim.pause(0, round.duration_ms / 3).await;
+        let has_partitions = |it: &Cluster| !it.partitions_with(Role::Owned).is_empty();
+        let from = sim.world().pick(|it| it.link().is_some() && has_partitions(it));
+        let to = sim.world().pick(|it| Some(it.number) != from);
+        if let Some((from, to)) = from.zip(to).filter(|_| round.has_moves) {
+            sim.spawn(run_move(sim.clone(), from, to));
+        }
+    }
+}
+
+async fn run_move(sim: Sim, from: u16, to: u16) {
+    let (link, choice, aborts) = sim.with_cell(from, |CellParts { cluster, env, .. }| {
+        let mut partitions = cluster.partitions_with(Role::Owned);
+        let first = env.rng.pick(&partitions);
+        partitions.retain(|&it| Some(it) == first || env.rng.percent(40));
+        env.note(|| format!("the operator moves {partitions:?} from cell {from} to cell {to}"));
+        (cluster.link(), Choice::Partitions(partitions.into_iter().collect()), env.rng.percent(20))
+    });
+    let Some(link) = link else { return };
+    if let Err(error) = moves::start(&link, to, choice).await {
+        let env = &mut sim.world().env;
+        env.stats.refused_moves += 1;
+        return env.note(|| format!("the move from cell {from} has not started: {error}"));
+    }
+    if aborts {
+        sim.pause(0, 60).await;
+        let is_aborted = moves::abort(&link).await.is_ok();
+        sim.world().env.stats.aborted_moves += u64::from(is_aborted);
+    }
+}
