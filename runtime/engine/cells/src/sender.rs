@@ -133,11 +133,15 @@ impl Sender {
                 self.lanes.get_mut(usize::from(partition)).expect("each partition has a lane");
             let is_known =
                 |lost: &Arc<LostEvents>| lost.compare(topic.as_str(), &event) != Likeness::New;
-            if serial <= lane.confirmed.through || lost.is_some_and(is_known) {
+            if serial <= lane.confirmed.through {
                 continue;
             }
             if lane.queue.back().is_none_or(|pack| !pack.has_room_for(&event)) {
                 lane.queue.push_back(PackBuilder::new(serial));
+            }
+            // A pack must pass it nevertheless. Otherwise a sender that goes back after the recovery would send it.
+            if lost.is_some_and(is_known) {
+                continue;
             }
             let tenure = layout.ownership.tenure(partition);
             let is_direct = tenure.is_some_and(|it| it.was_direct(scanned.place));

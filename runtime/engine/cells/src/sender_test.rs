@@ -143,3 +143,13 @@ fn a_restored_cell_leaves_out_only_what_it_has_sent_before() {
     (1..=3).for_each(|number| it.take(number, FOREIGN_KEY));
     assert_eq!(numbers_of(&it.only_pack().runs), [2, 3]);
 }
+
+#[test]
+fn an_empty_pack_passes_the_events_that_are_left_out() {
+    let mut lost = LostEvents::default();
+    lost.insert("topic-1", &event(1, FOREIGN_KEY, b"1"));
+    let mut it = Fixture { lost: Some(Arc::new(lost)), ..Fixture::new(Sent::default()) };
+    it.take(1, FOREIGN_KEY);
+    let pack = it.only_pack();
+    assert_eq!((pack.through, pack.runs.len(), it.floor()), (serial(1), 0, None));
+}
