@@ -40,9 +40,9 @@ mod nodes;
 
 mod clients;
 
-mod operator;
-
 mod nemesis;
+
+mod operator;
 
 mod audit;
 

@@ -207,7 +207,7 @@ impl Group {
                 continue;
             }
             let is_slow =
-                turn.env.faults.host_percent > 0 && done_ms.is_none() && turn.env.rng.percent(5);
+                done_ms.is_none() && turn.env.rng.percent(turn.env.faults.slow_percent);
             let end_ms = *done_ms
                 .get_or_insert_with(|| now_ms + turn.env.rng.below(if is_slow { 600 } else { 4 }));
             if !turn.has_reached(end_ms, now_ms) {

@@ -8,7 +8,7 @@ use crate::cells::broker::APPEND_DELAY_MAX_MS;
 use crate::cells::cell_log::CellLog;
 use crate::cells::cluster::Cluster;
 use crate::cells::nodes;
-use crate::cells::plan::{Disaster, Round};
+use crate::cells::plan::{Disaster, Faults, Round};
 use crate::cells::stats::CellStats;
 use crate::cells::world::{CellParts, Sim, World};
 
@@ -23,37 +23,47 @@ enum Fault {
     LoseCell,
 }
 
-/// Starts the faults of a round, each of which ends by itself. It never returns.
+/// Starts the faults of a round. It never returns.
 pub(super) async fn run(sim: &Sim, round: Round) {
-    let mut faults = vec![Fault::Checkpoint];
-    faults.extend([Fault::ChangeLeader; 3].iter().filter(|_| round.faults.changes_leaders));
-    faults.extend(round.faults.stops_cells.then_some(Fault::StopCell));
-    faults.extend(round.faults.stops_broker.then_some(Fault::StopBroker));
-    match round.faults.disaster {
-        Some(Disaster::LostTails) => faults.extend([Fault::LoseTails; 2]),
-        Some(Disaster::LostCells) => {
-            faults.extend([Fault::BackUp, Fault::BackUp, Fault::BackUp, Fault::LoseCell])
-        }
-        None => {}
-    }
     loop {
         sim.pause(0, round.duration_ms / 8).await;
-        let (fault, cell) = sim.with(|world| {
-            let fault = world.env.rng.pick(&faults).expect("there is always a checkpoint");
-            let cell = world.pick(|it| it.is_up() && it.log.state.cell().is_some());
-            world.env.note(|| format!("fault {fault:?}, cell {cell:?}"));
-            (fault, cell)
-        });
-        let Some(cell) = cell else { continue };
-        match fault {
-            Fault::Checkpoint => sim.with_cell(cell, |it| it.cluster.checkpoint(it.env, it.ledger)),
-            Fault::ChangeLeader => change_leader(sim, cell),
-            Fault::StopCell => stop_cell(sim, cell),
-            Fault::StopBroker => stop_broker(sim),
-            Fault::LoseTails => sim.with(lose_tails),
-            Fault::BackUp => sim.with(back_up),
-            Fault::LoseCell => lose_cell(sim, cell),
+        strike(sim, |_| true);
+    }
+}
+
+/// Starts one of the present faults, which ends by itself. It hits the broker, or one of the chosen cells.
+pub(super) fn strike(sim: &Sim, is_chosen: impl Fn(u16) -> bool) {
+    let (fault, cell) = sim.with(|world| {
+        let fault = world.env.rng.pick(&Fault::all_of(world.env.faults));
+        let cell = world.pick(|it| is_chosen(it.number) && it.is_up() && it.log.state.cell().is_some());
+        world.env.note(|| format!("fault {fault:?}, cell {cell:?}"));
+        (fault, cell)
+    });
+    let Some((fault, cell)) = fault.zip(cell) else { return };
+    match fault {
+        Fault::Checkpoint => sim.with_cell(cell, |it| it.cluster.checkpoint(it.env, it.ledger)),
+        Fault::ChangeLeader => change_leader(sim, cell),
+        Fault::StopCell => stop_cell(sim, cell),
+        Fault::StopBroker => stop_broker(sim),
+        Fault::LoseTails => sim.with(lose_tails),
+        Fault::BackUp => sim.with(back_up),
+        Fault::LoseCell => lose_cell(sim, cell),
+    }
+}
+
+impl Fault {
+    /// The choice of a round, in which the likely faults stand several times.
+    fn all_of(faults: Faults) -> Vec<Self> {
+        let mut all = vec![Self::Checkpoint];
+        all.extend([Self::ChangeLeader; 3].iter().filter(|_| faults.changes_leaders));
+        all.extend(faults.stops_cells.then_some(Self::StopCell));
+        all.extend(faults.stops_broker.then_some(Self::StopBroker));
+        match faults.disaster {
+            Some(Disaster::LostTails) => all.extend([Self::LoseTails; 2]),
+            Some(Disaster::LostCells) => all.extend([Self::BackUp, Self::BackUp, Self::BackUp, Self::LoseCell]),
+            None => {}
         }
+        all
     }
 }
 

@@ -10,7 +10,7 @@ use tidings_types::store::Table;
 use crate::cells::bank::GUEST;
 use crate::cells::clients::N_GUESTS;
 use crate::cells::cluster::Cluster;
-use crate::cells::nodes;
+use crate::cells::{nemesis, nodes};
 use crate::cells::plan::Round;
 use crate::cells::world::{CellParts, Sim};
 
@@ -101,6 +101,16 @@ pub(super) async fn move_partitions(sim: &Sim, round: Round) {
     }
 }
 
+/// Aims faults at the cells of a move, which is too short for the others to hit it often.
+async fn disturb(sim: Sim, cells: [u16; 2]) {
+    let n_faults = sim.world().env.rng.below(4);
+    for _ in 0..n_faults {
+        let within_ms = sim.world().env.rng.pick(&[30, 120, 400]).unwrap_or_default();
+        sim.pause(0, within_ms).await;
+        nemesis::strike(&sim, |cell| cells.contains(&cell));
+    }
+}
+
 async fn run_move(sim: Sim, from: u16, to: u16) {
     let (link, choice, aborts) = sim.with_cell(from, |CellParts { cluster, env, .. }| {
         let mut partitions = cluster.partitions_with(Role::Owned);
@@ -115,6 +125,7 @@ async fn run_move(sim: Sim, from: u16, to: u16) {
         env.stats.refused_moves += 1;
         return env.note(|| format!("the move from cell {from} has not started: {error}"));
     }
+    sim.spawn(disturb(sim.clone(), [from, to]));
     if aborts {
         sim.pause(0, 60).await;
         let is_aborted = moves::abort(&link).await.is_ok();

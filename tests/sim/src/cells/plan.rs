@@ -33,6 +33,8 @@ pub(super) struct Faults {
     pub(super) host_percent: u64,
     /// The percentage of requests to the broker that are late, fail or are stored twice.
     pub(super) broker_percent: u64,
+    /// The percentage of handlers that are slow, so that their keys have backlogs.
+    pub(super) slow_percent: u64,
     pub(super) changes_leaders: bool,
     pub(super) stops_cells: bool,
     pub(super) stops_broker: bool,
@@ -82,6 +84,7 @@ impl Round {
         let faults = Faults {
             host_percent: rng.pick(&[0, 2, 10]).unwrap_or_default(),
             broker_percent: rng.pick(&[0, 2, 10]).unwrap_or_default(),
+            slow_percent: rng.pick(&[0, 5, 30, 80]).unwrap_or_default(),
             changes_leaders: rng.percent(60),
             stops_cells: rng.percent(40),
             stops_broker: rng.percent(30),
