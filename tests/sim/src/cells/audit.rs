@@ -154,10 +154,15 @@ fn check_rows(cluster: &Cluster) -> Verdict {
         counted.n_timers += Row::timers_in(row.clone()).map_or(0, |it| it.len() as u64);
     }
     let n_rows = |table| log.rows(table).count() as u64;
-    let has_no_others = n_rows(Table::Entries(bank)) == counted.n_entries && n_rows(Table::Timers(bank)) == 0;
-    ensure(has_no_others, "I56", || format!("cell {number} has entries or timers without their rows"))?;
+    let has_no_others =
+        n_rows(Table::Entries(bank)) == counted.n_entries && n_rows(Table::Timers(bank)) == 0;
+    ensure(has_no_others, "I56", || {
+        format!("cell {number} has entries or timers without their rows")
+    })?;
     for table in [MoveTable::Journal, MoveTable::Taken, MoveTable::Staged] {
-        ensure(n_rows(Table::Move(table)) == 0, "I56", || format!("cell {number} has rows in {table:?}"))?;
+        ensure(n_rows(Table::Move(table)) == 0, "I56", || {
+            format!("cell {number} has rows in {table:?}")
+        })?;
     }
     let group = log.state.group_by_id(bank).expect("each cell has the bank");
     let n_dead = n_rows(Table::DeadLetters(bank));

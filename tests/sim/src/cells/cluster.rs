@@ -103,7 +103,9 @@ impl Cluster {
     pub(super) fn owns(&self, partition: u16) -> bool {
         let state = &self.log.state;
         let role = state.ownership().and_then(|it| it.tenure(partition)).map(|it| it.role);
-        !self.is_lost && state.is_cell_running() && matches!(role, Some(Role::Arriving | Role::Owned))
+        !self.is_lost
+            && state.is_cell_running()
+            && matches!(role, Some(Role::Arriving | Role::Owned))
     }
 
     pub(super) fn partitions_with(&self, role: Role) -> Vec<u16> {

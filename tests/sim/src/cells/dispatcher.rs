@@ -206,8 +206,7 @@ impl Group {
             if !turn.has_reached(due_ms.unwrap_or(u64::MAX), now_ms) {
                 continue;
             }
-            let is_slow =
-                done_ms.is_none() && turn.env.rng.percent(turn.env.faults.slow_percent);
+            let is_slow = done_ms.is_none() && turn.env.rng.percent(turn.env.faults.slow_percent);
             let end_ms = *done_ms
                 .get_or_insert_with(|| now_ms + turn.env.rng.below(if is_slow { 600 } else { 4 }));
             if !turn.has_reached(end_ms, now_ms) {
@@ -232,7 +231,8 @@ impl Group {
     fn fire_timer(&self, turn: &mut Turn<'_>) {
         let group = self.snapshot.group;
         let Some(topic) = self.snapshot.timer_topic else { return };
-        let index_keys = turn.log.rows(Table::Timers(group)).map(|(index_key, _)| index_key.clone());
+        let index_keys =
+            turn.log.rows(Table::Timers(group)).map(|(index_key, _)| index_key.clone());
         let mut filters = self.snapshot.cell_filters.values();
         let ownership = filters.next().map(|it| &it.ownership);
         let mut timers = index_keys.flat_map(RowTimer::parse_index_key);

@@ -35,7 +35,8 @@ pub(super) async fn run(sim: &Sim, round: Round) {
 pub(super) fn strike(sim: &Sim, is_chosen: impl Fn(u16) -> bool) {
     let (fault, cell) = sim.with(|world| {
         let fault = world.env.rng.pick(&Fault::all_of(world.env.faults));
-        let cell = world.pick(|it| is_chosen(it.number) && it.is_up() && it.log.state.cell().is_some());
+        let cell =
+            world.pick(|it| is_chosen(it.number) && it.is_up() && it.log.state.cell().is_some());
         world.env.note(|| format!("fault {fault:?}, cell {cell:?}"));
         (fault, cell)
     });
@@ -60,7 +61,9 @@ impl Fault {
         all.extend(faults.stops_broker.then_some(Self::StopBroker));
         match faults.disaster {
             Some(Disaster::LostTails) => all.extend([Self::LoseTails; 2]),
-            Some(Disaster::LostCells) => all.extend([Self::BackUp, Self::BackUp, Self::BackUp, Self::LoseCell]),
+            Some(Disaster::LostCells) => {
+                all.extend([Self::BackUp, Self::BackUp, Self::BackUp, Self::LoseCell])
+            }
             None => {}
         }
         all

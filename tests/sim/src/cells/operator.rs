@@ -10,9 +10,9 @@ use tidings_types::store::Table;
 use crate::cells::bank::GUEST;
 use crate::cells::clients::N_GUESTS;
 use crate::cells::cluster::Cluster;
-use crate::cells::{nemesis, nodes};
 use crate::cells::plan::Round;
 use crate::cells::world::{CellParts, Sim};
+use crate::cells::{nemesis, nodes};
 
 /// Starts the founders, or the plain cluster that will become the first cell.
 pub(super) fn found(sim: &Sim) {
@@ -74,7 +74,9 @@ fn erase_everywhere(sim: &Sim) {
     let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
     let env = &mut world.env;
     env.stats.erasures += 1;
-    for cluster in world.clusters.iter_mut().filter(|it| it.is_up() && it.log.state.check_no_move().is_ok()) {
+    for cluster in
+        world.clusters.iter_mut().filter(|it| it.is_up() && it.log.state.check_no_move().is_ok())
+    {
         let erased = cluster.log.events().filter(|(at, event)| scope.contains(at.topic, event));
         let events = erased.map(|(position, _)| position).collect();
         cluster.run_now(Command::SkipEvents { events }, env, &mut world.ledger);
