@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_types::answer::Answer;
 use tidings_types::cell::moves::{
     Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
 };
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::{ForeignKey, SENDER_GROUP};
+use tidings_types::cell::transfer::KeptAnswer;
 use tidings_types::cron::Definition;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::TopicOffset;
 
 use crate::move_table::{IncomingPhase, Moves, OutgoingPhase};
+use crate::request_table::{Asker, Stage};
 use crate::state::StateMachine;
 
 /// How often the data of a move must fit on the disk of its receiver, which has it in the log and in the store.
@@ -174,8 +175,16 @@ impl StateMachine {
     }
 
     /// The answer that a caller gets who repeats the request at this position.
-    pub fn kept_answer(&self, position: TopicOffset) -> Option<&Answer> {
-        self.requests.get(position)?.answer()
+    pub fn kept_answer(&self, position: TopicOffset) -> Option<KeptAnswer> {
+        let request = self.requests.get(position);
+        let request = request.filter(|it| matches!(it.asker, Asker::Caller { .. }))?;
+        match &request.stage {
+            Stage::Unsettled => None,
+            Stage::Answered { answer, .. } => Some(KeptAnswer::Given(answer.clone())),
+            Stage::Deferred { .. } | Stage::Forwarded { .. } => {
+                Some(KeptAnswer::Pending { position, identity: request.identity })
+            }
+        }
     }
 
     /// Whether this cell makes the ticks of a schedule. Each cell has the schedules of its services, and one of them

@@ -123,6 +123,8 @@ pub enum Note {
         group: GroupName,
         json: String,
     },
+    /// The event of a request whose ticket is open has moved to this cell, which needs the answer for repeats.
+    Watch { position: TopicOffset, identity: u64, cell: u16, request: RequestName },
 }
 
 /// How the events that a restored cell has emitted again differ from those that it had sent before.

@@ -207,9 +207,17 @@ pub struct Fate {
     /// Whether it is a request for whose answer the old cell waits.
     pub is_awaited: bool,
     /// The answer for a caller who repeats it.
-    pub answer: Option<Answer>,
+    pub answer: Option<KeptAnswer>,
     /// Present if the event is only the [placeholder](PLACEHOLDER_TYPE) that gives a dead letter its offset.
     pub dead_letter: Option<Box<MovedDeadLetter>>,
+}
+
+/// What a cell knows of the answer to a settled request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeptAnswer {
+    Given(Answer),
+    /// Its ticket is open, and stays in the old cell. That cell has the request at this position.
+    Pending { position: TopicOffset, identity: u64 },
 }
 
 /// An event in a group that has not settled it.

@@ -8,11 +8,10 @@ use std::mem;
 use std::sync::Arc;
 
 use tidings_state_machine::StateMachine;
-use tidings_types::answer::Answer;
 use tidings_types::cell::LogPlace;
 use tidings_types::cell::moves::Catalog;
 use tidings_types::cell::ownership::Ownership;
-use tidings_types::cell::transfer::{BATCH_BYTES, Fate, MovedEvent, TakenEvent};
+use tidings_types::cell::transfer::{BATCH_BYTES, Fate, KeptAnswer, MovedEvent, TakenEvent};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -51,7 +50,7 @@ impl Spot {
 enum Status {
     Open,
     /// With the answer to a request.
-    Settled(Option<Answer>),
+    Settled(Option<KeptAnswer>),
 }
 
 /// The events that wait, in the order of the log.
@@ -254,7 +253,7 @@ fn statuses(state: &StateMachine, positions: &[TopicOffset]) -> Vec<Status> {
         if state.is_open_anywhere(position) {
             Status::Open
         } else {
-            Status::Settled(state.kept_answer(position).cloned())
+            Status::Settled(state.kept_answer(position))
         }
     };
     positions.iter().map(status).collect()

@@ -136,7 +136,19 @@ impl StateMachine {
             (is_of_caller || request.return_to.iter().any(|it| it.request == address.request))
                 && self.group_ids.get(asked.group) == Some(&request.group)
         };
-        let Some(mut request) = self.requests.get(position).filter(is_same).cloned() else {
+        let request = self.requests.get(position).filter(is_same).cloned();
+        self.share_answer(position, request, address, effects);
+    }
+
+    /// Sends the answer of the request at this position to a further address, now or when it comes.
+    fn share_answer(
+        &mut self,
+        position: TopicOffset,
+        request: Option<Request>,
+        address: ReturnAddress,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(mut request) = request else {
             return self.send_answer(address, Answer::Unavailable, 0, effects);
         };
         if let Some(answer) = request.answer() {
@@ -212,6 +224,11 @@ impl StateMachine {
                 let ticket = Ticket { position, identity, cell, deadline_ms };
                 self.apply_reply(group, Reply::ToTicket { ticket, json: json.into() }, effects);
             }
+            Note::Watch { position, identity, cell, request } => {
+                let watched = self.requests.get(position).filter(|it| it.identity == identity);
+                let address = ReturnAddress { channel: Channel::Cell(cell), request };
+                self.share_answer(position, watched.cloned(), address, effects);
+            }
         }
     }
 
@@ -239,7 +256,7 @@ impl StateMachine {
         self.send_note(to.channel, Note::Answer { request: to.request, answer }, key_hash, effects);
     }
 
-    fn send_note(&mut self, to: Channel, note: Note, key_hash: u64, effects: &mut Vec<Effect>) {
+    pub(crate) fn send_note(&mut self, to: Channel, note: Note, key_hash: u64, effects: &mut Vec<Effect>) {
         // During a recovery, an answer can come before its request is made again, and must wait at the broker.
         let is_own = self.cell().is_some_and(|cell| to == Channel::Cell(cell.number));
         if is_own && self.link.recovery.is_none() {

@@ -217,7 +217,7 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
                 last,
             ])
         };
-        let mut fate = Fate { answer: state.kept_answer(position).cloned(), ..Fate::default() };
+        let mut fate = Fate { answer: state.kept_answer(position), ..Fate::default() };
         for group in open_in(state, position) {
             let found = group_mut(&mut state.groups, group).expect("it has the event");
             let failed = found.failed(position.topic, position.offset);

@@ -6,12 +6,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::answer::Answer;
-use tidings_types::cell::command::ChannelCursor;
+use tidings_types::cell::command::{ChannelCursor, Note};
 use tidings_types::cell::moves::{MoveRefused, Offer, Release};
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::transfer::{
-    Fate, ImportStep, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate, Record,
+    Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate, Record,
 };
 use tidings_types::cell::{Channel, LogPlace};
 use tidings_types::effect::{Effect, Refused};
@@ -348,7 +347,7 @@ fn resume(
         let address = ReturnAddress { channel, request: state.request_name(topic, event) };
         state.open_remote_request(records, position, event, address, effects);
     } else if let Some(answer) = answer {
-        keep_answer(state, records, position, event, answer);
+        keep_answer(state, records, position, event, answer, effects);
     }
     if let Some(dead_letter) = dead_letter {
         add_dead_letter(state, position, *dead_letter, effects);
@@ -361,17 +360,28 @@ fn keep_answer(
     records: &Records,
     position: TopicOffset,
     event: &Event,
-    answer: Answer,
+    answer: KeptAnswer,
+    effects: &mut Vec<Effect>,
 ) {
     let Some(address) = event.reply_address() else { return };
     let Some(&group) = state.group_ids.get(address.group) else { return };
     let fingerprint = Fingerprint::of(records, None, event);
-    if let Some(fingerprint) = fingerprint.filter(|it| state.requests.offset_of(it).is_none()) {
-        let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
-        let stage = Stage::Answered { answer, since_ms: state.ts_ms };
-        let request = Request { stage, ..state.new_request(group, asker, event) };
-        state.requests.insert(position, request);
-    }
+    let Some(fingerprint) = fingerprint.filter(|it| state.requests.offset_of(it).is_none()) else {
+        return;
+    };
+    let stage = match answer {
+        KeptAnswer::Given(answer) => Stage::Answered { answer, since_ms: state.ts_ms },
+        KeptAnswer::Pending { position: source, identity } => {
+            let request = state.request_name(position.topic, event);
+            let watch = Note::Watch { position: source, identity, cell: state.cell_number(), request };
+            let old_cell = Channel::Cell(incoming_mut(state).from);
+            state.send_note(old_cell, watch, 0, effects);
+            state.forwarded_stage(request)
+        }
+    };
+    let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
+    let request = Request { stage, ..state.new_request(group, asker, event) };
+    state.requests.insert(position, request);
 }
 
 fn add_dead_letter(
