@@ -269,8 +269,12 @@ impl Receiving<'_> {
                 let backlog_end = Some(u64::MAX);
                 Tap { epoch, abort, backlog_end, failure: None, n_pending: 0, last_stored_ms: 0 }
             });
-            if self.cursors.get(&channel).is_none_or(|it| it.revision != stored.revision) {
-                self.cursors.insert(channel, stored);
+            // The reader does not go back, so the progress that has waited must stay. Otherwise it would see a gap.
+            let cursor = self.cursors.entry(channel).or_insert_with(|| stored.clone());
+            cursor.revision = stored.revision;
+            for (cell, stored_mark) in stored.marks {
+                let mark = cursor.marks.entry(cell).or_default();
+                *mark = stored_mark.max(*mark);
             }
         }
     }
