@@ -6,8 +6,8 @@ use tidings_types::cell::moves::{
     Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
 };
 use tidings_types::cell::ownership::Role;
-use tidings_types::cell::{ForeignKey, SENDER_GROUP};
 use tidings_types::cell::transfer::KeptAnswer;
+use tidings_types::cell::{ForeignKey, SENDER_GROUP};
 use tidings_types::cron::Definition;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::TopicOffset;

@@ -36,10 +36,10 @@ pub(super) fn check_ended(world: &World) -> Verdict {
     let missing: Vec<_> = owed.iter().chain(caused).filter(|id| !done.contains(*id)).collect();
     ensure(missing.is_empty(), "I54", || format!("these events have had no effect: {missing:?}"))?;
     for Cluster { number, log, .. } in &world.clusters {
-        let callers = &log.callers;
-        ensure(callers.is_empty(), "I57", || {
-            format!("cell {number} has no answers for {callers:?}")
-        })?;
+        let callers =
+            log.callers.values().filter(|it| !world.ledger.may_lose_answer(it.key(), &world.env));
+        let ids: Vec<_> = callers.map(|request| request.id()).collect();
+        ensure(ids.is_empty(), "I57", || format!("cell {number} has no answers for {ids:?}"))?;
     }
     Ok(())
 }
@@ -50,6 +50,11 @@ pub(super) fn check_data(world: &World) -> Verdict {
     let mut balance = 0;
     for cluster in &world.clusters {
         check_rows(cluster)?;
+        // An ask waits for late answers after its deadline.
+        let n_asks = cluster.log.state.request_totals(cluster.bank()).n_open_asks;
+        ensure(n_asks == 0 || world.env.stats.lost_answers > 0, "I57", || {
+            format!("cell {} has {n_asks} open asks", cluster.number)
+        })?;
         for id in done_ids(cluster) {
             ensure(done.insert(id.clone()), "I54", || format!("{id} has taken effect twice"))?;
         }
@@ -171,7 +176,5 @@ fn check_rows(cluster: &Cluster) -> Verdict {
             "cell {number} counts {:?} and {} dead letters, but has {counted:?} and {n_dead}",
             group.state, group.n_dead
         )
-    })?;
-    let n_asks = log.state.request_totals(bank).n_open_asks;
-    ensure(n_asks == 0, "I57", || format!("cell {number} has {n_asks} open asks"))
+    })
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
-use tidings_types::ask::{EndedAsk, answers_type, is_answers_type};
+use tidings_types::ask::{AskedRequest, EndedAsk, answers_type, is_answers_type};
 use tidings_types::codec;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::event::{NewEvent, TIMER_TYPE};
@@ -40,9 +40,8 @@ pub(super) const TOPICS: [&str; 2] = ["accounts", "payments"];
 pub(super) const EVENT_TYPE: &str = "order.v1";
 /// Begins the keys that have no state, and that the operator erases.
 pub(super) const GUEST: &str = "guest-";
-/// How long a ticket stays open. No repair takes this long.
-const TICKET_MS: u64 = 500_000;
-const ASK_MS: u64 = 86_400_000;
+/// How long a ticket or an ask stays open. No repair takes this long.
+const OPEN_MS: u64 = 500_000;
 
 /// The payload of an event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -243,7 +242,7 @@ impl Attempt<'_> {
         let cell = self.log.state.cell().map_or(0, |cell| cell.number);
         let (ticket, asked_ms) =
             ticket_of(self.event, self.position, BANK, cell).expect("it is a request");
-        let ticket = Ticket { deadline_ms: Some(asked_ms + TICKET_MS), ..ticket };
+        let ticket = Ticket { deadline_ms: Some(asked_ms + OPEN_MS), ..ticket };
         self.env.stats.tickets += 1;
         change.emitted.push(self.reply(&Reply::Later { ticket, groups: Vec::new() }));
         let approval = Order::Approval { ticket: ticket.to_string(), request: change.id.clone() };
@@ -272,7 +271,7 @@ impl Attempt<'_> {
         let ask = NewAsk {
             number: 1,
             n_requests: 1 + queued.len() as u32,
-            deadline_ms: self.event.time_ms + ASK_MS,
+            deadline_ms: self.event.time_ms + OPEN_MS,
             context: b"1",
             id: &id,
             kind: &answers_type(EVENT_TYPE),
@@ -288,12 +287,24 @@ impl Attempt<'_> {
     fn check_answers(&mut self) -> Option<Section> {
         let ended: EndedAsk = serde_json::from_slice(self.event.payload()).expect("it ends an ask");
         let id = self.event.id();
+        let row = |row: AskRow| self.log.row(Table::Asks(self.group.group), &row.key(ended.ask));
         for idx in 0..ended.requests {
-            let key = AskRow::Answer { idx }.key(ended.ask);
-            let answer = codec::decode(&self.log.row(Table::Asks(self.group.group), &key)).ok();
-            self.env.stats.ask_answers += 1;
-            if answer != Some(Answer::Replied(format!("{id}.{idx}").into())) {
-                self.env.violate("I57", format!("the request {id}.{idx} has got {answer:?}"));
+            let answer = codec::decode(&row(AskRow::Answer { idx })).ok();
+            let asked =
+                codec::decode::<AskedRequest>(&row(AskRow::Request { idx })).map(|it| it.key);
+            let keys = [self.event.key(), asked.as_deref().unwrap_or_default()];
+            match answer {
+                Some(Answer::Replied(json)) if *json == format!("{id}.{idx}") => {
+                    self.env.stats.ask_answers += 1
+                }
+                None if asked.is_ok()
+                    && keys.iter().any(|key| self.ledger.may_lose_answer(key, self.env)) =>
+                {
+                    self.env.stats.lost_answers += 1;
+                }
+                other => {
+                    self.env.violate("I57", format!("the request {id}.{idx} has got {other:?}"))
+                }
             }
         }
         None

@@ -18,8 +18,8 @@ use tidings_types::store::{KeyRange, StoreWrite, Table};
 #[derive(Clone, Default)]
 pub(super) struct CellLog {
     pub(super) state: StateMachine,
-    /// The ids of the requests whose callers wait for an answer.
-    pub(super) callers: BTreeMap<TopicOffset, String>,
+    /// The requests whose callers wait for an answer.
+    pub(super) callers: BTreeMap<TopicOffset, Event>,
     tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
     blocks: BTreeMap<TopicId, Vec<Block>>,
 }

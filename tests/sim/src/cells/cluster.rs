@@ -235,7 +235,7 @@ impl Cluster {
             let result = results.remove(&section).unwrap_or(Ok(CommandReply::Done));
             self.conclude(proposal, result, env, ledger);
         }
-        self.answer_callers(env);
+        self.answer_callers(env, ledger);
         let is_news = |effect: &Effect| match effect {
             Effect::Accepted(accepted) => self.log.state.is_shared(accepted.offset_range.topic),
             Effect::CellChanged | Effect::Erased(_) => true,
@@ -301,6 +301,7 @@ impl Cluster {
         let topic = accepted.offset_range.topic;
         let is_shared =
             self.log.state.topic_name(topic).is_some_and(|it| TOPICS.contains(&it.as_str()));
+        let is_importing = self.log.state.moves().incoming.is_some();
         for (idx, event) in (0..).zip(accepted.records.events().flatten()) {
             let position = TopicOffset::new(topic, accepted.offset_range.first.plus(idx));
             let id = event.id();
@@ -312,7 +313,8 @@ impl Cluster {
                     self.number, position.offset
                 )
             });
-            if event.is_from_broker() {
+            // A move brings what its old cell has, which an erasure may not have reached.
+            if event.is_from_broker() && !is_importing {
                 ledger.received(id, self.number, env);
             }
             if !is_shared || event.is_from_broker() {
@@ -329,26 +331,30 @@ impl Cluster {
                 ledger.owed.insert(id.to_owned());
             }
             if event.reply_address().is_some() {
-                self.log.callers.insert(position, id.to_owned());
+                self.log.callers.insert(position, event);
             }
         }
     }
 
-    fn answer_callers(&mut self, env: &mut Env) {
+    fn answer_callers(&mut self, env: &mut Env, ledger: &Ledger) {
         if self.log.callers.is_empty() {
             return;
         }
         let bank = self.bank();
         let CellLog { state, callers, .. } = &mut self.log;
-        callers.retain(|&position, id| {
+        callers.retain(|&position, request| {
+            let id = request.id();
             let Some(answer) = state.answer(bank, position, IdHash::of(id), None) else {
                 return true;
             };
             env.note(|| format!("cell {}   answers {id} with {answer:?}", self.number));
             match answer {
-                Answer::Replied(json) if *json == **id => env.stats.answers += 1,
+                Answer::Replied(json) if *json == *id => env.stats.answers += 1,
                 // A ticket names a position, at which the restored cell has another event.
                 Answer::Expired if env.stats.restores > 0 => env.stats.expired_tickets += 1,
+                Answer::Unavailable if ledger.may_lose_answer(request.key(), env) => {
+                    env.stats.lost_answers += 1
+                }
                 other => env.violate("I57", format!("the request {id} has got {other:?}")),
             }
             false

@@ -22,6 +22,9 @@ pub(super) struct Ledger {
     pub(super) guests: BTreeMap<String, KeyDigest>,
     /// For each restored cell, the erased events that the broker had before their erasure.
     pub(super) erased: BTreeMap<u16, BTreeSet<String>>,
+    /// The partitions that have moved to or from a restored cell since its backup. That cell may have had the only
+    /// copy of an answer, or its return address.
+    pub(super) crossed: BTreeSet<u16>,
     n_sendings: u64,
 }
 
@@ -52,6 +55,11 @@ impl Ledger {
                 format!("the restored cell {cell} has stored the erased event {id}"),
             );
         }
+    }
+
+    /// Whether a request to or from this key may stay without its answer.
+    pub(super) fn may_lose_answer(&self, key: &[u8], env: &Env) -> bool {
+        self.crossed.contains(&env.plan.cell(1).partition_of(key))
     }
 
     pub(super) fn expect(&mut self, cause: &str, consequence: &str) {

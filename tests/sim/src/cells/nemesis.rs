@@ -6,10 +6,8 @@ use tidings_types::cell::ownership::Role;
 
 use crate::cells::broker::APPEND_DELAY_MAX_MS;
 use crate::cells::cell_log::CellLog;
-use crate::cells::cluster::Cluster;
 use crate::cells::nodes;
 use crate::cells::plan::{Disaster, Faults, Round};
-use crate::cells::stats::CellStats;
 use crate::cells::world::{CellParts, Sim, World};
 
 #[derive(Clone, Copy, Debug)]
@@ -171,7 +169,12 @@ fn restore(world: &mut World, cell: u16) {
     cluster.backups.truncate(env.rng.between(1, cluster.backups.len() as u64) as usize);
     let mut log = cluster.backups.last().expect("the cell had a backup").clone();
     env.note(|| format!("cell {cell} is restored from @{}", log.state.applied()));
-    count_restore(cluster, &log, &mut env.stats);
+    let is_recovering = |log: &CellLog| log.state.link().recovery.is_some();
+    let crossed = moved_between(&log, &cluster.log);
+    env.stats.restores += 1;
+    env.stats.restores_in_recovery += u64::from(is_recovering(&cluster.log) || is_recovering(&log));
+    env.stats.restores_across_moves += u64::from(!crossed.is_empty());
+    ledger.crossed.extend(crossed);
 
     let mut surviving = log.event_ids();
     surviving.extend(packed.keys().cloned());
@@ -201,13 +204,12 @@ fn restore(world: &mut World, cell: u16) {
     cluster.is_lost = false;
 }
 
-fn count_restore(lost: &Cluster, backup: &CellLog, stats: &mut CellStats) {
-    let tenures = |log: &CellLog| -> Vec<(Role, u32)> {
-        let all = log.state.ownership().into_iter().flat_map(|it| it.tenures());
-        all.map(|(_, it)| (it.role, it.epoch)).collect()
-    };
-    let is_recovering = |log: &CellLog| log.state.link().recovery.is_some();
-    stats.restores += 1;
-    stats.restores_in_recovery += u64::from(is_recovering(&lost.log) || is_recovering(backup));
-    stats.restores_across_moves += u64::from(tenures(&lost.log) != tenures(backup));
+/// The partitions that have moved, or were released, between a backup and the end of its cell.
+fn moved_between(backup: &CellLog, end: &CellLog) -> Vec<u16> {
+    let [before, after] =
+        [backup, end].map(|log| log.state.ownership().expect("it is a cell").tenures());
+    let moved = before.zip(after).filter(|((_, before), (_, after))| {
+        before.epoch != after.epoch || after.role == Role::Frozen
+    });
+    moved.map(|((partition, _), _)| partition).collect()
 }

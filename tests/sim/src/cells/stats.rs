@@ -24,6 +24,8 @@ counts! {
     tickets,
     /// Tickets that have expired, because a restored cell had given them out.
     expired_tickets,
+    /// Requests that have lost their answers, because a restore has crossed a move of their keys.
+    lost_answers,
     /// Calls that have got their reply.
     calls,
     /// Attempts that have found the step of an earlier attempt.

@@ -217,7 +217,10 @@ pub struct Fate {
 pub enum KeptAnswer {
     Given(Answer),
     /// Its ticket is open, and stays in the old cell. That cell has the request at this position.
-    Pending { position: TopicOffset, identity: u64 },
+    Pending {
+        position: TopicOffset,
+        identity: u64,
+    },
 }
 
 /// An event in a group that has not settled it.

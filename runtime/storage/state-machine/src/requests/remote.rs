@@ -256,7 +256,13 @@ impl StateMachine {
         self.send_note(to.channel, Note::Answer { request: to.request, answer }, key_hash, effects);
     }
 
-    pub(crate) fn send_note(&mut self, to: Channel, note: Note, key_hash: u64, effects: &mut Vec<Effect>) {
+    pub(crate) fn send_note(
+        &mut self,
+        to: Channel,
+        note: Note,
+        key_hash: u64,
+        effects: &mut Vec<Effect>,
+    ) {
         // During a recovery, an answer can come before its request is made again, and must wait at the broker.
         let is_own = self.cell().is_some_and(|cell| to == Channel::Cell(cell.number));
         if is_own && self.link.recovery.is_none() {

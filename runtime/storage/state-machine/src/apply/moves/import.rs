@@ -10,7 +10,8 @@ use tidings_types::cell::command::{ChannelCursor, Note};
 use tidings_types::cell::moves::{MoveRefused, Offer, Release};
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::transfer::{
-    Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate, Record,
+    Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
+    Record,
 };
 use tidings_types::cell::{Channel, LogPlace};
 use tidings_types::effect::{Effect, Refused};
@@ -373,7 +374,8 @@ fn keep_answer(
         KeptAnswer::Given(answer) => Stage::Answered { answer, since_ms: state.ts_ms },
         KeptAnswer::Pending { position: source, identity } => {
             let request = state.request_name(position.topic, event);
-            let watch = Note::Watch { position: source, identity, cell: state.cell_number(), request };
+            let watch =
+                Note::Watch { position: source, identity, cell: state.cell_number(), request };
             let old_cell = Channel::Cell(incoming_mut(state).from);
             state.send_note(old_cell, watch, 0, effects);
             state.forwarded_stage(request)
