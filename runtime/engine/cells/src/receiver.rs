@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_state_machine::ErasedKeys;
+use tidings_types::cell::Channel;
 use tidings_types::cell::command::{ChannelCursor, Received};
-use tidings_types::cell::{Channel, Serial};
 use tidings_types::codec;
 use tidings_types::layout::records::{Records, RecordsBuilder, records_bytes, with_topic};
 use tidings_types::name::TopicName;
@@ -132,12 +132,14 @@ impl Receiver<'_> {
                     let resend = Resend { partition, after: mark, round: pack.round };
                     plan.actions.push(Action::AskAgain { cell, resend });
                 } else if pack.through > mark {
-                    let Unpacked { sections, n_events } = self.unpack(cell, pack, mark, arrival)?;
+                    let Unpacked { sections, n_events } =
+                        self.unpack(cell, pack, cursor, arrival)?;
                     plan.is_urgent |= n_events > 0;
                     plan.n_events += n_events;
                     plan.received.senders.extend(sections.iter().map(|_| cell));
                     plan.received.sections.extend(sections.into_iter().map(Into::into));
                     cursor.marks.insert(cell, pack.through);
+                    cursor.moved_through.retain(|&it, moved| it != cell || *moved > pack.through);
                 }
             }
             (Message::Notes(notes), _) => {
@@ -166,12 +168,15 @@ impl Receiver<'_> {
         &self,
         cell: u16,
         pack: &Pack,
-        mark: Serial,
+        cursor: &ChannelCursor,
         arrival: &Arrival,
     ) -> Result<Unpacked, Obstacle> {
         let eras = &self.layout.eras;
         let is_own = cell == self.layout.ownership.cell.number;
-        let is_handled = |run: &Run, serial| run.is_direct && (!is_own || eras.has(serial));
+        let mark = cursor.marks.get(&cell).copied().unwrap_or_default();
+        let has_moved = |serial| cursor.moved_through.get(&cell).is_some_and(|it| serial <= *it);
+        let is_handled =
+            |run: &Run, serial| run.is_direct && (!is_own || eras.has(serial) || has_moved(serial));
         let mut unpacked = Unpacked::default();
         for run in pack.runs.iter().filter(|run| run.last > mark && !is_handled(run, run.last)) {
             let not_shared = || Obstacle::NotShared { cell, topic: run.topic.clone() };

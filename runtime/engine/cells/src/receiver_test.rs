@@ -1,9 +1,9 @@
 //! The receiver stores each event of a sender once and in order, however the broker repeats or loses packs.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use tidings_state_machine::ErasedKeys;
+use tidings_types::cell::command::ChannelCursor;
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
@@ -38,12 +38,19 @@ fn direct(mut pack: Pack) -> Pack {
 
 /// The plan for packs, each with its sender.
 fn plan<const N: usize>(packs: [(u16, Pack); N]) -> Plan {
+    plan_from(ChannelCursor::default(), packs)
+}
+
+fn plan_from<const N: usize>(cursor: ChannelCursor, packs: [(u16, Pack); N]) -> Plan {
     let arrival = |(offset, (from, pack))| {
         let envelope = Some(Envelope { from, message: Message::Pack(pack) });
         Arrival { channel: CHANNEL, offset, stored_ms: 0, n_bytes: 0, envelope }
     };
-    let receiver =
-        Receiver { layout: &layout(), erased: &ErasedKeys::default(), cursors: &BTreeMap::new() };
+    let receiver = Receiver {
+        layout: &layout(),
+        erased: &ErasedKeys::default(),
+        cursors: &[(CHANNEL, cursor)].into(),
+    };
     receiver.plan(&(0..).zip(packs).map(arrival).collect())
 }
 
@@ -89,4 +96,13 @@ fn a_topic_that_is_not_shared_stops_the_channel_before_its_pack() {
         (stored(&plan), plan.n_arrivals, plan.received.cursors[&CHANNEL].next),
         (vec![1], 1, 1)
     );
+}
+
+#[test]
+fn lost_direct_events_do_not_count_if_they_have_moved_with_their_partition() {
+    let moved_through = [(1, Serial { era: 9, ..serial(1) })].into();
+    let cursor = ChannelCursor { moved_through, ..ChannelCursor::default() };
+    let plan = plan_from(cursor, [(1, direct(pack_in_era(9, 1..=2)))]);
+    assert_eq!(stored(&plan), [2]);
+    assert!(plan.received.cursors[&CHANNEL].moved_through.is_empty());
 }

@@ -15,7 +15,7 @@ use crate::notes::{NOTES_BYTES_MAX, Notes, OutgoingNote};
 const ERAS_MAX: usize = 16;
 /// The size of the state in a checkpoint at most.
 pub(crate) const LINK_BYTES_MAX: usize =
-    NOTES_BYTES_MAX + (PARTITIONS_MAX as usize + 2) * (CELLS_MAX as usize + 16) * 32;
+    NOTES_BYTES_MAX + (PARTITIONS_MAX as usize + 2) * (2 * CELLS_MAX as usize + 16) * 32;
 
 /// What a cell has sent and received. It is empty in a cluster that is no cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

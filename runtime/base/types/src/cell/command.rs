@@ -70,6 +70,9 @@ pub struct ChannelCursor {
     pub next: u64,
     /// For each sending cell, the serial up to which its events are stored. These decide what is new.
     pub marks: BTreeMap<u16, Serial>,
+    /// For each former owner whose mark is lower, the serial up to which its direct events have moved with the
+    /// partition. They must not count again if the partition returns, and a restore of that cell has lost them.
+    pub moved_through: BTreeMap<u16, Serial>,
 }
 
 /// The content of some messages. All of it is stored, or nothing.

@@ -103,7 +103,7 @@ fn receive(
         let revision = state.link.cursors.get(&channel).map_or(0, |it| it.revision);
         if !is_read_here || !state.is_cell_running() || cursor.revision != revision + 1 {
             return Err(Refused::CellChanged);
-        } else if cursor.marks.len() > usize::from(CELLS_MAX) {
+        } else if cursor.marks.len().max(cursor.moved_through.len()) > usize::from(CELLS_MAX) {
             return Err(Refused::Malformed);
         }
     }

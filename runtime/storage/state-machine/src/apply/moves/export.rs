@@ -334,7 +334,8 @@ fn seal(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, effects: &mut Vec
     let entrances: Vec<_> =
         state.shared_topics().map(|(id, _)| (id, state.source(&entrance_of(state, id)))).collect();
     for &partition in epochs.keys() {
-        let cursor = state.link.cursor(Channel::Partition(partition));
+        let mut cursor = state.link.cursor(Channel::Partition(partition));
+        cursor.moved_through.insert(state.cell_number(), state.link.eras.end_of(state.applied));
         let bookmarks = entrances.iter().map(|(topic, source)| {
             (*topic, source.bookmarks.get(&u32::from(partition)).cloned().unwrap_or_default())
         });
