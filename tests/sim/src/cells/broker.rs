@@ -142,7 +142,7 @@ async fn store(
     let is_late = matches!(fate, Fate::Slow | Fate::Unconfirmed);
     sim.pause(1, if is_late { APPEND_DELAY_MAX_MS } else { 3 }).await;
     let World { channels, env, .. } = &mut *sim.world();
-    if channels.is_down || fate == Fate::Lost {
+    if channels.is_down || channels.stalled == Some(channel) || fate == Fate::Lost {
         return;
     }
     if fate == Fate::Doubled {

@@ -16,6 +16,8 @@ use crate::cells::env::Env;
 pub(super) struct Channels {
     pub(super) logs: BTreeMap<Channel, ChannelLog>,
     pub(super) is_down: bool,
+    /// A channel that takes no messages, as if only its server were down.
+    pub(super) stalled: Option<Channel>,
     /// Each incident also breaks all readers.
     pub(super) n_incidents: u64,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use tidings_types::cell::Channel;
 use tidings_types::cell::ownership::Role;
 
 use crate::cells::broker::APPEND_DELAY_MAX_MS;
@@ -16,6 +17,7 @@ enum Fault {
     ChangeLeader,
     StopCell,
     StopBroker,
+    StallChannel,
     LoseTails,
     BackUp,
     LoseCell,
@@ -44,6 +46,7 @@ pub(super) fn strike(sim: &Sim, is_chosen: impl Fn(u16) -> bool) {
         Fault::ChangeLeader => change_leader(sim, cell),
         Fault::StopCell => stop_cell(sim, cell),
         Fault::StopBroker => stop_broker(sim),
+        Fault::StallChannel => stall_channel(sim),
         Fault::LoseTails => sim.with(lose_tails),
         Fault::BackUp => sim.with(back_up),
         Fault::LoseCell => lose_cell(sim, cell),
@@ -56,7 +59,7 @@ impl Fault {
         let mut all = vec![Self::Checkpoint];
         all.extend([Self::ChangeLeader; 3].iter().filter(|_| faults.changes_leaders));
         all.extend(faults.stops_cells.then_some(Self::StopCell));
-        all.extend(faults.stops_broker.then_some(Self::StopBroker));
+        all.extend([Self::StopBroker, Self::StallChannel].iter().filter(|_| faults.stops_broker));
         match faults.disaster {
             Some(Disaster::LostTails) => all.extend([Self::LoseTails; 2]),
             Some(Disaster::LostCells) => {
@@ -118,6 +121,19 @@ fn stop_broker(sim: &Sim) {
         async move {
             sim.pause(100, 5_000).await;
             sim.world().channels.is_down = false;
+        }
+    });
+}
+
+fn stall_channel(sim: &Sim) {
+    let World { channels, env, .. } = &mut *sim.world();
+    env.stats.stalled_channels += 1;
+    channels.stalled = Some(Channel::Partition(env.rng.below(env.plan.n_partitions.into()) as u16));
+    sim.spawn({
+        let sim = sim.clone();
+        async move {
+            sim.pause(100, 5_000).await;
+            sim.world().channels.stalled = None;
         }
     });
 }

@@ -55,6 +55,8 @@ counts! {
     /// Messages that the broker has stored.
     messages,
     broker_outages,
+    /// Times in which one channel took no messages.
+    stalled_channels,
     /// Appends that were stored, although they have failed.
     unconfirmed_appends,
     doubled_appends,

@@ -72,8 +72,12 @@ async fn drive(link: &Link) -> Result<(), MoveError> {
     }
     let mut export = Export::begin(link).await?;
     export.copy().await?;
+    // This keeps the second flush, during which the keys pause, short.
+    link.flush().await?;
     export.freeze().await?;
     export.send_rest().await?;
+    // After a restore, this cell could not emit again what the handlers of released keys have emitted.
+    link.flush().await?;
     export.step(ExportStep::Release).await?;
     if hand_over(link, outgoing.to).await? { Ok(()) } else { Err(MoveError::Lost(outgoing.to)) }
 }
