@@ -196,7 +196,7 @@ codes! {
     CELL_UNAVAILABLE = "T0360" 503 SameRequest "another cell does not answer"
         "send the same request again; `tidings cell ls` shows the cells";
     CELL_OUTCOME_UNKNOWN = "T0361" 504 Unknown "outcome in another cell unknown"
-        "the change may have been made; `tidings cell ls` shows the cells, and `tidings audit` there the change";
+        "the change may have been made; `tidings cell ls` shows the cells, and `tidings credential audit` their changes";
     CELLS_NOT_ERASED = "T0362" 409 SameRequest "erasure has not covered all cells"
         "the other cells have erased the keys; repeat the erasure when `tidings cell ls` shows all cells running";
 }

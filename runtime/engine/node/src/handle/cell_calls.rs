@@ -122,7 +122,7 @@ impl LinkRequest {
 
     async fn run(&self, link: &Link) -> Result<Bytes, CellError> {
         let within = self.within();
-        let late = || format!("no reply within {within:?}; see `tidings cell ls`");
+        let late = || format!("no reply within {within:?}");
         let Self::Call(call, body) = self else {
             let cells = timeout(within, link.broker().cells()).await;
             let cells = cells.map_err(|_| self.unsent(late()))?.map_err(|it| self.unsent(it))?;
