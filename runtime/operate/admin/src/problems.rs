@@ -13,7 +13,7 @@ use tidings_api::{
     BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
     InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
 };
-use tidings_types::cell::SENDER_GROUP;
+use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
 
 use crate::problems::advice::Advice;
 use crate::problems::group::GroupProblems;
@@ -413,8 +413,8 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     // The events that a bridge could not write are dead letters.
     if *direction == BridgeDirection::In && *refused > 0 {
         let title = format!("{group} has refused {}", count(*refused, one, many));
-        // Only the bridges that serve topics at a broker have dots in their names.
-        let place = if name.contains('.') {
+        // Besides the entrances of a cell, only the bridges that serve topics at a broker have dots in their names.
+        let place = if name.contains('.') && !group.starts_with(ENTRANCE_PREFIX) {
             "among the dead letters at the broker".to_owned()
         } else {
             format!("in the topic {group}.refused")
