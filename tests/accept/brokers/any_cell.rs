@@ -41,7 +41,8 @@ impl Node {
 
     /// It is null if the key has no state, or if the read fails.
     pub(super) fn state_of(&self, service: &str, key: &str) -> Value {
-        self.json(&format!("/v1/groups/{service}/state?key={key}"))["state"].take()
+        let response = self.get(&format!("/v1/groups/{service}/state?key={key}"));
+        response.map_or(Value::Null, |it| it.json::<Value>().unwrap()["state"].take())
     }
 
     /// Lets a key ask a helper, and waits until that helper has the request.

@@ -204,9 +204,8 @@ fn events_wait_if_the_broker_has_another_number_of_partitions() {
     command.env("TIDINGS_CELL__PARTITIONS", "4");
     two.start(command);
     let failing = json!({ "state": "failing", "last_error": "partitions" });
-    two.bridge_becomes("cell.marks", failing.clone());
-    publish(&two, 1..2);
     two.bridge_becomes("cell", failing);
+    publish(&two, 1..2);
     status_becomes(&two, "unsent", N_KEYS);
 }
 
