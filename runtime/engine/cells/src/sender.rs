@@ -31,7 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct Sender {
-    lanes: Vec<Lane>,
+    outlets: Vec<Outlet>,
     /// All events through this serial are in packs, or need none.
     scanned: Serial,
     stops: VecDeque<Stop>,
@@ -48,7 +48,7 @@ struct Stop {
 }
 
 /// The packs of one partition.
-struct Lane {
+struct Outlet {
     confirmed: LastPack,
     round: u64,
     /// The pack after the confirmed one, until the broker has confirmed it too.
@@ -72,7 +72,7 @@ struct CurrentPack {
 impl Sender {
     /// A sender that begins with an empty pack to each partition that has had one. No earlier sender has used `round`.
     pub(crate) fn new(sent: Sent, n_partitions: u16, round: u64, now: Instant) -> Self {
-        let lane = |partition| Lane {
+        let outlet = |partition| Outlet {
             confirmed: sent.partitions.get(&partition).copied().unwrap_or_default(),
             round,
             current: None,
@@ -81,7 +81,7 @@ impl Sender {
             probe_after: PROBE_AFTER,
         };
         let mut sender = Self {
-            lanes: (0..n_partitions).map(lane).collect(),
+            outlets: (0..n_partitions).map(outlet).collect(),
             scanned: Serial::default(),
             stops: VecDeque::new(),
             floors: sent.floors,
@@ -98,7 +98,8 @@ impl Sender {
 
     /// What the log has to record, so that the next leader goes on from here.
     pub(crate) fn sent(&self) -> Sent {
-        let packs = (0..).zip(&self.lanes).map(|(partition, lane)| (partition, lane.confirmed));
+        let packs =
+            (0..).zip(&self.outlets).map(|(partition, outlet)| (partition, outlet.confirmed));
         let partitions = packs.filter(|(_, pack)| *pack != LastPack::default()).collect();
         Sent { floors: self.floors.clone(), partitions }
     }
@@ -129,15 +130,15 @@ impl Sender {
             }
             self.scanned = serial;
             let partition = layout.ownership.partition_of(&event);
-            let lane =
-                self.lanes.get_mut(usize::from(partition)).expect("each partition has a lane");
+            let outlet =
+                self.outlets.get_mut(usize::from(partition)).expect("each partition has an outlet");
             let is_known =
                 |lost: &Arc<LostEvents>| lost.compare(topic.as_str(), &event) != Likeness::New;
-            if serial <= lane.confirmed.through {
+            if serial <= outlet.confirmed.through {
                 continue;
             }
-            if lane.queue.back().is_none_or(|pack| !pack.has_room_for(&event)) {
-                lane.queue.push_back(PackBuilder::new(serial));
+            if outlet.queue.back().is_none_or(|pack| !pack.has_room_for(&event)) {
+                outlet.queue.push_back(PackBuilder::new(serial));
             }
             // A pack must pass it nevertheless. Otherwise a sender that goes back after the recovery would send it.
             if lost.is_some_and(is_known) {
@@ -145,7 +146,7 @@ impl Sender {
             }
             let tenure = layout.ownership.tenure(partition);
             let is_direct = tenure.is_some_and(|it| it.was_direct(scanned.place));
-            let pack = lane.queue.back_mut().expect("it has room");
+            let pack = outlet.queue.back_mut().expect("it has room");
             pack.push(Outgoing { topic, serial, is_direct, event: &event });
             self.n_queued_bytes += event.encoded_bytes();
         }
@@ -165,67 +166,73 @@ impl Sender {
         self.scanned = self.scanned.max(eras.end_of(progress.applied));
         // Such a partition becomes direct when a pack comes back that is not older than its last event.
         for (&partition, &last) in &progress.indirect {
-            let Some(lane) = self.lanes.get_mut(usize::from(partition)) else { continue };
+            let Some(outlet) = self.outlets.get_mut(usize::from(partition)) else { continue };
             let through =
-                lane.current.as_ref().map_or(lane.confirmed.through, |it| it.pack.through);
-            if through < eras.end_of(last) && lane.current.is_none() {
-                lane.due = Some(now);
+                outlet.current.as_ref().map_or(outlet.confirmed.through, |it| it.pack.through);
+            if through < eras.end_of(last) && outlet.current.is_none() {
+                outlet.due = Some(now);
             }
         }
     }
 
     /// The packs that have to be sent now. Each needs a call of [`Self::confirmed`] or [`Self::failed`].
     pub(crate) fn due_packs(&mut self, now: Instant) -> Vec<(u16, Pack)> {
-        let lanes = (0..).zip(&mut self.lanes);
-        lanes
+        let outlets = (0..).zip(&mut self.outlets);
+        outlets
             .filter_map(|(partition, it)| Some((partition, it.due_pack(self.scanned, now)?)))
             .collect()
     }
 
     /// When [`Self::due_packs`] has something without any other change.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.lanes.iter().filter_map(|lane| lane.due).min()
+        self.outlets.iter().filter_map(|outlet| outlet.due).min()
     }
 
     /// Notes that the broker has stored the pack of a partition at this offset. Returns the number of its events.
     pub(crate) fn confirmed(&mut self, partition: u16, offset: u64, now: Instant) -> u64 {
-        let lane = self.lane(partition);
-        let sent = lane.current.take().expect("its pack was in flight");
-        lane.confirmed = LastPack { through: sent.pack.through, offset };
-        lane.probe_after =
-            if sent.n_events > 0 { PROBE_AFTER } else { PROBE_AFTER_MAX.min(lane.probe_after * 4) };
-        lane.due = Some(now + lane.probe_after);
+        let outlet = self.outlet(partition);
+        let sent = outlet.current.take().expect("its pack was in flight");
+        outlet.confirmed = LastPack { through: sent.pack.through, offset };
+        outlet.probe_after = if sent.n_events > 0 {
+            PROBE_AFTER
+        } else {
+            PROBE_AFTER_MAX.min(outlet.probe_after * 4)
+        };
+        outlet.due = Some(now + outlet.probe_after);
         self.n_queued_bytes -= sent.n_bytes;
         self.raise_floors();
         sent.n_events
     }
 
     pub(crate) fn failed(&mut self, partition: u16, now: Instant) {
-        let lane = self.lane(partition);
-        let current = lane.current.as_mut().expect("its pack was in flight");
+        let outlet = self.outlet(partition);
+        let current = outlet.current.as_mut().expect("its pack was in flight");
         current.is_in_flight = false;
-        lane.due = Some(now + current.retry_after);
+        outlet.due = Some(now + current.retry_after);
         current.retry_after = RETRY_AFTER_MAX.min(current.retry_after * 2);
     }
 
     /// Whether some pack has failed, and is not confirmed yet.
     pub(crate) fn is_retrying(&self) -> bool {
-        self.lanes.iter().flat_map(|lane| &lane.current).any(|it| it.retry_after > RETRY_AFTER)
+        self.outlets
+            .iter()
+            .flat_map(|outlet| &outlet.current)
+            .any(|it| it.retry_after > RETRY_AFTER)
     }
 
     /// Sends an empty pack to each idle partition that has had a pack, because the broker may have lost its tail.
     pub(crate) fn probe_all(&mut self, now: Instant) {
-        let idle = self.lanes.iter_mut().filter(|lane| lane.current.is_none());
-        for lane in idle.filter(|lane| lane.confirmed != LastPack::default()) {
-            lane.due = Some(now);
-            lane.probe_after = PROBE_AFTER;
+        let idle = self.outlets.iter_mut().filter(|outlet| outlet.current.is_none());
+        for outlet in idle.filter(|outlet| outlet.confirmed != LastPack::default()) {
+            outlet.due = Some(now);
+            outlet.probe_after = PROBE_AFTER;
         }
     }
 
     /// Whether a receiver lacks events that this sender has not begun to send again.
     pub(crate) fn is_new(&self, resend: &Resend) -> bool {
-        let lane = self.lanes.get(usize::from(resend.partition));
-        lane.is_some_and(|it| it.round == resend.round && resend.after < it.confirmed.through)
+        let outlet = self.outlets.get(usize::from(resend.partition));
+        outlet.is_some_and(|it| it.round == resend.round && resend.after < it.confirmed.through)
     }
 
     /// Forgets all unconfirmed packs, and goes back as far as these requests ask. The scan must begin again at
@@ -236,17 +243,17 @@ impl Sender {
         floors: BTreeMap<TopicId, Offset>,
         now: Instant,
     ) {
-        for lane in &mut self.lanes {
-            lane.queue.clear();
-            if lane.current.take().is_some() {
-                lane.due = Some(now);
+        for outlet in &mut self.outlets {
+            outlet.queue.clear();
+            if outlet.current.take().is_some() {
+                outlet.due = Some(now);
             }
         }
         for resend in resends {
-            let lane = self.lane(resend.partition);
-            lane.confirmed.through = lane.confirmed.through.min(resend.after);
-            lane.round += 1;
-            lane.due = Some(now + PROBE_AFTER);
+            let outlet = self.outlet(resend.partition);
+            outlet.confirmed.through = outlet.confirmed.through.min(resend.after);
+            outlet.round += 1;
+            outlet.due = Some(now + PROBE_AFTER);
         }
         self.scanned = Serial::default();
         self.stops.clear();
@@ -255,18 +262,18 @@ impl Sender {
     }
 
     fn raise_floors(&mut self) {
-        let oldest = self.lanes.iter().filter_map(Lane::oldest_unconfirmed).min();
+        let oldest = self.outlets.iter().filter_map(Outlet::oldest_unconfirmed).min();
         while self.stops.front().is_some_and(|stop| oldest.is_none_or(|it| stop.through < it)) {
             self.floors = self.stops.pop_front().expect("it has a front").positions;
         }
     }
 
-    fn lane(&mut self, partition: u16) -> &mut Lane {
-        self.lanes.get_mut(usize::from(partition)).expect("each partition has a lane")
+    fn outlet(&mut self, partition: u16) -> &mut Outlet {
+        self.outlets.get_mut(usize::from(partition)).expect("each partition has an outlet")
     }
 }
 
-impl Lane {
+impl Outlet {
     fn oldest_unconfirmed(&self) -> Option<Serial> {
         let of_current = self.current.as_ref().and_then(|it| it.first);
         of_current.or_else(|| self.queue.front().map(|pack| pack.first))
