@@ -90,7 +90,9 @@ pub(super) async fn assert_contract_holds(kind: Kind) {
 async fn assert_channels_are_created(channels: &dyn Channels) {
     assert_eq!(persist(async || channels.cells().await).await, [0_u16; 0]);
     let empty = persist(async || channels.extent(Channel::Cell(10)).await).await;
-    assert_eq!((empty.oldest, empty.retention), (empty.end, Some(RETENTION)));
+    assert_eq!(empty.oldest, empty.end);
+    // Kafka deletes only whole segments.
+    assert!([RETENTION, RETENTION + RETENTION / 8].contains(&empty.retention.unwrap()));
     assert_eq!(append(channels, Channel::Cell(10), "hello").await, empty.end);
     drop(open(channels, Channel::Cell(2), 0).await);
     append(channels, Channel::Moves(3), "rows").await;

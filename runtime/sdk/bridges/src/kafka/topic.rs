@@ -43,9 +43,10 @@ impl Settings {
         self.get("min.insync.replicas")?.parse().ok()
     }
 
-    /// How long the topic keeps a message at least; `None` if it has no limit of age.
+    /// How long the topic can keep a message, which goes only with its segment. `None` if it has no limit of age.
     pub(super) fn retention(&self) -> Option<Duration> {
-        self.get("retention.ms")?.parse().ok().map(Duration::from_millis)
+        let time = |name| self.get(name)?.parse().ok().map(Duration::from_millis);
+        Some(time("retention.ms")?.saturating_add(time("segment.ms").unwrap_or_default()))
     }
 
     fn get(&self, name: &str) -> Option<&str> {
