@@ -30,6 +30,8 @@ mod channels;
 
 mod cluster;
 
+mod tasks;
+
 mod world;
 
 mod broker;
@@ -82,6 +84,5 @@ fn run(seed: u64, trace: Trace) -> Env {
         sim.run_until_violation(rounds::run(sim.clone())).await;
         sim
     });
-    drop(runtime);
     sim.into_env()
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use futures_util::future::AbortHandle;
 use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
@@ -17,7 +18,6 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::task::AbortHandle;
 
 use crate::cells::bank::{Account, BANK, GUEST, Section, TOPICS};
 use crate::cells::cell_log::CellLog;

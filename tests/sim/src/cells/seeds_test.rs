@@ -12,5 +12,6 @@ fn cells_keep_all_invariants_with_losses_moves_and_restores() {
 
 #[test]
 fn a_seed_determines_its_run() {
+    assert_eq!(sweep(12..16, 1).hash, sweep(12..16, 1).hash);
     assert!(trace(3) == trace(3));
 }

@@ -1,17 +1,20 @@
 //! All cells and the broker of a run, and the handle by which its tasks share them.
 
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::FutureExt;
-use tokio::runtime::Handle;
-use tokio::task::AbortHandle;
+use futures_util::future::{AbortHandle, abortable};
+use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
 use crate::cells::channels::Channels;
 use crate::cells::cluster::Cluster;
 use crate::cells::env::Env;
 use crate::cells::ledger::Ledger;
+use crate::cells::tasks::Tasks;
 use crate::failure::RunFailure;
 
 pub(super) struct World {
@@ -32,7 +35,10 @@ pub(super) struct CellParts<'a> {
 
 /// The lock is never contended. It is there because the traits of the link demand `Send`.
 #[derive(Clone)]
-pub(super) struct Sim(Arc<Mutex<World>>);
+pub(super) struct Sim {
+    world: Arc<Mutex<World>>,
+    tasks: Arc<Tasks>,
+}
 
 impl World {
     pub(super) fn cell(&mut self, number: u16) -> CellParts<'_> {
@@ -79,12 +85,12 @@ impl Sim {
             clusters,
             owners,
         };
-        Self(Arc::new(Mutex::new(world)))
+        Self { world: Arc::new(Mutex::new(world)), tasks: Arc::default() }
     }
 
     /// A panic ends the run, so nobody relies on the world after it.
     pub(super) fn world(&self) -> MutexGuard<'_, World> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
@@ -111,7 +117,9 @@ impl Sim {
                 sim.world().env.fail(RunFailure::of_last_panic());
             }
         };
-        Handle::current().spawn(guarded).abort_handle()
+        let (guarded, handle) = abortable(guarded);
+        self.tasks.start(Box::pin(guarded.map(drop)));
+        handle
     }
 
     pub(super) async fn run_until_violation(
@@ -123,7 +131,13 @@ impl Sim {
             let end = Arc::clone(&end);
             move |()| end.notify_one()
         }));
-        end.notified().await;
+        let mut ended = pin!(end.notified());
+        let run = poll_fn(|context| {
+            self.tasks.poll(context.waker());
+            ended.as_mut().poll(context)
+        });
+        unconstrained(run).await;
+        self.tasks.clear();
         let env = &mut self.world().env;
         env.stats.simulated_s = env.now_ms() / 1_000;
     }
@@ -132,7 +146,7 @@ impl Sim {
     pub(super) fn into_env(self) -> Env {
         // The links have handles too.
         self.world().clusters.clear();
-        let world = Arc::into_inner(self.0).expect("no task is left").into_inner();
+        let world = Arc::into_inner(self.world).expect("no task is left").into_inner();
         world.unwrap_or_else(PoisonError::into_inner).env
     }
 }
