@@ -1,6 +1,7 @@
 //! Sends the notes of the replicated state, and sends them again until their receivers have confirmed them.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub(crate) async fn run(link: &Link) {
     let mut oldest = BTreeMap::new();
     let mut check_at = None;
     let mut n_incidents = link.broker.n_incidents();
+    let mut had_incidents = false;
     loop {
         let has_news = progress.wait_for(|it| it.last_note > last_sent);
         match check_at {
@@ -50,10 +52,14 @@ pub(crate) async fn run(link: &Link) {
         let after = if is_check { 0 } else { last_sent };
         let (last_note, mut by_channel) = link.persist(Part::Notes, || read(link, after)).await;
         if is_check {
-            if link.broker.n_incidents() != n_incidents {
-                n_incidents = link.broker.n_incidents();
+            let n_before = mem::replace(&mut n_incidents, link.broker.n_incidents());
+            let has_incidents = n_incidents != n_before;
+            // The pauses begin anew only when the incidents have ended. Otherwise one channel that keeps failing would
+            // put off the repeats to all others for ever.
+            if had_incidents && !has_incidents {
                 oldest.clear();
             }
+            had_incidents = has_incidents;
             oldest.retain(|channel, _| by_channel.contains_key(channel));
             check_at = None;
         }
