@@ -52,7 +52,7 @@ pub fn cluster(dir: &Path, n_first: u16, n_later: u16) -> Result<Vec<TemporaryNo
     connect(dir, lone_nodes(dir, n_first + n_later)?, n_first)
 }
 
-/// Several clusters of `n_nodes` nodes, in `dir/cell-1` and so on. No two nodes have the same port.
+/// Several clusters of `n_nodes` nodes, in `dir`, `dir/cell-2` and so on. No two nodes have the same port.
 pub fn cells(
     dir: &Path,
     n_cells: u16,
