@@ -62,8 +62,8 @@ pub trait Cluster: Any + Send + Sync {
         topic: &'a TopicName,
     ) -> BoxFuture<'a, Result<bool, CommandError>>;
 
-    /// Waits until a group has reached a goal, in the cell that handles the event. The wait outlasts changes of the leader, so its caller must set a
-    /// deadline.
+    /// Waits until a group has reached a goal, in the cell that handles the event. The wait outlasts changes of the
+    /// leader, so its caller must set a deadline.
     fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>>;
 
     /// Reads keyed state. Unless the query is [self-checking](StoreQuery::is_self_checking), the result has everything
