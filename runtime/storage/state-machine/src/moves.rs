@@ -137,6 +137,23 @@ impl StateMachine {
         Ok(translation)
     }
 
+    /// Checks that this cell would keep the events of a move as their cell does. The size limits of the cells may
+    /// differ, as their shares do.
+    ///
+    /// # Errors
+    /// If a topic has another age or compaction here.
+    pub fn check_move_retention(&self, load: &MoveLoad) -> Result<(), MoveRefused> {
+        for (name, load) in &load.topics {
+            let Some(topic) = self.topic_id(name).and_then(|id| self.topic(id)) else { continue };
+            let own = topic.retention;
+            if own.age != load.retention.age || own.compacts != load.retention.compacts {
+                let cell = self.cell_number();
+                return Err(MoveRefused::OtherRetention { cell, topic: name.clone() });
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that this cell, whose disk has these spare bytes, has room for the data of a move.
     ///
     /// # Errors

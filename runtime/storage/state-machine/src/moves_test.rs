@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::command::{CellCommand, Received};
-use tidings_types::cell::moves::{MoveRefused, Offer, Release, RowTotals};
+use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release, RowTotals, TopicLoad};
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::transfer::{
     CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
@@ -29,6 +29,7 @@ use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
@@ -464,4 +465,18 @@ fn a_cell_that_is_restored_in_the_middle_of_a_move_drops_what_it_has_released() 
     assert_eq!(old.state.moves().outgoing, None);
     assert_eq!(old.state.moves().releases.get(&2), Some(&release()), "the new cell may ask for it");
     assert_eq!(old.run_move(disown), Err(Refused::CellChanged));
+}
+
+#[test]
+fn a_compacted_topic_does_not_move_to_a_cell_that_would_delete_its_old_events() {
+    let topic = TopicName::new("topic").unwrap();
+    let retention = TopicRetention { compacts: true, ..TopicRetention::default() };
+    let events = TopicLoad { retention, ..TopicLoad::default() };
+    let load = MoveLoad { topics: [(topic.clone(), events)].into(), ..MoveLoad::default() };
+    let mut new = TestCell::new(2);
+    let refused = MoveRefused::OtherRetention { cell: 2, topic };
+    assert_eq!(new.state.check_move_retention(&load), Err(refused));
+
+    new.run(Command::SetRetention { topic: TOPIC, retention }).unwrap();
+    assert_eq!(new.state.check_move_retention(&load), Ok(()));
 }

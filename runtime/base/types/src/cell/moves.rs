@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use crate::id::{GroupId, TopicId};
 use crate::name::{GroupName, TopicName};
+use crate::retention::TopicRetention;
 
 /// What moves with some partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,8 @@ pub struct TopicLoad {
     pub n_events: u64,
     /// Their size without compression.
     pub n_bytes: u64,
+    /// The settings with which their cell keeps them.
+    pub retention: TopicRetention,
 }
 
 /// The size of the keyed state of some keys.
@@ -154,6 +157,11 @@ pub enum MoveRefused {
     Busy { cell: u16 },
     #[error("cell {cell} does not share the topic {topic}; add it to cell.topics there")]
     LacksTopic { cell: u16, topic: TopicName },
+    #[error(
+        "the topic {topic} has another age or compaction in cell {cell}, which could delete the events that move \
+         there; give it the same in both cells with `tidings topic set`"
+    )]
+    OtherRetention { cell: u16, topic: TopicName },
     #[error("the service {service} has never run in cell {cell}; start it there first")]
     LacksService { cell: u16, service: GroupName },
     #[error(

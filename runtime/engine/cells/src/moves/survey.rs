@@ -144,7 +144,10 @@ async fn measure_events(
         }
         sample.n_seen += next.max(from).since(from);
     }
-    let load =
-        TopicLoad { n_events: sample.scale(load.n_events), n_bytes: sample.scale(load.n_bytes) };
+    let load = TopicLoad {
+        n_events: sample.scale(load.n_events),
+        n_bytes: sample.scale(load.n_bytes),
+        retention: view.retention,
+    };
     Ok((load, sample.is_partial()))
 }
