@@ -8,6 +8,7 @@ use tidings_types::cell::moves::{
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::transfer::KeptAnswer;
 use tidings_types::cell::{ForeignKey, SENDER_GROUP};
+use tidings_types::credential::TopicPattern;
 use tidings_types::cron::Definition;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::TopicOffset;
@@ -135,6 +136,28 @@ impl StateMachine {
             self.check_state_is_shared(&own)?;
         }
         Ok(translation)
+    }
+
+    /// Checks that the services of this cell would skip no event that they handle in the cell of a move.
+    ///
+    /// # Errors
+    /// The first event type that a service has never handled here.
+    pub fn check_move_handlers(&self, load: &MoveLoad) -> Result<(), MoveRefused> {
+        for (name, load) in &load.services {
+            let group = self.group_ids.get(name).and_then(|id| self.groups.get(id));
+            // A group without filters takes every event.
+            let Some(group) = group.filter(|it| !it.filters.is_empty()) else { continue };
+            let own = &group.filters;
+            let mut needed = load.filters.iter().filter(|it| it.topic != TopicPattern::ticks());
+            if let Some(filter) = needed.find(|it| own.position(it).is_none() && !own.covers(it)) {
+                return Err(MoveRefused::LacksHandler {
+                    cell: self.cell_number(),
+                    service: name.clone(),
+                    filter: Box::new(filter.clone()),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that this cell would keep the events of a move as their cell does. The size limits of the cells may

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::command::{CellCommand, Received};
-use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release, RowTotals, TopicLoad};
+use tidings_types::cell::moves::{
+    MoveLoad, MoveRefused, Offer, Release, RowTotals, ServiceLoad, TopicLoad,
+};
 use tidings_types::cell::ownership::Role;
 use tidings_types::cell::transfer::{
     CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
@@ -20,21 +22,21 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::ask::NewAsk;
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
 use crate::state::StateMachine;
-use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state};
+use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state, filters};
 use crate::view::EventState;
 
 const TIMERS: TopicId = TopicId::new(2);
@@ -479,4 +481,26 @@ fn a_compacted_topic_does_not_move_to_a_cell_that_would_delete_its_old_events() 
 
     new.run(Command::SetRetention { topic: TOPIC, retention }).unwrap();
     assert_eq!(new.state.check_move_retention(&load), Ok(()));
+}
+
+#[test]
+fn nothing_moves_to_a_cell_whose_service_would_skip_a_type() {
+    let name = GroupName::new("billing").unwrap();
+    let declare = |event_type: &str| Command::CreateGroup {
+        name: name.clone(),
+        topics: vec![TopicName::new("topic").unwrap()],
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(filters("topic", [event_type])),
+        credential: None,
+    };
+    let handled = filters("topic", ["old.v1", "new.v1"]);
+    let service = ServiceLoad { filters: handled, ..ServiceLoad::default() };
+    let load = MoveLoad { services: [(name.clone(), service)].into(), ..MoveLoad::default() };
+    let mut new = TestCell::new(2);
+    new.run(declare("old.v1")).unwrap();
+    let refused = new.state.check_move_handlers(&load).unwrap_err().to_string();
+    assert!(refused.contains("would skip new.v1 in topic in cell 2"), "{refused}");
+
+    new.run(declare("new.v1")).unwrap();
+    assert_eq!(new.state.check_move_handlers(&load), Ok(()));
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, TopicId};
 use crate::name::{GroupName, TopicName};
 use crate::retention::TopicRetention;
@@ -19,11 +20,13 @@ pub struct MoveLoad {
 }
 
 /// What moves of one service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceLoad {
     pub state: RowTotals,
     pub n_dead_letters: u64,
     pub dead_letter_bytes: u64,
+    /// The events that some version of it handles in their cell.
+    pub filters: EventFilters,
 }
 
 /// The retained events of one shared topic that move.
@@ -169,6 +172,11 @@ pub enum MoveRefused {
          cells"
     )]
     LacksSubscription { cell: u16, service: GroupName, topic: TopicName },
+    #[error(
+        "the service {service} would skip {filter} in cell {cell}, where no version of it has handled that; deploy \
+         it there first, or run `tidings service forget` in the other cell if that type is no longer used"
+    )]
+    LacksHandler { cell: u16, service: GroupName, filter: Box<EventFilter> },
     #[error(
         "the service {service} keeps state, and also reads the topic {topic}, whose events would stay in cell {cell} \
          while their state moves; add that topic to cell.topics"

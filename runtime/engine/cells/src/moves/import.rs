@@ -146,6 +146,7 @@ impl Reception<'_> {
                 return Err(MoveRefused::NotOwned { cell: offer.from, partition });
             }
             state.translate_offer(&offer)?;
+            state.check_move_handlers(&load)?;
             state.check_move_retention(&load)?;
             state.check_move_room(&load, spare_bytes)
         });
