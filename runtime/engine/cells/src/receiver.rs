@@ -18,7 +18,7 @@ use crate::view::Layout;
 use crate::wire::{Call, CallKind, Envelope, Message, Resend};
 
 /// The size from which on a command takes no further message. It leaves room for the cursors.
-const COMMAND_BYTES: usize = 768 << 10;
+pub(crate) const COMMAND_BYTES: usize = 768 << 10;
 
 /// A frame of a channel.
 pub(crate) struct Arrival {

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::broker::{BrokerFailure, ChannelReader};
 use crate::host::HostError;
 use crate::link::{Link, RETRY_PAUSE};
-use crate::receiver::{Action, Arrival, Plan, Receiver};
+use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
 use crate::view::{Layout, Progress};
@@ -317,7 +317,9 @@ impl Receiving<'_> {
 
     /// Commits a plan together with the progress that has waited.
     async fn commit(&mut self, mut received: Received) -> Result<(), HostError> {
-        for channel in &self.unrecorded {
+        // The largest event leaves no room for further cursors.
+        let n_bytes: usize = received.sections.iter().map(|it| it.body.len()).sum();
+        for channel in self.unrecorded.iter().filter(|_| n_bytes <= COMMAND_BYTES) {
             let cursor = || self.cursors.get(channel).cloned().unwrap_or_default();
             received.cursors.entry(*channel).or_insert_with(cursor);
         }
@@ -327,8 +329,8 @@ impl Receiving<'_> {
         if received != Received::default() {
             self.link.run(CellCommand::Receive(received)).await?;
         }
+        self.unrecorded.retain(|channel| !cursors.contains_key(channel));
         self.cursors.append(&mut cursors);
-        self.unrecorded.clear();
         self.delivered_notes.clear();
         Ok(())
     }

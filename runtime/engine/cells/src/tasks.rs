@@ -13,7 +13,7 @@ use crate::view::Progress;
 use crate::{admission, calls, moves, notes, receiving, recovery, sending};
 
 /// The most requests to send again, and the most errands, that wait.
-const QUEUE_MAX: usize = 1_024;
+const QUEUE_MAX: usize = 8_192;
 
 /// Runs a link. It never returns; drop it when the node no longer leads. A second link of the same cell does no harm.
 pub async fn run(link: &Link) {

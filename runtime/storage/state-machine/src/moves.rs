@@ -138,13 +138,17 @@ impl StateMachine {
         Ok(translation)
     }
 
-    /// Checks that the services of this cell would skip no event that they handle in the cell of a move.
+    /// Checks that the services of this cell would treat the events of a move as they do in the cell of those.
     ///
     /// # Errors
-    /// The first event type that a service has never handled here.
+    /// If a service has never handled one of its event types here, or is paused only there.
     pub fn check_move_handlers(&self, load: &MoveLoad) -> Result<(), MoveRefused> {
         for (name, load) in &load.services {
             let group = self.group_ids.get(name).and_then(|id| self.groups.get(id));
+            if load.is_paused && group.is_some_and(|it| !it.is_paused) {
+                let cell = self.cell_number();
+                return Err(MoveRefused::NotPaused { cell, service: name.clone() });
+            }
             // A group without filters takes every event.
             let Some(group) = group.filter(|it| !it.filters.is_empty()) else { continue };
             let own = &group.filters;

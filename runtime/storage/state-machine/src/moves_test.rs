@@ -503,4 +503,9 @@ fn nothing_moves_to_a_cell_whose_service_would_skip_a_type() {
 
     new.run(declare("new.v1")).unwrap();
     assert_eq!(new.state.check_move_handlers(&load), Ok(()));
+
+    let paused = ServiceLoad { is_paused: true, ..ServiceLoad::default() };
+    let load = MoveLoad { services: [(name.clone(), paused)].into(), ..MoveLoad::default() };
+    let refused = MoveRefused::NotPaused { cell: 2, service: name };
+    assert_eq!(new.state.check_move_handlers(&load), Err(refused));
 }

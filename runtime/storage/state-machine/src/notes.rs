@@ -1,5 +1,9 @@
 //! The notes that a cell has to send to other cells, until their receivers have confirmed them.
+//!
+//! Once the notes to one channel fill half of the room, its further answers lose their content. If the room is full, the
+//! largest channel loses its oldest notes. So a cell that is down costs only its own answers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -14,10 +18,9 @@ use tidings_types::seam::millis;
 
 use crate::chunked_map::ChunkedMap;
 
-/// The size of all notes from which on a new answer loses its content. Unit tests reach a lower limit in less time.
-const FULL_BYTES: usize = if cfg!(test) { 64 << 10 } else { 12 << 20 };
-/// The size beyond which the oldest notes are dropped. Their requests then expire.
-pub(crate) const NOTES_BYTES_MAX: usize = FULL_BYTES / 3 * 4;
+/// The size of all notes, beyond which the largest channel loses its oldest ones. Their requests then expire. Unit tests
+/// reach a lower limit in less time.
+pub(crate) const NOTES_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 /// The low bits of the first number of an era, which is its wall time.
 const NUMBER_BITS: u32 = 20;
 
@@ -36,31 +39,29 @@ pub struct OutgoingNote {
 pub(crate) struct Notes {
     by_number: ChunkedMap<Arc<OutgoingNote>>,
     pub(crate) last_number: u64,
-    n_bytes: usize,
+    /// The size of the notes to each channel that has any.
+    sizes: BTreeMap<Channel, usize>,
 }
 
 impl Notes {
     pub(crate) fn push(&mut self, to: Channel, note: Note, key_hash: u64, now_ms: u64) {
         let mut outgoing = OutgoingNote { to, note, key_hash, made_ms: now_ms };
-        if self.n_bytes >= FULL_BYTES {
+        let own_bytes = self.sizes.get(&to).copied().unwrap_or(0);
+        if own_bytes >= NOTES_BYTES_MAX / 2 {
             outgoing.drop_answer();
         }
         self.last_number += 1;
         self.insert(self.last_number, outgoing);
-        loop {
-            let Some((number, oldest)) = self.after(0).next() else { return };
-            let is_expired = oldest.made_ms.saturating_add(millis(REQUEST_OPEN_MAX)) < now_ms;
-            if !is_expired && self.n_bytes <= NOTES_BYTES_MAX {
-                return;
-            }
+        while let Some(number) = self.next_to_drop(now_ms) {
             self.remove(number);
         }
     }
 
     pub(crate) fn remove(&mut self, number: u64) {
-        if let Some(removed) = self.by_number.remove(Offset::new(number)) {
-            self.n_bytes = self.n_bytes.saturating_sub(codec::encoded_bytes(&removed));
-        }
+        let Some(removed) = self.by_number.remove(Offset::new(number)) else { return };
+        let n_bytes = self.sizes.remove(&removed.to).unwrap_or(0);
+        let n_left = n_bytes.saturating_sub(codec::encoded_bytes(&removed));
+        self.sizes.extend((n_left > 0).then_some((removed.to, n_left)));
     }
 
     /// The notes with higher numbers, the oldest first.
@@ -85,8 +86,24 @@ impl Notes {
         }
     }
 
+    fn n_bytes(&self) -> usize {
+        self.sizes.values().sum()
+    }
+
+    /// The number of a note that has expired, or that has to make room.
+    fn next_to_drop(&self, now_ms: u64) -> Option<u64> {
+        let (number, oldest) = self.after(0).next()?;
+        if oldest.made_ms.saturating_add(millis(REQUEST_OPEN_MAX)) < now_ms {
+            return Some(number);
+        } else if self.n_bytes() <= NOTES_BYTES_MAX {
+            return None;
+        }
+        let (largest, _) = self.sizes.iter().max_by_key(|(_, n_bytes)| **n_bytes)?;
+        self.after(0).find(|(_, it)| it.to == *largest).map(|(number, _)| number)
+    }
+
     fn insert(&mut self, number: u64, outgoing: OutgoingNote) {
-        self.n_bytes += codec::encoded_bytes(&outgoing);
+        *self.sizes.entry(outgoing.to).or_default() += codec::encoded_bytes(&outgoing);
         self.by_number.insert(Offset::new(number), Arc::new(outgoing));
     }
 }
@@ -99,5 +116,27 @@ impl OutgoingNote {
         {
             *answer = Answer::Unavailable;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::cell::command::RequestName;
+
+    use super::*;
+
+    #[test]
+    fn a_cell_that_is_down_costs_only_its_own_answers() {
+        let answer = Answer::Replied("1".repeat(1_000).into());
+        let note = Note::Answer { request: RequestName(1), answer };
+        let mut notes = Notes::default();
+        notes.push(Channel::Cell(2), note.clone(), 0, 0);
+        for _ in 0..5_000 {
+            notes.push(Channel::Cell(3), note.clone(), 0, 0);
+        }
+        assert!(notes.n_bytes() <= NOTES_BYTES_MAX);
+        notes.push(Channel::Cell(2), note.clone(), 0, 0);
+        let healthy = notes.after(0).filter(|(_, it)| it.to == Channel::Cell(2));
+        assert_eq!(healthy.filter(|(_, it)| it.note == note).count(), 2);
     }
 }

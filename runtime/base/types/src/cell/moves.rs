@@ -27,6 +27,8 @@ pub struct ServiceLoad {
     pub dead_letter_bytes: u64,
     /// The events that some version of it handles in their cell.
     pub filters: EventFilters,
+    /// Whether an operator has paused it in their cell.
+    pub is_paused: bool,
 }
 
 /// The retained events of one shared topic that move.
@@ -177,6 +179,11 @@ pub enum MoveRefused {
          it there first, or run `tidings service forget` in the other cell if that type is no longer used"
     )]
     LacksHandler { cell: u16, service: GroupName, filter: Box<EventFilter> },
+    #[error(
+        "the service {service} is paused, but would handle its waiting events at once in cell {cell}; pause it there \
+         too, or resume it"
+    )]
+    NotPaused { cell: u16, service: GroupName },
     #[error(
         "the service {service} keeps state, and also reads the topic {topic}, whose events would stay in cell {cell} \
          while their state moves; add that topic to cell.topics"

@@ -45,7 +45,7 @@ pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<Mov
         let (dead, are_partial) =
             measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
         load.is_estimate |= is_partial || are_partial;
-        let service = ServiceLoad { state, filters: view.filters, ..dead };
+        let service = ServiceLoad { state, filters: view.filters, is_paused: view.is_paused, ..dead };
         load.services.insert(group.name.clone(), service);
     }
     for (&id, name) in selection.catalog.topics.iter().filter(|(_, name)| !name.is_internal()) {

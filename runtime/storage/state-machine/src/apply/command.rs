@@ -89,7 +89,9 @@ fn execute(
 ) -> Result<CommandReply, Refused> {
     match command {
         // Without its positions, the events of a cell would no longer reach the other cells.
-        Command::RemoveGroup { group } | Command::Unsubscribe { group, .. }
+        Command::RemoveGroup { group }
+        | Command::Unsubscribe { group, .. }
+        | Command::Seek { group, .. }
             if state.group_ids.get(SENDER_GROUP) == Some(&group) =>
         {
             Err(Refused::GroupInUse { group })
