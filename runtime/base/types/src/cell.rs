@@ -4,12 +4,9 @@
 //! the cell that owns the partition of its key, and only the groups of that cell handle it. The crate `tidings-cells`
 //! explains the design.
 
-pub mod command;
 pub mod moves;
-pub mod ownership;
-pub mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -134,6 +131,20 @@ pub struct Serial {
     pub place: LogPlace,
     /// The offset of the event in its topic, which orders the events of one section.
     pub offset: Offset,
+}
+
+/// How far a cell has read a channel. It moves with its partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelCursor {
+    /// Counts its changes, so that the log can refuse a command that does not continue it.
+    pub revision: u64,
+    /// The offset of the next message at the broker. It decreases if the broker loses messages.
+    pub next: u64,
+    /// For each sending cell, the serial up to which its events are stored. These decide what is new.
+    pub marks: BTreeMap<u16, Serial>,
+    /// For each former owner whose mark is lower, the serial up to which its direct events have moved with the
+    /// partition. They must not count again if the partition returns, and a restore of that cell has lost them.
+    pub moved_through: BTreeMap<u16, Serial>,
 }
 
 /// The bytes that choose the partition of an event: its key, or its id if it has no key.

@@ -11,53 +11,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::answer::Answer;
-use crate::cell::ownership::CellFilter;
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
 use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
-use crate::layout::acks::{AckRange, NextAttempt};
+use crate::layout::acks::AckRange;
 use crate::layout::cancellation::CancelledTimer;
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use crate::ownership::CellFilter;
 use crate::share::ShareExceeded;
 use crate::step::{OpenSteps, Step};
 use crate::store::StoreWrite;
 
 pub use crate::effect::refused::{OutcomeRefused, Refused};
-
-/// The failed attempts on an event that is not settled. The default is an event without any.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct FailureRecord {
-    /// All failed attempts so far.
-    pub attempts: u32,
-    /// How many of these failures do not count against the retry policy.
-    pub n_uncounted: u32,
-    pub next: NextAttempt,
-    /// Time of the first failure, in milliseconds of cluster time.
-    pub since_ms: u64,
-}
-
-impl FailureRecord {
-    /// Adds a failure that happened at the cluster time `now_ms`.
-    pub const fn add(&mut self, is_counted: bool, next: NextAttempt, now_ms: u64) {
-        if self.attempts == 0 {
-            self.since_ms = now_ms;
-        }
-        self.attempts = self.attempts.saturating_add(1);
-        self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
-        self.next = next;
-    }
-
-    /// Notes that the event has made progress at the cluster time `now_ms`, so that no failure so far counts.
-    pub const fn renew(&mut self, now_ms: u64) {
-        self.n_uncounted = self.attempts;
-        self.since_ms = now_ms;
-    }
-}
+pub use crate::layout::acks::FailureRecord;
 
 /// One change that an applied entry made.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -53,6 +53,10 @@ pub(crate) mod erasure_scope;
 
 pub mod cancellation;
 
+pub mod transfer;
+
+pub mod cell_command;
+
 pub mod command;
 
 pub mod entry;

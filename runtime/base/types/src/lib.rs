@@ -64,6 +64,8 @@ pub mod hand_over;
 
 pub mod layout;
 
+pub mod ownership;
+
 pub mod leader_request;
 
 pub mod erasure;

@@ -26,7 +26,7 @@ pub enum Table {
     Entries(GroupId),
     /// The requests and the answers of the [asks](crate::ask) of a stateful group.
     Asks(GroupId),
-    /// Data of partitions that are [moving](crate::cell::transfer) between cells.
+    /// Data of partitions that are [moving](crate::layout::transfer) between cells.
     Move(MoveTable),
 }
 
@@ -35,7 +35,7 @@ pub enum Table {
 pub enum MoveTable {
     /// The writes for the keys that move away, by their order.
     Journal,
-    /// The [records](crate::cell::transfer::Record) that this cell has taken out of its state.
+    /// The [records](crate::layout::transfer::Record) that this cell has taken out of its state.
     Taken,
     /// The records that this cell has got, and has not applied yet.
     Staged,

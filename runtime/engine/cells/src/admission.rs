@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use tidings_types::cell::command::CellCommand;
 use tidings_types::cell::{Cell, Channel};
+use tidings_types::layout::cell_command::CellCommand;
 use tokio::time::sleep;
 
 use crate::link::{Link, LinkError};

@@ -27,8 +27,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer};
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::{MoveCommand, Selection};
+use tidings_types::layout::transfer::{MoveCommand, Selection};
+use tidings_types::ownership::Role;
 
 use crate::link::Link;
 use crate::moves::common::{make_offer, run};

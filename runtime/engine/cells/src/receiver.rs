@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_state_machine::ErasedKeys;
-use tidings_types::cell::Channel;
-use tidings_types::cell::command::{ChannelCursor, Received};
+use tidings_types::cell::{Channel, ChannelCursor};
 use tidings_types::codec;
+use tidings_types::layout::cell_command::Received;
 use tidings_types::layout::records::{Records, RecordsBuilder, records_bytes, with_topic};
 use tidings_types::name::TopicName;
 

@@ -3,8 +3,7 @@
 use std::ops::RangeInclusive;
 
 use tidings_state_machine::ErasedKeys;
-use tidings_types::cell::command::ChannelCursor;
-use tidings_types::cell::{Channel, Serial};
+use tidings_types::cell::{Channel, ChannelCursor, Serial};
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use futures_util::{FutureExt, StreamExt};
 use tidings_state_machine::ErasedKeys;
-use tidings_types::cell::Channel;
-use tidings_types::cell::command::{CellCommand, ChannelCursor, Received};
-use tidings_types::cell::ownership::Role;
+use tidings_types::cell::{Channel, ChannelCursor};
 use tidings_types::effect::Refused;
+use tidings_types::layout::cell_command::{CellCommand, Received};
+use tidings_types::ownership::Role;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 

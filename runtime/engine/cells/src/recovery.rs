@@ -11,10 +11,12 @@ use futures_util::{FutureExt, StreamExt};
 use tidings_state_machine::{Eras, IncomingPhase, Recovery, StateMachine, request_name};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
-use tidings_types::cell::command::{CellCommand, Note, Received, RecoveryReport, RequestName};
 use tidings_types::cell::moves::Release;
 use tidings_types::codec;
 use tidings_types::id::TopicId;
+use tidings_types::layout::cell_command::{
+    CellCommand, Note, Received, RecoveryReport, RequestName,
+};
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
 use tokio::sync::watch;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_types::cell::Serial;
-use tidings_types::cell::command::{LastPack, Sent};
 use tidings_types::id::TopicId;
+use tidings_types::layout::cell_command::{LastPack, Sent};
 use tidings_types::offset::Offset;
 use tokio::time::Instant;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use tidings_log::Block;
-use tidings_types::cell::command::Sent;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
+use tidings_types::layout::cell_command::Sent;
 use tidings_types::layout::records::{Records, single_event};
 use tidings_types::offset::Offset;
 use tokio::time::Instant;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use tidings_state_machine::Eras;
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::cell::{Cell, LogPlace, Partitioner, Serial};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::{Event, Records, only_event, single_event};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::ownership::Ownership;
 
 use crate::pack::Run;
 use crate::view::Layout;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_state_machine::{Eras, IncomingPhase, StateMachine};
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::ownership::Ownership;
 
 /// The facts that seldom change.
 #[derive(Clone, Debug, PartialEq, Eq)]

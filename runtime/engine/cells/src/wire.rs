@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_types::cell::command::Note;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
-use tidings_types::cell::transfer::MovedEvent;
 use tidings_types::cell::{CELLS_MAX, Cell, Serial};
 use tidings_types::codec;
+use tidings_types::layout::cell_command::Note;
+use tidings_types::layout::transfer::MovedEvent;
 use tidings_types::store::StoreWrite;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -79,7 +79,7 @@ pub enum MoveMessage {
     Inquiry { epochs: BTreeMap<u16, u32> },
 }
 
-/// The content of an [`ImportStep`](tidings_types::cell::transfer::ImportStep), with the ids of the sender.
+/// The content of an [`ImportStep`](tidings_types::layout::transfer::ImportStep), with the ids of the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MovePart {
     Rows(Vec<StoreWrite>),

@@ -11,9 +11,9 @@ use tidings_api::{
 use tidings_cells::status::Part;
 use tidings_node::handle::NodeHandle;
 use tidings_state_machine::{IncomingPhase, Moves, OutgoingPhase, StateMachine};
-use tidings_types::cell::command::RecoveryReport;
-use tidings_types::cell::ownership::Role;
 use tidings_types::cell::{Cell, CellSettings, ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::layout::cell_command::RecoveryReport;
+use tidings_types::ownership::Role;
 
 /// What only the leader of a cell knows about its link.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -5,16 +5,16 @@
 use std::collections::BTreeMap;
 
 use tidings_log::DiskSpace;
-use tidings_types::cell::command::CellCommand;
-use tidings_types::cell::transfer::MoveCommand;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::Acks;
+use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::layout::transfer::MoveCommand;
 use tidings_types::limits::STORE_BUFFER_BYTES_MAX;
 
 use crate::disk_health::BufferLevel;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidings_types::cell::ownership::{Ownership, Role};
 use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_GROUP};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::ownership::{Ownership, Role};
 
 use crate::link::LinkState;
 use crate::state::StateMachine;

@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::cell::command::{CellCommand, ChannelCursor, Received, RecoveryReport};
 use tidings_types::cell::moves::Release;
-use tidings_types::cell::{Cell, CellConflict, CellSettings, Channel, LogPlace, Partitioner};
+use tidings_types::cell::{
+    Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
+};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{ReplyAddress, put_from_broker};

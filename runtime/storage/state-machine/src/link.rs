@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::cell::command::{ChannelCursor, LastPack, RecoveryReport};
-use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, PARTITIONS_MAX, Serial};
+use tidings_types::cell::{CELLS_MAX, Channel, ChannelCursor, LogPlace, PARTITIONS_MAX, Serial};
+use tidings_types::layout::cell_command::{LastPack, RecoveryReport};
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::move_table::Moves;

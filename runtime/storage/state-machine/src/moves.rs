@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_types::cell::moves::{
     Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
 };
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::KeptAnswer;
 use tidings_types::cell::{ForeignKey, SENDER_GROUP};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::Definition;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::transfer::KeptAnswer;
 use tidings_types::offset::TopicOffset;
+use tidings_types::ownership::Role;
 
 use crate::move_table::{IncomingPhase, Moves, OutgoingPhase};
 use crate::request_table::{Asker, Stage};

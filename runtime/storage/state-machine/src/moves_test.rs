@@ -4,14 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::cell::command::{CellCommand, Received};
 use tidings_types::cell::moves::{
     MoveLoad, MoveRefused, Offer, Release, RowTotals, ServiceLoad, TopicLoad,
-};
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::{
-    CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
-    RowChanges, TakenEvent,
 };
 use tidings_types::cell::{Cell, CellSettings, Channel, LogPlace, Partitioner};
 use tidings_types::codec;
@@ -22,6 +16,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::ask::NewAsk;
+use tidings_types::layout::cell_command::{CellCommand, Received};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
@@ -29,8 +24,13 @@ use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::layout::transfer::{
+    CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
+    RowChanges, TakenEvent,
+};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use tidings_types::ownership::Role;
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
-use tidings_types::cell::command::Note;
 use tidings_types::codec;
 use tidings_types::erasure::ErasureScope;
+use tidings_types::layout::cell_command::Note;
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -121,7 +121,7 @@ impl OutgoingNote {
 
 #[cfg(test)]
 mod tests {
-    use tidings_types::cell::command::RequestName;
+    use tidings_types::layout::cell_command::RequestName;
 
     use super::*;
 

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::{GroupId, TopicId};
@@ -24,6 +23,7 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
 use tidings_types::offset::Offset;
+use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

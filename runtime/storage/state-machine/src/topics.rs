@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::SENDER_GROUP;
-use tidings_types::cell::ownership::{CellFilter, Ownership};
 use tidings_types::credential::TopicPattern;
 use tidings_types::data_kind::DataKind;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName, topics_shown_as};
 use tidings_types::offset::Offset;
+use tidings_types::ownership::{CellFilter, Ownership};
 use tidings_types::retention::{EventsSize, TopicRetention};
 
 use crate::spans::Spans;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tidings_state_machine::{Moves, StateTotals};
-use tidings_types::cell::ownership::Role;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entries::keys_of_key;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, row_bytes};
+use tidings_types::ownership::Role;
 use tidings_types::store::{MoveTable, Table};
 
 use crate::cells::bank::Account;

@@ -7,7 +7,6 @@ use futures_util::future::AbortHandle;
 use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::cell::ownership::Role;
 use tidings_types::effect::{Accepted, CommandReply, Effect, Refused};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::id::{GroupId, NodeId};
@@ -16,6 +15,7 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::limits::{ENTRY_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
+use tidings_types::ownership::Role;
 use tidings_types::store::{StoreWrite, Table};
 use tokio::sync::{Notify, oneshot, watch};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidings_types::cell::Channel;
-use tidings_types::cell::ownership::Role;
+use tidings_types::ownership::Role;
 
 use crate::cells::broker::APPEND_DELAY_MAX_MS;
 use crate::cells::cell_log::CellLog;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidings_cells::host::Host;
 use tidings_cells::link::Link;
 use tidings_types::cell::CellSettings;
-use tidings_types::cell::command::CellCommand;
+use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 use tokio::sync::watch;

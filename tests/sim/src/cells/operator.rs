@@ -1,10 +1,10 @@
 //! The operator, who adds cells, moves partitions, redrives dead letters and erases keys.
 
 use tidings_cells::moves::{self, Choice};
-use tidings_types::cell::ownership::Role;
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::ownership::Role;
 use tidings_types::store::Table;
 
 use crate::cells::bank::GUEST;

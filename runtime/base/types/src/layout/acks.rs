@@ -14,7 +14,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
-use super::command::DeadReason;
+use super::dead_letter::DeadReason;
 use crate::id::{GroupId, TopicId};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::offset::{GroupEpoch, Offset};
@@ -153,6 +153,36 @@ impl From<u64> for NextAttempt {
             u64::MAX => Self::Paused,
             at_ms => Self::At(at_ms),
         }
+    }
+}
+
+/// The failed attempts on an event that is not settled. The default is an event without any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailureRecord {
+    /// All failed attempts so far.
+    pub attempts: u32,
+    /// How many of these failures do not count against the retry policy.
+    pub n_uncounted: u32,
+    pub next: NextAttempt,
+    /// Time of the first failure, in milliseconds of cluster time.
+    pub since_ms: u64,
+}
+
+impl FailureRecord {
+    /// Adds a failure that happened at the cluster time `now_ms`.
+    pub const fn add(&mut self, is_counted: bool, next: NextAttempt, now_ms: u64) {
+        if self.attempts == 0 {
+            self.since_ms = now_ms;
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
+        self.next = next;
+    }
+
+    /// Notes that the event has made progress at the cluster time `now_ms`, so that no failure so far counts.
+    pub const fn renew(&mut self, now_ms: u64) {
+        self.n_uncounted = self.attempts;
+        self.since_ms = now_ms;
     }
 }
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use tidings_state_machine::{ErasedKeys, Incoming, StateMachine};
 use tidings_types::cell::Cell;
 use tidings_types::cell::moves::{Catalog, Translation};
-use tidings_types::cell::transfer::{
-    Fate, MovedEvent, MovedEvents, PlacedFate, Record, key_of_row,
-};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{RecordsBuilder, with_topic};
+use tidings_types::layout::transfer::{
+    Fate, MovedEvent, MovedEvents, PlacedFate, Record, key_of_row,
+};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
 /// Knows the data of a move that an erasure has covered since. Only a restored cell can still come across such data.

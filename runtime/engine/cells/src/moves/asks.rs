@@ -5,10 +5,10 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_types::cell::moves::Catalog;
-use tidings_types::cell::transfer::{BATCH_BYTES, MovedAsk, MovedItem, Rank, Record};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::complete_ask::KeysRow;
+use tidings_types::layout::transfer::{BATCH_BYTES, MovedAsk, MovedItem, Rank, Record};
 use tidings_types::store::{MoveTable, Table};
 
 use crate::link::Link;

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use tidings_types::cell::moves::Catalog;
-use tidings_types::cell::ownership::Role;
 use tidings_types::cell::partition_key;
-use tidings_types::cell::transfer::{BATCH_BYTES, CleanStep, MoveCommand, RowChanges, key_of_row};
 use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
+use tidings_types::layout::transfer::{
+    BATCH_BYTES, CleanStep, MoveCommand, RowChanges, key_of_row,
+};
+use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, StoreWrite, Table, successor};
 use tokio::time::sleep;
 

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::LogPlace;
 use tidings_types::cell::moves::Catalog;
-use tidings_types::cell::ownership::Ownership;
-use tidings_types::cell::transfer::{BATCH_BYTES, Fate, KeptAnswer, MovedEvent, TakenEvent};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::transfer::{BATCH_BYTES, Fate, KeptAnswer, MovedEvent, TakenEvent};
 use tidings_types::limits::DUPLICATE_WINDOW;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
 
 use crate::host::HostError;

@@ -9,11 +9,11 @@ use futures_util::StreamExt;
 use tidings_state_machine::{Incoming, IncomingPhase, StateMachine};
 use tidings_types::cell::Channel;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
-use tidings_types::cell::transfer::{
-    ImportStep, MoveCommand, MovedEvents, Record, RowChanges, batches,
-};
 use tidings_types::codec;
 use tidings_types::id::GroupId;
+use tidings_types::layout::transfer::{
+    ImportStep, MoveCommand, MovedEvents, Record, RowChanges, batches,
+};
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 use tokio::time::sleep;
 use tracing::info;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
 
-use tidings_types::cell::transfer::BATCH_BYTES;
 use tidings_types::codec;
+use tidings_types::layout::transfer::BATCH_BYTES;
 use tidings_types::store::StoreWrite;
 use tokio::time::sleep;
 

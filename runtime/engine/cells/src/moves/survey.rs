@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tidings_types::cell::moves::{MoveLoad, RowTotals, ServiceLoad, TopicLoad};
-use tidings_types::cell::transfer::{BATCH_BYTES, Selection};
 use tidings_types::cell::{LogPlace, partition_key};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
+use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
 use tidings_types::store::{KeyRange, Table};
 
 use crate::host::HostError;
@@ -45,7 +45,8 @@ pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<Mov
         let (dead, are_partial) =
             measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
         load.is_estimate |= is_partial || are_partial;
-        let service = ServiceLoad { state, filters: view.filters, is_paused: view.is_paused, ..dead };
+        let service =
+            ServiceLoad { state, filters: view.filters, is_paused: view.is_paused, ..dead };
         load.services.insert(group.name.clone(), service);
     }
     for (&id, name) in selection.catalog.topics.iter().filter(|(_, name)| !name.is_internal()) {

@@ -28,7 +28,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_core::message::CommandFailure;
 use tidings_core::worker_batches::{DeliveryResult, Outcome, StateChange};
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::Token;
@@ -46,6 +45,7 @@ use tidings_types::limits::{
     TRANSACTION_BYTES_MAX,
 };
 use tidings_types::offset::GroupEpoch;
+use tidings_types::ownership::Ownership;
 
 use crate::dispatcher::in_flight::MemberBatch;
 use crate::dispatcher::outcome_queue::OutcomeQueue;

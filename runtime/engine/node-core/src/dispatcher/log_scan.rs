@@ -9,13 +9,13 @@ use std::ops::Range;
 
 use tidings_log::Block;
 use tidings_types::cell::LogPlace;
-use tidings_types::cell::ownership::CellFilter;
 use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
 use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::CellFilter;
 
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::gaps::Gaps;

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::derived_id::timer_id;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
@@ -21,6 +20,7 @@ use tidings_types::layout::headers::{self, HEX, KEY_ENCODING};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::TIMER_STEP_BYTES;
+use tidings_types::ownership::Ownership;
 use tidings_types::timer::FiredTimer;
 
 use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal};

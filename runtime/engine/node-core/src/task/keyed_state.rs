@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_store::{Store, StoreError};
-use tidings_types::cell::ownership::Ownership;
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_STEP_BYTES, TIMER_STEP_EVENTS};
+use tidings_types::ownership::Ownership;
 use tidings_types::store::{KeyRange, Table, successor};
 
 /// The keys in one piece of a read. The size of their values is not known before.

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
 use tidings_actors::error::CommandError;
 use tidings_state_machine::{CancellableHandlers, EventState, StateMachine, SubscriptionView};
-use tidings_types::cell::ownership::CellFilter;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::{ErasureScope, KeyDigest};
 use tidings_types::id::{GroupId, TopicId};
@@ -25,6 +24,7 @@ use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::CellFilter;
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer, TIMER_TYPE};
 
 use crate::error::ReadError;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{CancelRequest, CancelScheduled, StoreQuery};
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::ownership::{CellFilter, Role};
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::ownership::{CellFilter, Role};
 
 use crate::storage::reader::StoredEvent;
 

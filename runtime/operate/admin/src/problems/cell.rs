@@ -9,8 +9,8 @@ use tidings_api::{
 };
 use tidings_config::quantity::show_duration;
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::command::RecoveryReport;
 use tidings_types::cell::{CellSettings, ENTRANCE_PREFIX};
+use tidings_types::layout::cell_command::RecoveryReport;
 use tidings_types::seam::millis;
 
 use crate::cell_facts::{CellFacts, is_entrance, link_bridge};

@@ -13,10 +13,10 @@ use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::node_task;
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::ownership::Role;
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
+use tidings_types::ownership::Role;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 

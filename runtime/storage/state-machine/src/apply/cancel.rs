@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_types::answer::Answer;
-use tidings_types::cell::ownership::CellFilter;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
@@ -16,6 +15,7 @@ use tidings_types::limits::{
     TIMER_NAME_BYTES_MAX,
 };
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::CellFilter;
 
 use crate::cancellations::{CancellableHandlers, Cancellation};
 use crate::group::{Groups, group_mut};

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::cell::command::{CellCommand, Received, RecoveryReport, Sent};
 use tidings_types::cell::moves::Release;
-use tidings_types::cell::ownership::{Ownership, Role};
 use tidings_types::cell::{CELLS_MAX, CellSettings, Channel, LogPlace, SENDER_GROUP};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::EventTiming;
 use tidings_types::id::GroupId;
+use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport, Sent};
 use tidings_types::layout::records::Records;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
+use tidings_types::ownership::{Ownership, Role};
 
 use super::{append_records, check_topic_records, moves};
 use crate::group::group_mut;

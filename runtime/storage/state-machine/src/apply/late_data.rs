@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use tidings_types::cell::command::{CellCommand, Received};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::layout::acks::Acks;
+use tidings_types::layout::cell_command::{CellCommand, Received};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::KeyTransactions;

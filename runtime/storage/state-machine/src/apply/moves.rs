@@ -12,8 +12,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::cell::moves::{MoveRefused, Release};
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::{CleanStep, MoveCommand};
 use tidings_types::cell::{ForeignKey, LogPlace, partition_key};
 use tidings_types::cron::{ScheduleChange, ScheduleRefused};
 use tidings_types::effect::{Effect, Refused};
@@ -22,7 +20,9 @@ use tidings_types::layout::command::{Command, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::RowTimer;
+use tidings_types::layout::transfer::{CleanStep, MoveCommand};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::ownership::Role;
 
 use super::dead_letters::discard;
 use crate::move_table::OutgoingPhase;

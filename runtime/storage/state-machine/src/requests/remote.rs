@@ -10,11 +10,11 @@
 //! goes back the way that its request has come.
 
 use tidings_types::answer::Answer;
-use tidings_types::cell::command::{Note, RequestName};
 use tidings_types::cell::{CELLS_MAX, Channel};
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::cell_command::{Note, RequestName};
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::Reply;

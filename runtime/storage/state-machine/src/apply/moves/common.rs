@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::cell::ENTRANCE_PREFIX;
-use tidings_types::cell::command::RequestName;
 use tidings_types::cell::moves::RowTotals;
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::RowChanges;
 use tidings_types::effect::{Effect, FailureRecord};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
+use tidings_types::layout::cell_command::RequestName;
+use tidings_types::layout::transfer::RowChanges;
 use tidings_types::offset::Offset;
+use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

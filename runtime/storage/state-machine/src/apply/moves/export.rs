@@ -5,11 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::cell::moves::{Catalog, MoveRefused, Release};
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::{
-    ExportStep, Fate, MovedAsk, MovedEvent, MovedItem, OpenDelivery, Rank, Record, Selection,
-    TakenEvent, batches,
-};
 use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, partition_key};
 use tidings_types::codec;
 use tidings_types::effect::{Effect, Refused};
@@ -17,7 +12,12 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::records::{Event, only_event};
+use tidings_types::layout::transfer::{
+    ExportStep, Fate, MovedAsk, MovedEvent, MovedItem, OpenDelivery, Rank, Record, Selection,
+    TakenEvent, batches,
+};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table};
 
 use super::common::{

@@ -6,23 +6,23 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::cell::command::{ChannelCursor, Note};
 use tidings_types::cell::moves::{MoveRefused, Offer, Release};
-use tidings_types::cell::ownership::Role;
-use tidings_types::cell::transfer::{
-    Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
-    Record,
-};
-use tidings_types::cell::{Channel, LogPlace};
+use tidings_types::cell::{Channel, ChannelCursor, LogPlace};
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, ack_ranges};
+use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::transfer::{
+    Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
+    Record,
+};
 use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::Role;
 use tidings_types::step::{StepRefused, steps_bytes};
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::answer::Answer;
 use crate::attachment::Attachment;
 use crate::cell::moves::Release;
-use crate::cell::transfer::MoveCommand;
-use crate::cell::{CellSettings, Channel, Serial};
+use crate::cell::{CellSettings, Channel, ChannelCursor, Serial};
 use crate::id::TopicId;
+use crate::layout::transfer::MoveCommand;
 use crate::name::GroupName;
 use crate::offset::{Offset, TopicOffset};
 
@@ -61,26 +61,12 @@ impl CellCommand {
     }
 }
 
-/// How far a cell has read a channel. It moves with its partition.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChannelCursor {
-    /// Counts its changes, so that the log can refuse a command that does not continue it.
-    pub revision: u64,
-    /// The offset of the next message at the broker. It decreases if the broker loses messages.
-    pub next: u64,
-    /// For each sending cell, the serial up to which its events are stored. These decide what is new.
-    pub marks: BTreeMap<u16, Serial>,
-    /// For each former owner whose mark is lower, the serial up to which its direct events have moved with the
-    /// partition. They must not count again if the partition returns, and a restore of that cell has lost them.
-    pub moved_through: BTreeMap<u16, Serial>,
-}
-
 /// The content of some messages. All of it is stored, or nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Received {
     /// The new cursors. Each must have the revision after the stored one, and a partition must be owned.
     pub cursors: BTreeMap<Channel, ChannelCursor>,
-    /// Records sections of shared topics, whose events are [from the broker](super::FROM_BROKER).
+    /// Records sections of shared topics, whose events are [from the broker](crate::cell::FROM_BROKER).
     pub sections: Vec<Attachment>,
     /// For each section, the cell that has sent it, and that gets the answers to its requests.
     pub senders: Vec<u16>,
