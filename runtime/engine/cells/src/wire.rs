@@ -77,6 +77,8 @@ pub enum MoveMessage {
     End(Release),
     /// From the receiver of an attempt that has stalled: does the move of these partitions still run?
     Inquiry { epochs: BTreeMap<u16, u32> },
+    /// From the receiver to itself: the sender no longer knows this attempt.
+    GiveUp { attempt: u64 },
 }
 
 /// The content of an [`ImportStep`](tidings_types::layout::transfer::ImportStep), with the ids of the sender.

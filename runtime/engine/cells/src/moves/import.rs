@@ -121,6 +121,15 @@ impl Reception<'_> {
             }
             MoveMessage::End(release) => self.end(release).await,
             MoveMessage::Inquiry { epochs } => self.tell(epochs.clone()).await,
+            &MoveMessage::GiveUp { attempt } => {
+                let incoming = self.link.read(|state| state.moves().incoming.clone()).await?;
+                if incoming
+                    .is_some_and(|it| it.attempt == attempt && it.phase < IncomingPhase::Unpacking)
+                {
+                    run_command(self.link, MoveCommand::DropImport { attempt }).await?;
+                }
+                Ok(MoveReply::Lost)
+            }
         }
     }
 
@@ -178,8 +187,11 @@ impl Reception<'_> {
                 return Ok(MoveReply::Lost);
             } else if known.phase == IncomingPhase::Unpacking {
                 return Err(MoveRefused::Busy { cell: link.cell.number }.into());
+            } else if known.from != from && known.phase == IncomingPhase::Complete {
+                // Its sender may have released it, and would have no other copy after a restore.
+                return Ok(MoveReply::Refused(MoveRefused::Busy { cell: link.cell.number }));
             }
-            // The last beginning in the channel wins, so that a restored cell decides the same again.
+            // Otherwise the last beginning in the channel wins, so that a restored cell decides the same again.
             run_command(link, MoveCommand::DropImport { attempt: known.attempt }).await?;
         }
         loop {
@@ -351,9 +363,10 @@ async fn watch_sender(link: &Link) {
         interval =
             if reply.is_ok() { INQUIRY_INTERVAL } else { INQUIRY_INTERVAL_MAX.min(interval * 2) };
         match reply {
-            // The command is refused if the attempt has ended meanwhile, and repeated if it fails.
+            // It goes through the channel, where a restore finds it again. If it is lost, the next inquiry repeats it.
             Ok(MoveReply::Lost) => {
-                _ = run_command(link, MoveCommand::DropImport { attempt: incoming.attempt }).await
+                _ = post(link, link.cell.number, MoveMessage::GiveUp { attempt: incoming.attempt })
+                    .await;
             }
             Ok(MoveReply::Done) => report_if_incomplete(link, incoming.attempt).await,
             _ => {}
