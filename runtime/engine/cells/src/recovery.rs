@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUIET: Duration = Duration::from_secs(5);
 /// The same if some emitted events have not come again.
 const QUIET_IF_MISSING: Duration = Duration::from_secs(30);
+/// How long the sender still leaves the lost events out after the recovery. It may have to go back before its end.
+const LOST_KEPT_FOR: Duration = Duration::from_secs(900);
 /// The most events that a report names. The log lines name all of them.
 const EXAMPLES_MAX: usize = 10;
 /// The size from which on a command takes no further answer.
@@ -81,6 +83,7 @@ pub(crate) async fn begin<'a>(
     Some(async move {
         replay.run().await;
         link.persist(Part::Recovery, || link.flush()).await;
+        sleep(LOST_KEPT_FOR).await;
         to_sender.send_replace(None);
     })
 }

@@ -232,6 +232,14 @@ impl Sending<'_> {
                  retention may have deleted some of those of the topic {topic}. Keep its events for longer."
             ));
         }
+        let is_before_restore = after.era < layout.eras.end_of(LogIndex::new(u64::MAX)).era;
+        if is_before_restore && self.inputs.lost.borrow().is_none() {
+            self.link.report_loss(
+                "The broker has lost events from the time when this cell was restored. The cell has sent them again, \
+                 but no longer knows which of them it had sent before the restore. Other cells can get those twice."
+                    .to_owned(),
+            );
+        }
         self.restart(&resends, start.offsets);
     }
 
