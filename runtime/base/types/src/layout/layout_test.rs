@@ -425,7 +425,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::RemoveScheduled { .. } => 25,
         Command::ChangeCron(_) => 26,
         Command::AppendFromSource { .. } => 27,
-        Command::JoinCells { .. } => 28,
+        Command::Cell(_) => 28,
         Command::ChangeCredential { .. } => 29,
         Command::OpenInstance { .. } => 30,
         Command::CloseInstance { .. } => 31,
