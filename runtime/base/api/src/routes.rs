@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    asks::*, backup::*, bridges::*, cancellations::*, cells::*, chain::*, cluster::*,
+    asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*, chain::*, cluster::*,
     credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, groups::*,
     instances::*, leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*,
     services::*, state::*, steps::*, test_mode::*, topics::*, work::*,
