@@ -42,7 +42,7 @@ impl Node {
     /// It is null if the key has no state, or if the read fails.
     pub(super) fn state_of(&self, service: &str, key: &str) -> Value {
         let response = self.get(&format!("/v1/groups/{service}/state?key={key}"));
-        response.map_or(Value::Null, |it| it.json::<Value>().unwrap()["state"].take())
+        response.and_then(|it| it.json::<Value>()).map_or(Value::Null, |mut it| it["state"].take())
     }
 
     /// Lets a key ask a helper, and waits until that helper has the request.

@@ -226,8 +226,9 @@ fn a_quiet_cell_reports_no_loss_when_the_messages_of_its_neighbour_are_purged() 
     let mut reader = Reader::new(Kind::Nats, CELL);
     for (number, is_restarted) in [(5, false), (6, true)] {
         reader.put_for_cell(2, 100..110);
-        // The messages age while the cell runs, as they do before retention deletes them.
-        sleep(secs(3));
+        // The messages age while the cell runs, as they do before retention deletes them. That takes a minute
+        // at least, and an idle entrance notes its position every 15 seconds.
+        sleep(secs(20));
         reader.purge(0);
         if is_restarted {
             reader.start();

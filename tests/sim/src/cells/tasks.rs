@@ -1,5 +1,6 @@
-//! The tasks of a run. They are polled in the order of their start, because tokio wakes the waiters of a `watch` channel
-//! in a random order.
+//! The tasks of a run, which are polled in the order of their start.
+//!
+//! Otherwise a seed would not repeat, because tokio wakes the waiters of a `watch` channel in a random order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

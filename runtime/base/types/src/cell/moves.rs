@@ -164,7 +164,7 @@ pub enum MoveRefused {
     LacksTopic { cell: u16, topic: TopicName },
     #[error(
         "the topic {topic} has another age or compaction in cell {cell}, which could delete the events that move \
-         there; give it the same in both cells with `tidings topic set`"
+         there; give it the same in both cells; see `tidings topic set --help`"
     )]
     OtherRetention { cell: u16, topic: TopicName },
     #[error("the service {service} has never run in cell {cell}; start it there first")]
@@ -176,7 +176,7 @@ pub enum MoveRefused {
     LacksSubscription { cell: u16, service: GroupName, topic: TopicName },
     #[error(
         "the service {service} would skip {filter} in cell {cell}, where no version of it has handled that; deploy \
-         it there first, or run `tidings service forget` in the other cell if that type is no longer used"
+         it there first, or see `tidings service forget --help` if that type is no longer used"
     )]
     LacksHandler { cell: u16, service: GroupName, filter: Box<EventFilter> },
     #[error(
