@@ -178,6 +178,10 @@ call("exportEntries", cluster=cluster, first=1, last=1)
 call("exportEvents", cluster=cluster, topic=1, end=1, **{"from": 0})
 call("advanceTime", {"ms": 0}, 409)
 call("explainCode", code="T0122")
+# This node is no cell.
+call("listCells", status=404)
+call("movePartitions", {"to": 2, "partitions": [0]}, 404)
+call("abortMoves", {}, 404)
 for operation_id in sorted(uncalled):
     method, _, operation = operations[operation_id]
     if method == "GET" and not any(parameter["required"] for parameter in operation["parameters"]):
