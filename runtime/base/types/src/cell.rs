@@ -221,8 +221,9 @@ pub enum CellConflict {
     )]
     OtherCell { stored: Cell, given: Option<Cell> },
     #[error(
-        "the topic {topic} already has events of all partitions, so only a cell that owns all partitions can begin \
-         to share it; start a cluster with data as cell 1 with cell.founders = 1, or take the topic out of cell.topics"
+        "the topic {topic} already has events of all partitions, so only a cell that has always owned them all and was \
+         never restored can begin to share it; start a cluster with data as cell 1 with cell.founders = 1, or take the \
+         topic out of cell.topics"
     )]
     HasEvents { topic: TopicName },
 }

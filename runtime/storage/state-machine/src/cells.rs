@@ -97,6 +97,8 @@ impl StateMachine {
         }
         let Some(CellSettings { cell, topics }) = settings else { return Ok(()) };
         let has_all_keys = match self.ownership() {
+            // The events from the time of a recovery are not direct, so no group would get them.
+            Some(_) if self.link.eras.has_restore() => false,
             Some(it) => it.tenures().all(|(_, it)| it.role == Role::Owned && it.epoch == 0),
             None => cell.number == 1 && cell.n_founders == 1,
         };

@@ -109,6 +109,17 @@ fn only_the_owner_of_all_partitions_can_share_a_topic_with_events() {
 }
 
 #[test]
+fn a_restored_cell_cannot_share_a_topic_with_events() {
+    let cell = Cell { n_founders: 1, ..CELL };
+    let mut state = with_events(1);
+    let settings = CellSettings { cell, topics: [TopicName::new("other").unwrap()].into() };
+    run(&mut state, CellCommand::Join { settings, seed: 1 }).unwrap();
+    let conflict = CellConflict::HasEvents { topic: TopicName::new(SHARED).unwrap() };
+    assert_eq!(join(&mut restored(&state, 7), cell), Err(Refused::Cell(conflict.into())));
+    join(&mut state, cell).unwrap();
+}
+
+#[test]
 fn only_the_owner_stores_a_message_and_only_once() {
     let receive = |state: &mut StateMachine, revision| {
         run(state, CellCommand::Receive(received(2, revision))).map(drop)

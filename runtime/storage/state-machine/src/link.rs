@@ -85,6 +85,11 @@ impl Eras {
         self.serial(serial.place, serial.offset) == serial
     }
 
+    /// Whether the cell was ever restored.
+    pub(crate) const fn has_restore(&self) -> bool {
+        self.0.len() > 1
+    }
+
     pub(crate) fn begin(&mut self, first: LogIndex, wall_ms: u64) {
         if self.0.len() == ERAS_MAX {
             self.0.remove(0);
