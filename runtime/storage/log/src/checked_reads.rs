@@ -12,6 +12,7 @@ use crate::entry::Entry;
 use crate::error::ReadError;
 use crate::page_file::{self, PageFile};
 use crate::reader::Reader;
+use crate::repair_record::RepairRecord;
 use crate::verify::checkpoint_failed;
 
 impl Reader {
@@ -132,6 +133,11 @@ impl Reader {
     /// The errors of these reads, at most eight. Each names the place of the damage.
     pub fn damage(&self) -> Vec<String> {
         self.shared.failed_reads.errors()
+    }
+
+    /// The record in which each kind of repair notes its progress, for the status of the node.
+    pub fn repairs(&self) -> &RepairRecord {
+        &self.shared.repairs
     }
 
     /// Paths of damaged files that the start could do without, relative to the data directory.

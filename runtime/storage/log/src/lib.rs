@@ -72,6 +72,8 @@ mod event_tail;
 
 mod damage;
 
+mod repair_record;
+
 mod spare_space;
 
 mod shared;
@@ -163,6 +165,7 @@ pub use log::Log;
 pub use open::{OpenedLog, ReadOnlyLog, open, open_read_only};
 pub use options::LogOptions;
 pub use reader::Reader;
+pub use repair_record::{DamagedPart, FinishedRepair, RepairProgress, RepairRecord, Repairs};
 pub use replay::Replay;
 pub use restore::Restore;
 pub use scrub::Scrubber;

@@ -21,6 +21,7 @@ use crate::event_tail::EventTail;
 use crate::fill_throttle::WriterGauge;
 use crate::identity::Identity;
 use crate::options::LogOptions;
+use crate::repair_record::RepairRecord;
 use crate::segment_entries::{ClosedSegment, SegmentScan};
 use crate::spare_space::SpareSpace;
 
@@ -77,6 +78,7 @@ pub(crate) struct Shared {
     lacks_descriptor: AtomicBool,
     pub(crate) gauge: WriterGauge,
     pub(crate) failed_reads: FailedReads,
+    pub(crate) repairs: RepairRecord,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -104,6 +106,7 @@ impl Shared {
             lacks_descriptor: AtomicBool::new(false),
             gauge: WriterGauge::default(),
             failed_reads: FailedReads::default(),
+            repairs: RepairRecord::default(),
         }
     }
 

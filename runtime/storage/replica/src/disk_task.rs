@@ -84,6 +84,9 @@ impl DiskTask {
                 let page = store.export(start, max_bytes).ok();
                 (Input::RowsExported(page.map(|page| page.encode().into())), None)
             }
+            Self::AnswerRepair { to, request } => {
+                (Input::RepairAnswered { to, reply: request.answer(reader) }, None)
+            }
             Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
                 Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),

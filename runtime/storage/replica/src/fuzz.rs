@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::wipe_reports::WipeReport;
-use crate::{recovery_wire, snapshot_wire, wire};
+use crate::{recovery_wire, repair_wire, snapshot_wire, wire};
 
 /// Decodes a message of a peer. If it is valid, it must survive encoding.
 pub fn wire(bytes: Bytes) {
@@ -15,6 +15,11 @@ pub fn wire(bytes: Bytes) {
     if recovery_wire::is_recovery_message(&bytes) {
         let Ok(message) = recovery_wire::decode(bytes) else { return };
         assert_eq!(recovery_wire::decode(recovery_wire::encode(&message)), Ok(message));
+        return;
+    }
+    if repair_wire::is_repair_message(&bytes) {
+        let Ok(message) = repair_wire::decode(bytes) else { return };
+        assert_eq!(repair_wire::decode(repair_wire::encode(&message)), Ok(message));
         return;
     }
     if WipeReport::is_report(&bytes) {

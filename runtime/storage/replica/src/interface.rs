@@ -21,6 +21,7 @@ use tidings_types::retry::RetryClass;
 use tidings_types::version::UnknownVersion;
 
 use crate::membership::MembershipChange;
+use crate::repair_wire::{RepairReply, RepairRequest};
 use crate::wipe_task::WipeTask;
 
 /// An input of the replica.
@@ -104,6 +105,8 @@ pub enum Input {
     },
     /// [`DiskTask::Wipe`] has failed. It is repeated after a pause.
     WipeTaskFailed,
+    /// The result of [`DiskTask::AnswerRepair`].
+    RepairAnswered { to: NodeId, reply: RepairReply },
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
     /// transfer is given up.
@@ -228,6 +231,8 @@ pub enum DiskTask {
     ImportRows { needed: LogIndex, page: Option<ExportedPage> },
     /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
     Wipe(WipeTask),
+    /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].
+    AnswerRepair { to: NodeId, request: RepairRequest },
 }
 
 /// Why a proposal was refused before it reached the log.

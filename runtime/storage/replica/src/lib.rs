@@ -15,10 +15,6 @@ mod membership_plan;
 
 mod wipe_task;
 
-mod interface;
-
-mod disk_task;
-
 mod cluster_clock;
 
 mod disk_health;
@@ -32,6 +28,16 @@ mod tail_recovery;
 mod recovery_wire;
 
 mod wipe_reports;
+
+mod repair_wire;
+
+mod repair_answer;
+
+mod interface;
+
+mod disk_task;
+
+mod repair;
 
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
@@ -105,6 +111,7 @@ pub use membership_plan::RemovalRefused;
 pub use new_cluster::{apply_whole_log, first_checkpoint};
 pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
+pub use repair_wire::{RepairReply, RepairRequest};
 pub use replica::Replica;
 pub use state_export::{EntriesExport, StateExport};
 pub use status::{ReplicaStatus, Role};

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The modules below this one have the stages of a step: [`committed`] applies entries, [`leadership`] follows the role
-//! and proposes, [`members`] changes the membership, [`checkpoints`] shortens the log, [`space`] guards the disk, and
-//! [`wipe`] removes erased bytes.
+//! and proposes, [`members`] changes the membership, [`checkpoints`] shortens the log, [`space`] guards the disk,
+//! [`wipe`] removes erased bytes, and [`repairs`] replaces damaged data.
 //!
 //! Invariants:
 //! - Each proposal has exactly one result: applied, refused or unknown. The result of a batch is an
@@ -45,6 +45,7 @@ use crate::options::ReplicaOptions;
 use crate::proposal_queue::ProposalQueue;
 use crate::ready::Consensus;
 use crate::recovery_wire;
+use crate::repair_wire;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire::{self, SnapshotPayload};
 use crate::status::{ReplicaStatus, Role};
@@ -55,6 +56,7 @@ mod checkpoints;
 mod committed;
 mod leadership;
 mod members;
+mod repairs;
 mod space;
 mod wipe;
 
@@ -78,6 +80,8 @@ pub struct Replica {
     snapshots: SnapshotTransfers,
     wipes: WipeSchedule,
     wipe_reports: WipeReports,
+    /// The repair requests of peers for which the disk is being read.
+    n_answers: usize,
     /// The last erasure that the state had forgotten when this replica was opened.
     forgotten_at_start: LogIndex,
     clock: ClusterClock,
@@ -143,6 +147,7 @@ impl Replica {
             snapshots: SnapshotTransfers::default(),
             wipes,
             wipe_reports: WipeReports::default(),
+            n_answers: 0,
             reader,
             elected: None,
             is_leader: false,
@@ -227,6 +232,7 @@ impl Replica {
             Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
             Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
             Input::WipeTaskFailed => self.wipes.task_failed(now.mono),
+            Input::RepairAnswered { to, reply } => self.repair_answered(to, reply, out),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
         }
@@ -334,6 +340,9 @@ impl Replica {
     fn message(&mut self, from: NodeId, bytes: Bytes, out: &mut Vec<Output>) -> Result<(), Damage> {
         let result = if recovery_wire::is_recovery_message(&bytes) {
             self.consensus.recovery_message(from, bytes, out);
+            Ok(())
+        } else if repair_wire::is_repair_message(&bytes) {
+            self.repair_message(from, bytes, out);
             Ok(())
         } else if self.consensus.ignores(from) {
             Ok(())

@@ -49,7 +49,7 @@ const FLAG_LONE: u8 = 64;
 /// Maximum of terms and indexes. Below it, counting up never overflows.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
-/// Message kinds by number. The numbers from 10 on belong to snapshots, recovery and wipes.
+/// Message kinds by number. The numbers from 10 on belong to snapshots, recovery, wipes and repairs.
 const KINDS: [(u8, MessageType); 9] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),

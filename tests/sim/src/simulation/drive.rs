@@ -283,7 +283,8 @@ impl Simulation {
             Task::Replica(
                 DiskTask::UpdateArchive { .. }
                 | DiskTask::Compact { .. }
-                | DiskTask::StoreEvents { .. },
+                | DiskTask::StoreEvents { .. }
+                | DiskTask::AnswerRepair { .. },
             ) => {
                 self.stats.archive_writes += 1;
                 MS + self.disk_delay(at)

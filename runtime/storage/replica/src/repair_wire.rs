@@ -1,0 +1,171 @@
+//! Repair messages: a node asks a peer for a good copy of damaged data. Any node answers, also without a leader.
+//!
+//! ```text
+//!   all       version u8 · kind u8 · variant u8 · 0 u8 · id u64
+//!   request   events:  topic u32 · first offset u64 · end offset u64
+//!   reply     no copy: nothing
+//!             events:  an archive file
+//! ```
+//!
+//! A reply has the id of its request.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+use tidings_types::id::TopicId;
+use tidings_types::layout::{ByteReader, Malformed};
+use tidings_types::offset::Offset;
+
+use crate::wire::VERSION;
+
+const REQUEST: u8 = 40;
+const REPLY: u8 = 41;
+
+const NO_COPY: u8 = 0;
+const EVENTS: u8 = 1;
+
+/// A message between a node that repairs its files and one of its peers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RepairMessage {
+    Request(RepairRequest),
+    Reply(RepairReply),
+}
+
+/// A request for a good copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairRequest {
+    pub(crate) id: u64,
+    pub(crate) wanted: Wanted,
+}
+
+/// The reply to the request with the same id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairReply {
+    pub(crate) id: u64,
+    pub(crate) answer: Answer,
+}
+
+/// The data that a request asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// The first of these events that the peer can read.
+    Events { topic: TopicId, events: Range<Offset> },
+}
+
+/// The content of a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The peer lacks the data, or its own copy is damaged.
+    NoCopy,
+    /// An archive file with some of the wanted events.
+    Events(Bytes),
+}
+
+impl Answer {
+    /// The size of the copy, by which the rate of repairs is limited.
+    pub(crate) const fn n_bytes(&self) -> usize {
+        match self {
+            Self::NoCopy => 0,
+            Self::Events(file) => file.len(),
+        }
+    }
+}
+
+/// Whether this is a repair message, valid or not.
+pub(crate) fn is_repair_message(bytes: &[u8]) -> bool {
+    bytes.get(1).is_some_and(|kind| (REQUEST..=REPLY).contains(kind))
+}
+
+pub(crate) fn encode(message: &RepairMessage) -> Bytes {
+    let header = |kind: u8, variant: u8, id: u64| {
+        let mut bytes = vec![VERSION, kind, variant, 0];
+        bytes.put_u64_le(id);
+        bytes
+    };
+    let bytes = match message {
+        RepairMessage::Request(RepairRequest { id, wanted }) => match wanted {
+            Wanted::Events { topic, events } => {
+                let mut bytes = header(REQUEST, EVENTS, *id);
+                bytes.put_u32_le(topic.get());
+                bytes.put_u64_le(events.start.get());
+                bytes.put_u64_le(events.end.get());
+                bytes
+            }
+        },
+        RepairMessage::Reply(RepairReply { id, answer }) => match answer {
+            Answer::NoCopy => header(REPLY, NO_COPY, *id),
+            Answer::Events(file) => {
+                let mut bytes = header(REPLY, EVENTS, *id);
+                bytes.put_slice(file);
+                bytes
+            }
+        },
+    };
+    bytes.into()
+}
+
+pub(crate) fn decode(bytes: Bytes) -> Result<RepairMessage, Malformed> {
+    let mut reader = ByteReader::new("repair message", bytes);
+    if reader.u8()? != VERSION {
+        return Err(reader.malformed("unknown version"));
+    }
+    let kind = reader.u8()?;
+    let variant = reader.u8()?;
+    reader.u8()?;
+    let id = reader.u64()?;
+    let message = match kind {
+        REQUEST => {
+            RepairMessage::Request(RepairRequest { id, wanted: take_wanted(&mut reader, variant)? })
+        }
+        REPLY => {
+            RepairMessage::Reply(RepairReply { id, answer: take_answer(&mut reader, variant)? })
+        }
+        _ => return Err(reader.malformed("unknown kind")),
+    };
+    reader.end()?;
+    Ok(message)
+}
+
+fn take_wanted(reader: &mut ByteReader, variant: u8) -> Result<Wanted, Malformed> {
+    match variant {
+        EVENTS => Ok(Wanted::Events {
+            topic: TopicId::new(reader.u32()?),
+            events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
+        }),
+        _ => Err(reader.malformed("unknown kind of request")),
+    }
+}
+
+fn take_answer(reader: &mut ByteReader, variant: u8) -> Result<Answer, Malformed> {
+    match variant {
+        NO_COPY => Ok(Answer::NoCopy),
+        EVENTS => Ok(Answer::Events(reader.bytes(reader.n_left())?)),
+        _ => Err(reader.malformed("unknown kind of reply")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_have_their_golden_bytes() {
+        let request = |wanted| RepairMessage::Request(RepairRequest { id: 7, wanted });
+        let reply = |answer| RepairMessage::Reply(RepairReply { id: 7, answer });
+        let events = Offset::new(5)..Offset::new(9);
+        for (message, golden) in [
+            (
+                request(Wanted::Events { topic: TopicId::new(3), events }),
+                &b"\x01\x28\x01\0\x07\0\0\0\0\0\0\0\x03\0\0\0\x05\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0"
+                    [..],
+            ),
+            (reply(Answer::NoCopy), b"\x01\x29\0\0\x07\0\0\0\0\0\0\0"),
+            (reply(Answer::Events("abc".into())), b"\x01\x29\x01\0\x07\0\0\0\0\0\0\0abc"),
+        ] {
+            let bytes = encode(&message);
+            assert_eq!(bytes, golden);
+            assert!(is_repair_message(&bytes));
+            assert_eq!(decode(bytes), Ok(message));
+        }
+    }
+}

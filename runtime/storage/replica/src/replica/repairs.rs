@@ -1,0 +1,45 @@
+//! Repairs: the replica answers the requests of its peers, and passes their replies to its own repairs.
+
+use bytes::Bytes;
+use tidings_types::id::NodeId;
+
+use super::Replica;
+use crate::interface::{DiskTask, Output};
+use crate::repair_answer::ANSWERS_MAX;
+use crate::repair_wire::{self, RepairMessage, RepairReply};
+
+impl Replica {
+    pub(super) fn repair_message(&mut self, from: NodeId, bytes: Bytes, out: &mut Vec<Output>) {
+        // The files of another history have other data at the same offsets and indexes.
+        if self.forks().any(|(peer, _)| peer == from) {
+            return;
+        }
+        match repair_wire::decode(bytes) {
+            Ok(RepairMessage::Request(request)) if self.n_answers < ANSWERS_MAX => {
+                self.n_answers += 1;
+                out.push(Output::Run(DiskTask::AnswerRepair { to: from, request }));
+            }
+            Ok(RepairMessage::Request(_)) => {}
+            Ok(RepairMessage::Reply(reply)) => self.repair_replied(from, &reply, out),
+            Err(error) => tracing::warn!(%from, %error, "dropping a malformed message"),
+        }
+    }
+
+    pub(super) fn repair_answered(
+        &mut self,
+        to: NodeId,
+        reply: RepairReply,
+        out: &mut Vec<Output>,
+    ) {
+        self.n_answers -= 1;
+        out.push(Output::Send { to, bytes: repair_wire::encode(&RepairMessage::Reply(reply)) });
+    }
+
+    /// Offers a reply to each kind of repair. Only the search that has sent the request takes it.
+    fn repair_replied(&mut self, _from: NodeId, _reply: &RepairReply, _out: &mut Vec<Output>) {}
+
+    /// The nodes that could have a good copy.
+    pub(super) fn repair_peers(&self) -> Vec<NodeId> {
+        self.members().into_keys().filter(|&node| node != self.node).collect()
+    }
+}
