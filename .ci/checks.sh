@@ -62,15 +62,21 @@ lint_typescript() {
             runtime/tools/cli/templates/typescript/*.mts
 }
 
-# Runs the libraries' own tests with the binary of a profile: debug or release. With debug, it leaves out the slow
-# tests, and some kinds of database pools.
+# Runs the libraries' own tests with the binary of a profile: debug or release.
 test_libraries() {
-    local binary
-    local -x QUICK_TESTS=
+    check test_python "$1"
+    check test_typescript "$1"
+}
+
+test_python() { with_binary "$1" pytest --quiet -m "$([ "$1" = release ] || echo not slow)" runtime/sdk/python; }
+test_typescript() { with_binary "$1" npm test --silent --workspace tidings; }
+
+# With debug, the libraries leave out their slow tests, and some kinds of database pools.
+with_binary() { # profile, command…
+    local -x QUICK_TESTS= TIDINGS_BIN
     [ "$1" = release ] || QUICK_TESTS=1
-    binary=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1/tidings")
-    TIDINGS_BIN=$binary check pytest --quiet -m "${QUICK_TESTS:+not slow}" runtime/sdk/python
-    TIDINGS_BIN=$binary check npm test --silent --workspace tidings
+    TIDINGS_BIN=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1/tidings")
+    "${@:2}"
 }
 
 # Packages the crates that are published, and builds each from its package with the oldest Rust that we promise.

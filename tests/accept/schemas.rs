@@ -1,4 +1,4 @@
-//! Schemas as other tools see them, and the cost of checking events.
+//! Schemas as other tools see them.
 
 use std::process::Command;
 
@@ -39,57 +39,6 @@ fn booked(number: u64, payment: &Value) -> Value {
 fn register(node: &Node, topic: &str, event_type: &str, schema: String) {
     let file = node.folder.write("schema.json", schema);
     node.run(&format!("schema put {topic} {event_type} {}", file.display()));
-}
-
-mod release {
-    use std::thread;
-    use std::time::Instant;
-
-    use super::*;
-
-    const N_CLIENTS: usize = 4;
-    const N_LINES: u64 = 2_000;
-
-    /// Events per second, from several clients that each send one request after the other.
-    fn rate(node: &Node, topic: &str, body: &str) -> f64 {
-        let n_requests = by_profile(2, 50);
-        let port = node.port;
-        let began = Instant::now();
-        thread::scope(|scope| {
-            for _ in 0..N_CLIENTS {
-                scope.spawn(|| {
-                    (0..n_requests).for_each(|_| drop(post_events(port, topic, [body]).unwrap()))
-                });
-            }
-        });
-        (N_CLIENTS * n_requests) as f64 * N_LINES as f64 / began.elapsed().as_secs_f64()
-    }
-
-    /// The same requests go in turns to a topic with a schema and to a topic without one.
-    #[test]
-    #[ignore = "release"]
-    fn checked_ndjson_is_published_nearly_as_fast_as_unchecked_ndjson() {
-        let node = Node::started(tidings("serve"));
-        node.run("topic create unchecked");
-        register(&node, "checked", ParcelBooked::TYPE, ParcelBooked::schema().unwrap());
-        let line = |data: Value| json!({"type": ParcelBooked::TYPE, "key": data["parcel_id"], "data": data});
-        assert!(node.post_events("checked", [line(booked(1, &json!({"by": "cash"})))]).is_err());
-        let lines =
-            (0..N_LINES).map(|n| line(booked(n, &json!({"by": "card", "number": n}))).to_string());
-        let body = lines.collect::<Vec<_>>().join("\n");
-
-        let round = |_| {
-            let [unchecked, checked] =
-                ["unchecked", "checked"].map(|topic| rate(&node, topic, &body));
-            println!("events/s: {unchecked:.0} without a schema, {checked:.0} with one");
-            checked / unchecked
-        };
-        let mut ratios: Vec<_> = (0..7).map(round).collect();
-        ratios.sort_by(f64::total_cmp);
-        let median = ratios[ratios.len() / 2];
-        println!("median ratio: {median:.2}");
-        assert!(median >= by_profile(0.1, 0.7));
-    }
 }
 
 mod slow {

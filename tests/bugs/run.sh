@@ -1,52 +1,70 @@
 #!/usr/bin/env bash
 # Plants each bug in a copy of the sources, and fails unless the simulator, or the test that it names, reports a violation.
+# Like `.ci/full`, it skips the bugs that were caught on these sources; `.ci/records.sh` has the variables that change this.
 #
 #   tests/bugs/run.sh [PATCH…]    the default is all patches in tests/bugs
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-[ $# -gt 0 ] || set -- tests/bugs/*.patch
+source .ci/records.sh
 
-export CARGO_TARGET_DIR=$PWD/target/bugs
+export CARGO_TARGET_DIR=$PWD/target/bugs CARGO_INCREMENTAL=1
 copy=$CARGO_TARGET_DIR/sources
-rm -rf "$copy" && mkdir -p "$copy"
-# With -m the files are new, so cargo reuses no code that an earlier run has patched.
-git ls-files -z | tar -c --null -T - | tar -xm -C "$copy"
+simulator=$CARGO_TARGET_DIR/debug/tidings-sim
+simulator_without_bugs=$CARGO_TARGET_DIR/without-bugs/$tree
 
-simulate() { (cd "$copy" && cargo run --quiet --locked --package tidings-sim -- "$@"); }
-accept() { (cd "$copy" && cargo test --quiet --locked --features tidings-cli/nats --test accept -- --ignored "$1" 2>&1); }
-plant() { patch --quiet --no-backup-if-mismatch -p1 -d "$copy" "$@"; }
+build_simulator() { # tree
+    check_out "$1" "$copy" && (cd "$copy" && cargo build --quiet --locked --package tidings-sim)
+}
 
-status=0
-controls=()
-for bug in "$@"; do
-    read -ra run <<<"$(sed -n 's/^Run: //p' "$bug")"
-    test=$(sed -n 's/^Test: //p' "$bug")
-    plant <"$bug"
-    if [ -n "$test" ]; then
-        # `.ci/full` also runs the test without a bug.
-        # A bank must fail its audit, and any other test one of its assertions.
-        finding='"audits":\[\{.*\K"violations":\["(?!no process).*'
-        [[ $test = brokers::bank* ]] || finding='panicked at \K.*tests/accept/brokers/.*'
-        if violation=$(grep -m1 -oP "$finding" <<<"$(accept "$test")"); then
-            echo "ok   $bug: ${violation:0:300}"
-        else
-            echo "FAIL $bug: $test reported no violation" && status=1
-        fi
-    elif violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "${run[@]}")"); then
-        echo "ok   $bug: $violation"
-        control=${run[*]}
-        # A patch that names seeds does so at the end of its line.
-        if [[ $violation =~ ^seed\ ([0-9]+) ]]; then control="${control% --seeds *} --seeds ${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"; fi
-        controls+=("$control")
-    else
-        echo "FAIL $bug: the simulator reported no violation" && status=1
+catch_with_simulator() { # tree, arguments of the simulator
+    local violation control=$2
+    if [ ! -x "$simulator_without_bugs" ]; then
+        rm -rf "$(dirname "$simulator_without_bugs")"
+        build_simulator "$tree" && install -D "$simulator" "$simulator_without_bugs" || return
     fi
-    plant --reverse <"$bug"
-done
+    build_simulator "$1" || return
+    if ! violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$("$simulator" $2)"); then
+        echo "FAIL: the simulator reported no violation" && return 1
+    fi
+    echo "$violation"
+    # A violation proves something only if the same run has none without the bug. The seeds are at the end of a line.
+    if [[ $violation =~ ^seed\ ([0-9]+) ]]; then
+        control="${2% --seeds *} --seeds ${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"
+    fi
+    "$simulator_without_bugs" $control >/dev/null || { echo "FAIL: without the bug, this fails too: $control" && return 1; }
+}
 
-# A violation proves something only if the same run has none without the bug.
-for control in "${controls[@]}"; do
-    read -ra run <<<"$control"
-    if simulate "${run[@]}" >/dev/null; then echo "ok   without a bug: $control"; else echo "FAIL without a bug: $control" && status=1; fi
-done
-exit $status
+# `.ci/full` also runs the test without a bug.
+catch_with_test() { # tree, test
+    local output violation finding='panicked at \K.*tests/accept/brokers/.*'
+    # A bank must fail its audit, and any other test one of its assertions.
+    [[ $2 != brokers::bank* ]] || finding='"audits":\[\{.*\K"violations":\["(?!no process).*'
+    check_out "$1" "$copy" || return
+    output=$(cd "$copy" && cargo test --quiet --locked --features tidings-cli/nats --test accept -- --ignored "$2" 2>&1)
+    if ! violation=$(grep -m1 -oP "$finding" <<<"$output"); then
+        tail -n 20 <<<"$output" && echo "FAIL: $2 reported no violation" && return 1
+    fi
+    echo "${violation:0:300}"
+}
+
+catch() { # patch
+    local patched test
+    patched=$(tree_of_sources "$1") || return
+    test=$(sed -n 's/^Test: //p' "$1")
+    if [ -n "$test" ]; then
+        catch_with_test "$patched" "$test"
+    else
+        catch_with_simulator "$patched" "$(sed -n 's/^Run: //p' "$1")"
+    fi
+}
+
+catch_all() {
+    local bug
+    for bug in "${bugs[@]}"; do once "bugs $(basename "$bug" .patch)" catch "$bug"; done
+}
+
+# The bugs of one crate follow each other, so that the crates below it are not built again.
+[ $# -gt 0 ] || set -- tests/bugs/*.patch
+mapfile -t bugs < <(grep -Hm1 '^+++ ' "$@" | sort -t: -k2 | cut -d: -f1)
+catch_all
+[ -n "${FULL_LIST:-}" ] || FULL_LIST=1 catch_all | summarize
