@@ -2,7 +2,7 @@
 //!
 //! They are a target of the package `tidings-cli`, so that Cargo builds the binary with them. `cargo test` runs
 //! the tests without `#[ignore]`, which need no tool and assert no time. The modules in the path of an
-//! ignored test say how it runs; `docs/reference/proof.md` has the commands.
+//! ignored test say how it runs; `docs/reference/testing.md` has the commands.
 //!
 //! | module | meaning |
 //! |---|---|

@@ -51,8 +51,6 @@ mod simulation;
 
 mod run;
 
-pub mod results;
-
 pub mod crash;
 
 pub mod cells;

@@ -5,14 +5,12 @@ use std::fs;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use clap::{Args as ClapArgs, Parser, Subcommand};
 use mimalloc::MiMalloc;
 use tidings_checker::history::Line;
-use tidings_sim::{
-    Plan, RunFailure, Stats, Summary, cells, crash, keep_panics, results, run, sweep,
-};
+use tidings_sim::{Plan, RunFailure, Stats, Summary, cells, crash, keep_panics, run, sweep};
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
@@ -28,17 +26,6 @@ struct Args {
 enum What {
     /// Run a range of seeds and stop at the first violation
     Run(Seeds),
-    /// Run a range of seeds and add a line to the results file
-    Ledger {
-        #[command(flatten)]
-        seeds: Seeds,
-        /// Results file
-        #[arg(long, default_value = "tests/sim/RESULTS.md")]
-        file: PathBuf,
-        /// Commit that this program was built from; default: the one checked out
-        #[arg(long)]
-        commit: Option<String>,
-    },
     /// Crash one node at every disk call, with several crash outcomes
     Crash {
         /// Seed for random decisions
@@ -103,17 +90,6 @@ fn main() -> ExitCode {
     keep_panics();
     match Args::parse().what {
         What::Run(seeds) => code(run_seeds(&seeds).failure.is_none()),
-        What::Ledger { seeds, file, commit } => {
-            let summary = run_seeds(&seeds);
-            let range = seeds.seeds.0..seeds.seeds.1;
-            let commit = commit.unwrap_or_else(checked_out);
-            let line = results::line(&commit, seeds.nodes, &range, &summary);
-            if let Err(error) = results::add(&file, &line) {
-                println!("cannot write {}: {error}", file.display());
-                return ExitCode::FAILURE;
-            }
-            code(summary.failure.is_none())
-        }
         What::Crash { seed, every } => {
             let summary = crash::run(crash::Args { seed, every });
             println!("{summary}");
@@ -157,17 +133,6 @@ fn run_cells(seeds: Range<u64>, n_threads: usize, trace: Option<PathBuf>) -> Exi
         return ExitCode::FAILURE;
     }
     code(summary.failure.is_none())
-}
-
-/// The commit that is checked out, followed by `+` if there are uncommitted changes.
-fn checked_out() -> String {
-    let git = |args: &[&str]| {
-        let output = Command::new("git").args(args).output().ok()?;
-        String::from_utf8(output.stdout).ok()
-    };
-    let head = git(&["rev-parse", "--short", "HEAD"]).unwrap_or_default();
-    let is_clean = git(&["status", "--porcelain"]).is_some_and(|changes| changes.is_empty());
-    format!("{}{}", head.trim(), if is_clean { "" } else { "+" })
 }
 
 fn code(is_ok: bool) -> ExitCode {
