@@ -1,6 +1,6 @@
 """Measures what cells cost beside one plain node, and how the work divides among 4 and 8 of them.
 
-benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
+benches/README.md has the set-up and the method. The exit code is 3 if a target is missed.
 """
 
 import argparse
@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peers.orders import N_ORDERS, order
+from peers.report import report
 
 KAFKA = Path(__file__).resolve().parents[1] / "tests/kafka/kafka.py"
 KAFKA_JVM = "-Xms1g -Xmx1g -XX:+UseG1GC"
@@ -374,6 +375,8 @@ def measure(binary: Path, load: Load, layout: Layout, n_events: int) -> Result:
         system.run(requests[:n_warm], load.is_single)
         result = system.run(requests[n_warm:], load.is_single)
         system.check_counts()
+    report(f"{load}, {layout}: each node, µs", sum(result.nodes_us) / len(result.nodes_us))
+    report(f"{load}, {layout}: broker, µs", result.broker_us)
     nodes = " + ".join(f"{it:,.1f}" for it in result.nodes_us)
     figures = f"{nodes} | {result.broker_us:,.1f} | {all_cpu(result):,.1f} | {rate(result):,.0f}"
     print(f"| {load} | {layout} | {figures} |", flush=True)
@@ -385,6 +388,7 @@ def main() -> None:
     parser.add_argument("binary", type=Path, help="a release build with NATS and Kafka")
     parser.add_argument("--events", type=int, default=N_EVENTS, help="for each run; at least 5000")
     parser.add_argument("--only", action="append", choices=ROWS, help="can be repeated")
+    parser.add_argument("--keys", type=int, help="only the loads with so many keys")
     args = parser.parse_args()
     # The servers would outlive this program, so a signal must unwind the stack.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
@@ -392,6 +396,8 @@ def main() -> None:
     print("|---|---|--:|--:|--:|--:|")
     ratios = {}
     for figure in (it for row in args.only or ROWS for it in ROWS[row]):
+        if args.keys not in (None, figure.load.n_keys):
+            continue
         plain = measure(args.binary.resolve(), figure.load, Layout(), args.events)
         cells = measure(args.binary.resolve(), figure.load, figure.layout, args.events)
         ratios[figure] = figure.of(cells) / figure.of(plain)
@@ -402,7 +408,7 @@ def main() -> None:
         target = figure.target() + ("" if figure.is_met(ratio) else ": missed")
         print(f"| {figure.name} | {figure.load} | {figure.layout} | {ratio:.2f} | {target} |")
     if not all(figure.is_met(ratio) for figure, ratio in ratios.items()):
-        sys.exit("a target is missed")
+        sys.exit(3)
 
 
 if __name__ == "__main__":

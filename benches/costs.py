@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from peers.report import report
+
 Figures = Iterator[tuple[str, float]]
 Client = subprocess.Popen[str]
 
@@ -189,17 +191,14 @@ def disk(build: Build) -> Figures:
             # A segment is allocated in advance, and ends with zeros.
             log = [it.read_bytes().rstrip(b"\0") for it in cluster.node_folder.glob("data/log/*")]
             yield f"log per payload byte, {name}", sum(map(len, log)) / n_bytes
-            if files := archive_everything(cluster, len(lines)):
-                archive_bytes = sum(it.stat().st_size for it in files)
-                yield f"archive per payload byte, {name}", archive_bytes / n_bytes
+            files = archive_everything(cluster, len(lines))
+            archive_bytes = sum(it.stat().st_size for it in files)
+            yield f"archive per payload byte, {name}", archive_bytes / n_bytes
 
 
 def archive_everything(cluster: Cluster, n_events: int) -> list[Path]:
-    """Returns no files for a build that does not archive by age."""
     settings = cluster.node_folder / "node.toml"
     before, setting, after = settings.read_text().partition("archive_after = ")
-    if not setting:
-        return []
     settings.write_text(f'{before}{setting}"2s" # {after}')
     cluster.restart()
     archive = cluster.node_folder / "data/archive"
@@ -232,7 +231,7 @@ def latency(build: Build) -> Figures:
 
 def rows(build: Build) -> Figures:
     def change_rows(n_changes: int) -> None:
-        # The events come first, because an older build refuses them while its store is behind.
+        # The events come first, so that their publishing does not wait for the store.
         cluster.request("POST", "/v1/groups/g0/pause", "{}")
         run_load(cluster.client("publish", f"{N_ROWS}:{n_changes}"), [])
         cluster.connection.close()
@@ -327,6 +326,7 @@ def main() -> None:
         figures: dict[str, dict[Build, list[float]]] = defaultdict(lambda: defaultdict(list))
         for build in builds * arguments.rounds:
             for name, value in workloads[workload](build):
+                report(name, value)
                 figures[name][build].append(value)
         for name, values in figures.items():
             medians = [statistics.median(values[build] or [float("nan")]) for build in builds]

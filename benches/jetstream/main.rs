@@ -38,6 +38,8 @@ const ONE_EVENT: Load = Load { n_keys: 1, n_events: 1, per_second: None };
 const COUNTED: Load = Load { n_keys: 100_000, n_events: 300_000, per_second: None };
 const THROUGHPUT: Load = Load { n_keys: 10_000, n_events: 200_000, per_second: None };
 const LATENCY: Load = Load { n_keys: 10_000, n_events: 5_000, per_second: Some(1_000) };
+/// JetStream with a sync for each event would need minutes for the full load.
+const SYNCED_EVENTS_MAX: u32 = 20_000;
 const N_SERVICES: usize = 12;
 const N_INSTANCES: usize = 10;
 /// New servers prepare their files, which would show in the latency.
@@ -106,18 +108,23 @@ fn compare(n_nodes: u16) -> Result<()> {
         ("idle consumer, MiB", ONE_EVENT, 1, |it| it.idle_consumer_mib),
     ];
     for (name, load, n_groups, figure) in rows {
-        let mut ours = Vec::new();
-        let mut theirs = Vec::new();
-        // In turns, so that a change of the machine's speed affects both.
+        let synced_load = Load { n_events: load.n_events.min(SYNCED_EVENTS_MAX), ..load };
+        let turns =
+            [(System::Tidings, load), (System::Nats, load), (System::SyncedNats, synced_load)];
+        let mut rounds: [Vec<f64>; 3] = Default::default();
+        // In turns, so that a change of the machine's speed affects all.
         for _ in 0..N_RUNS {
-            ours.push(figure(run(&Servers::start(System::Tidings, n_nodes)?, load, n_groups)?));
-            theirs.push(figure(run(&Servers::start(System::Nats, n_nodes)?, load, n_groups)?));
+            for ((system, load), values) in turns.into_iter().zip(&mut rounds) {
+                let value = figure(run(&Servers::start(system, n_nodes)?, load, n_groups)?);
+                report(&format!("{n_nodes} nodes, {}: {name}", system.name()), value);
+                values.push(value);
+            }
         }
-        let ours = median(ours);
-        let theirs = median(theirs);
-        let ratio = ours / theirs;
+        let [ours, theirs, synced] = rounds.map(median);
         println!(
-            "{n_nodes} nodes  {name:22} tidings {ours:9.1}  JetStream {theirs:9.1}  ratio {ratio:.2}"
+            "{n_nodes} nodes  {name:22} tidings {ours:9.1}  JetStream {theirs:9.1}  ratio {:.2}  with sync {synced:9.1}  ratio {:.2}",
+            ours / theirs,
+            ours / synced
         );
     }
     Ok(())
@@ -145,14 +152,17 @@ fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
 /// A counter for each key on three nodes, beside our stateless rate and the key-value store of JetStream.
 fn counter() -> Result<()> {
     let mut rates: [Vec<f64>; 4] = Default::default();
-    for number in 1..=N_RUNS {
+    let names = ["tidings, counter", "tidings, stateless", "JetStream, read", "JetStream, cache"];
+    for _ in 0..N_RUNS {
         let run = [
             count_at_tidings(true)?,
             count_at_tidings(false)?,
             count_at_nats(false)?,
             count_at_nats(true)?,
         ];
-        println!("run {number}: {run:.0?}");
+        for (name, rate) in names.into_iter().zip(run) {
+            report(&format!("{name}: events/s"), rate);
+        }
         rates.iter_mut().zip(run).for_each(|(rates, rate)| rates.push(rate));
     }
     let [ours, stateless, reading, cached] = rates.map(median);
@@ -233,6 +243,11 @@ fn fleet() -> Result<()> {
         (resumed_us - killed_us) / 1_000
     );
     Ok(())
+}
+
+/// Prints the figure of one round in the form that `benches/figures.py` reads.
+fn report(name: &str, value: f64) {
+    eprintln!("figure {name} = {value}");
 }
 
 fn median(mut values: Vec<f64>) -> f64 {

@@ -1,6 +1,8 @@
 //! Starts the servers of one system on empty directories, and its clients.
 
 use std::env::current_exe;
+use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
@@ -14,7 +16,20 @@ use crate::process::{Line, Process};
 #[derive(Clone, Copy)]
 pub(crate) enum System {
     Tidings,
+    /// It acknowledges an event before it syncs, which is its default.
     Nats,
+    /// With `sync_interval: always`, it makes the same promise as tidings.
+    SyncedNats,
+}
+
+impl System {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Tidings => "tidings",
+            Self::Nats => "JetStream",
+            Self::SyncedNats => "JetStream with sync",
+        }
+    }
 }
 
 pub(crate) struct Servers {
@@ -35,6 +50,7 @@ impl Servers {
         let spawn = |node| match system {
             System::Tidings => Process::spawn(tidings_node(node)?),
             System::Nats => Process::spawn(nats_server(node)),
+            System::SyncedNats => Process::spawn(synced_nats_server(node, dir.path())?),
         };
         let processes = nodes.iter().map(spawn).collect::<Result<_>>()?;
         let addresses: Vec<_> = nodes.iter().map(|it| it.instances_address().to_string()).collect();
@@ -44,7 +60,7 @@ impl Servers {
             System::Tidings => {
                 servers.secret = servers.ask("credential")?.0;
             }
-            System::Nats => {
+            System::Nats | System::SyncedNats => {
                 servers.client(&["create", &n_nodes.to_string()])?;
             }
         }
@@ -80,7 +96,7 @@ impl Servers {
                 .arg("tidings")
                 .env("TIDINGS_CONNECT", &self.addresses)
                 .env("TIDINGS_CREDENTIAL", &self.secret),
-            System::Nats => command.args(["nats", &self.addresses]),
+            System::Nats | System::SyncedNats => command.args(["nats", &self.addresses]),
         };
         command.args(arguments);
         let client = Process::spawn(command)?;
@@ -98,8 +114,15 @@ fn tidings_node(node: &TemporaryNode) -> Result<Command> {
     Ok(command)
 }
 
-/// A server with the ports and the directory of this node. JetStream keeps its default, which does not
-/// sync before it acknowledges.
+fn synced_nats_server(node: &TemporaryNode, dir: &Path) -> Result<Command> {
+    let settings = dir.join(format!("{}.conf", node.id));
+    fs::write(&settings, "jetstream { sync_interval: always }")?;
+    let mut command = nats_server(node);
+    command.arg("-c").arg(settings);
+    Ok(command)
+}
+
+/// A server with the ports and the directory of this node.
 fn nats_server(node: &TemporaryNode) -> Command {
     let name = node.id.to_string();
     let port = node.instances_address().port().to_string();

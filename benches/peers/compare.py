@@ -1,6 +1,6 @@
 """Compares the libraries with Restate (counters, steps), DBOS (steps) and JetStream (a consumer).
 
-benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
+benches/README.md has the set-up and the method. The exit code is 3 if a target is missed.
 """
 
 import argparse
@@ -25,6 +25,7 @@ import nats
 import tidings
 from load import Exchange, Request, call, load
 from processes import Process, Processes, cpu_us, leave_network, memory_mib, ports, wait_until
+from report import report
 from step_programs import N_AT_ONCE, N_STEPS, make_job, results_of
 
 HERE = Path(__file__).resolve().parent
@@ -449,6 +450,9 @@ def compare(
     our_rounds, their_rounds = zip(
         *(list(one_round(options)) for _ in range(options.rounds)), strict=True
     )
+    for system, rounds in (("tidings", our_rounds), (peer, their_rounds)):
+        for row, value in (it for figures in rounds for it in figures.items()):
+            report(f"{system}: {row}", value)
     print(f"\n| {title} | tidings | {peer} | ratio | target |\n|---|--:|--:|--:|---|")
     n_missed = 0
     for row in our_rounds[0]:
@@ -502,7 +506,7 @@ def main() -> None:
         n_missed += compare("steps in TypeScript", "Restate", steps_round, options)
     if "python-steps" in options.only:
         n_missed += compare("steps in Python", "DBOS", python_steps_round, options)
-    sys.exit(1 if n_missed else 0)
+    sys.exit(3 if n_missed else 0)
 
 
 if __name__ == "__main__":

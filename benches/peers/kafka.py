@@ -1,6 +1,6 @@
 """Compares tidings with Apache Kafka and Kafka Streams, and a bridge for Avro with one for JSON.
 
-benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
+benches/README.md has the set-up and the method. The exit code is 3 if a target is missed.
 """
 
 import argparse
@@ -22,6 +22,7 @@ from typing import Any
 from kafka_bridge import AVRO_ROW, measure_bridges
 from orders import N_ORDERS, order
 from processes import Process, Processes, leave_network, memory_mib, wait_until
+from report import report
 
 HERE = Path(__file__).resolve().parent
 KAFKA = HERE.parents[1] / "tests/kafka/kafka.py"
@@ -50,7 +51,8 @@ LIMITS = {
 }
 
 Options = argparse.Namespace
-Figures = dict[str, float]
+# The rounds of each figure.
+Figures = dict[str, list[float]]
 
 
 def generate_orders() -> list[str]:
@@ -211,8 +213,8 @@ class Load:
             sys.exit(f"{self.n_published:,} events were published, but the counts have {total:,}")
         return Round(n_events * 1e6 / (ended_us - began_us), p99_us / 1e3, longest_us / 1e3)
 
-    def highest_rate(self, options: Options) -> float:
-        """The median of the rounds after the warm-up. Each round is sized by the rate before it."""
+    def highest_rates(self, options: Options) -> list[float]:
+        """The rounds after the warm-up. Each round is sized by the rate before it."""
         warm_at = time.monotonic() + options.warm_up
         n_events, warm_up, rates = N_FIRST_EVENTS, [], []
         while len(rates) < N_ROUNDS:
@@ -221,16 +223,16 @@ class Load:
             (rates if is_warm else warm_up).append(round(rate))
             n_events = max(N_FIRST_EVENTS, int(rate * options.seconds))
         note(f"events/s in the warm-up: {warm_up}, and then: {rates}")
-        return statistics.median(rates)
+        return rates
 
-    def steady_p99_ms(self, options: Options) -> float:
+    def steady_p99_ms(self, options: Options) -> list[float]:
         # The first round takes the rest of the heavy load, and compiles the code for small batches.
         n_events = int(STEADY_RATE * options.seconds)
         first, *times = (
             round(self.run(n_events, STEADY_RATE).p99_ms, 1) for _ in range(1 + N_ROUNDS)
         )
         note(f"p99 in ms in the warm-up: {first}, and then: {times}")
-        return statistics.median(times)
+        return times
 
     def pause_ms(self, pid: int, options: Options) -> float:
         """The longest time that an event of a steady load takes, when this process is killed."""
@@ -243,19 +245,19 @@ class Load:
 
 
 def measure_groups(system: System, options: Options) -> Figures:
-    rate = Load(system, "orders", ["read-first", "read-second"]).highest_rate(options)
+    rates = Load(system, "orders", ["read-first", "read-second"]).highest_rates(options)
     memory = sum(memory_mib(pid, "VmHWM") for pid in system.server_pids)
-    return {"publish and two groups, events/s": rate, "memory of the three servers, MiB": memory}
+    return {"publish and two groups, events/s": rates, "memory of the three servers, MiB": [memory]}
 
 
 def measure_counter(system: System, options: Options) -> Figures:
     load = Load(system, "counts", ["read-counts"])
     counter, _ = system.counters()
     return {
-        "counter, events/s": load.highest_rate(options),
+        "counter, events/s": load.highest_rates(options),
         "p99 until a count is readable at 1,000/s, ms": load.steady_p99_ms(options),
-        "pause after the kill of a counter, ms": load.pause_ms(counter.process.pid, options),
-        "pause after the kill of a server, ms": load.pause_ms(system.server_to_kill(), options),
+        "pause after the kill of a counter, ms": [load.pause_ms(counter.process.pid, options)],
+        "pause after the kill of a server, ms": [load.pause_ms(system.server_to_kill(), options)],
     }
 
 
@@ -267,12 +269,14 @@ def print_table(columns: str, ours: Figures, theirs: Figures) -> int:
     """Returns the number of missed targets."""
     print(f"\n| | {columns} | ratio | target |\n|---|--:|--:|--:|---|")
     n_missed = 0
-    for row, figure in ours.items():
-        ratio = figure / theirs[row]
+    for row in ours:
+        figure = statistics.median(ours[row])
+        their_figure = statistics.median(theirs[row])
+        ratio = figure / their_figure
         is_met = ratio >= TARGETS[row] if row in TARGETS else ratio <= LIMITS[row]
         target = f"≥ {TARGETS[row]}" if row in TARGETS else f"≤ {LIMITS[row]}"
         verdict = f"{target}: {'met' if is_met else 'MISSED'}"
-        print(f"| {row} | {figure:,.1f} | {theirs[row]:,.1f} | {ratio:.2f} | {verdict} |")
+        print(f"| {row} | {figure:,.1f} | {their_figure:,.1f} | {ratio:.2f} | {verdict} |")
         n_missed += not is_met
     print(flush=True)
     return n_missed
@@ -284,6 +288,9 @@ def compare(peer: str, measure: Callable[[System, Options], Figures], options: O
         note(name)
         with Processes() as processes:
             figures.append(measure(system(processes, options), options))
+        for row, rounds in figures[-1].items():
+            for value in rounds:
+                report(f"{name}: {row}", value)
         # The next system must not pay for the writes that this one has left to the kernel.
         os.sync()
     return print_table(f"tidings | {peer}", *figures)
@@ -293,7 +300,7 @@ def compare_formats(orders: list[str], options: Options) -> int:
     with Processes() as processes:
         brokers, _ = serve_kafka(processes, 1, options)
         avro_us, json_us = measure_bridges(options.tidings, brokers, orders, options.seconds)
-    return print_table("Avro | JSON", {AVRO_ROW: avro_us}, {AVRO_ROW: json_us})
+    return print_table("Avro | JSON", {AVRO_ROW: [avro_us]}, {AVRO_ROW: [json_us]})
 
 
 def build_java(folder: str) -> str:
@@ -335,7 +342,7 @@ def main() -> None:
             n_missed += compare("Kafka Streams", measure_counter, options)
         if "avro" in options.only:
             n_missed += compare_formats(orders, options)
-    sys.exit(1 if n_missed else 0)
+    sys.exit(3 if n_missed else 0)
 
 
 if __name__ == "__main__":

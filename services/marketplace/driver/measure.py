@@ -186,6 +186,8 @@ def main() -> None:
         for build in builds * arguments.rounds:
             measured = asyncio.run(measure(build, n_nodes, arguments.clients, arguments.checkouts))
             for name, value in measured.items():
+                # benches/figures.py reads these lines.
+                print(f"figure {n_nodes} nodes: {name} = {value}", file=sys.stderr, flush=True)
                 figures[f"{n_nodes:<7}{name}"][build].append(value)
         for name, values in figures.items():
             medians = [statistics.median(values[build]) for build in builds]
